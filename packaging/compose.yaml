@@ -41,6 +41,8 @@ services:
       TAILWATER_ADVERTISE: INTERNAL://tailwater-1:19092,HOST://localhost:9092
       TAILWATER_SERVICES: console
       TAILWATER_CONSOLE: 0.0.0.0:8080
+      # The console has no sign-in. Its port is published on loopback only.
+      TAILWATER_CONSOLE_ALLOW_INSECURE: "true"
       TAILWATER_CONSOLE_MESSAGES: "true"
     ports: ["127.0.0.1:9092:9092", "127.0.0.1:8080:8080"]
     volumes: ["data-1:/data"]

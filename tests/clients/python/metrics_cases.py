@@ -151,7 +151,7 @@ def check_limits(node):
     assert scrape.values("topic_records_in_total", topic=OTHER) == [3]
     assert sum(scrape.values("topic_records_in_total")) == 43
     assert len(scrape.values("partition_high_watermark")) == 7
-    assert scrape.values("consumer_lag_records", group=OTHER) == [3]
+    assert scrape.values("consumer_lag_records", group=OTHER) == [6]
     assert sum(scrape.values("consumer_lag_records")) == 66
 
 

@@ -93,6 +93,10 @@ def unsafe_settings_are_refused(work):
     ca, certificate, key = certificates(work)
     public = ["--services", "console", "--console", "0.0.0.0:0"]
     refused(serve(work, *public), "without signing in.*--console-allow-insecure")
+    refused(serve(work, *public, "--listen", "0.0.0.0:0", "--advertise", "localhost:1"), "without signing in")
+    plain = ["-X", "security.protocol=SASL_PLAINTEXT", "-X", "sasl.mechanism=PLAIN"]
+    refused(["services", *CONSOLE, "-b", "broker.invalid:1", *plain], "PLAIN.*unencrypted")
+    refused(serve(work, *CONSOLE, "--console-hosts", "proxy:443"), "console-hosts.*without a scheme or port")
     refused(serve(work, *public, "--listen", "SASL_PLAINTEXT://127.0.0.1:0"), "passwords.*--console-tls-cert")
     refused(["services", *public, "-b", "127.0.0.1:1", "-X", "security.protocol=SASL_PLAINTEXT"], "passwords.*--console-tls-cert")
     tls = ["--tls-cert", certificate, "--tls-key", key]
@@ -100,6 +104,10 @@ def unsafe_settings_are_refused(work):
     refused(serve(work, *CONSOLE, *mutual), "requires client certificates")
     refused(serve(work, *CONSOLE, *mutual, "--services-listener", "ssl"), "requires a client certificate")
     refused(serve(work, *CONSOLE, "--listen", "SSL://127.0.0.1:0", "--advertise", "other.invalid:1", *tls), "cannot verify.*other.invalid")
+    # Only the listener with TLS has a certificate to verify, so the error shows which one was chosen.
+    both = f"SASL_PLAINTEXT://127.0.0.1:{brokers.free_port()},SASL_SSL://127.0.0.1:{brokers.free_port()}"
+    advertised = "SASL_PLAINTEXT://localhost:1,SASL_SSL://other.invalid:2"
+    refused(serve(work, *CONSOLE, "--listen", both, "--advertise", advertised, *tls), "cannot verify.*listener SASL_SSL")
     identity = ["-X", "security.protocol=SSL", "-X", f"ssl.certificate.location={certificate}", "-X", f"ssl.key.location={key}"]
     refused(["services", "-b", "127.0.0.1:1", *identity], "owner of the client certificate")
     with started(*serve(work, *CONSOLE, "--secure", "--console-tls-cert", certificate, "--console-tls-key", key)) as broker:

@@ -1,5 +1,7 @@
 //! `tailwater services`: runs services for any Kafka cluster, or as the child of `tailwater serve`.
 
+use std::net::IpAddr;
+
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
@@ -10,7 +12,7 @@ use crate::settings::{CommandLine, KEYS, Key};
 use crate::{arguments, boot, logging, print_banner, to_message};
 
 /// The keys of `serve` that `services` also accepts, as flags and as environment variables.
-const KEY_NAMES: [&str; 10] = [
+const KEY_NAMES: [&str; 11] = [
     "services",
     "services-ca",
     "console",
@@ -18,6 +20,7 @@ const KEY_NAMES: [&str; 10] = [
     "console-tls-cert",
     "console-tls-key",
     "console-allow-insecure",
+    "console-hosts",
     "console-admin",
     "admin-token",
     "log-format",
@@ -73,10 +76,13 @@ impl ServicesCommand {
         }
         let (kafka, sasl_mechanisms) =
             crate::commands::service_client(&self.target).map_err(|error| format!("{error:#}"))?;
-        // Whether the cluster is as reachable as this host is unknown.
+        let is_local = |host: &str| {
+            host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        };
         let security = KafkaSecurity {
             sasl_mechanisms,
-            is_public: false,
+            is_exposed: kafka.tls.is_none()
+                && !kafka.bootstrap.iter().all(|one| is_local(&one.host)),
         };
         let plan = ServicesPlan::new(&settings, &names, &security, false)?;
         logging::start(plan.handoff.log_format)?;

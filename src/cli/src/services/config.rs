@@ -22,6 +22,7 @@ pub(super) struct ConsoleSettings {
     /// The PEM files of the certificate chain and the private key, for HTTPS.
     pub(super) certificate: Option<(PathBuf, PathBuf)>,
     pub(super) sasl_mechanisms: Vec<String>,
+    pub(super) host_names: Vec<String>,
     pub(super) shows_messages: bool,
     pub(super) admin: Vec<AdminApi>,
 }
@@ -87,6 +88,7 @@ impl ConsoleSettings {
                 .map(AdminApi::load)
                 .collect::<Result<_, _>>()?,
             tls: tls.map_err(|reason| format!("cannot load console-tls-cert: {reason}"))?,
+            host_names: self.host_names.clone(),
             shows_messages: self.shows_messages,
             version: crate::version::version(),
         })

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use tailwater_admin::AdminAuth;
 use tailwater_client::{Address, Config};
 use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls, check_handshake};
-use tailwater_security::{base64, random_bytes};
+use tailwater_security::{Scram, base64, random_bytes};
 use tailwater_server::{ListenerConfig, RunningServer, ServerConfig};
 
 use super::config::{AdminApi, ConsoleSettings, KafkaEndpoint, Service, Trust};
@@ -28,8 +28,8 @@ const NAMES: [&str; 1] = ["console"];
 pub(super) struct KafkaSecurity {
     /// Empty if the listener does not use SASL.
     pub(super) sasl_mechanisms: Vec<String>,
-    /// Whether other hosts are known to reach the listener.
-    pub(super) is_public: bool,
+    /// Whether the traffic can be read on the network: the listener has no TLS and is not on loopback.
+    pub(super) is_exposed: bool,
 }
 
 /// Services that are ready to start.
@@ -58,7 +58,7 @@ impl ServicesPlan {
         let mechanisms = listener.sasl.iter().flat_map(|sasl| &sasl.mechanisms);
         let security = KafkaSecurity {
             sasl_mechanisms: mechanisms.map(|one| one.name().to_owned()).collect(),
-            is_public: !is_loopback(listener.listen),
+            is_exposed: listener.tls.is_none() && !is_loopback(listener.listen),
         };
         let tls = listener.tls.as_ref();
         let tls = tls
@@ -251,9 +251,10 @@ fn console(
         (chain, key) => chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
     };
     let reject = |reason: String| settings.reject("console", reason).to_string();
+    let allows_insecure = switch(settings, "console-allow-insecure")?;
     if !is_loopback(address) {
         if let Some(risk) = remote_access_risk(security, certificate.is_some())
-            && !switch(settings, "console-allow-insecure")?
+            && !allows_insecure
         {
             return Err(reject(format!(
                 "{risk}, use a loopback address, or accept the risk with --console-allow-insecure"
@@ -271,7 +272,8 @@ fn console(
     }
     let console = ConsoleSettings {
         certificate,
-        sasl_mechanisms: security.sasl_mechanisms.clone(),
+        sasl_mechanisms: offered_mechanisms(security, allows_insecure)?,
+        host_names: host_names(settings)?,
         shows_messages: switch(settings, "console-messages")?
             || (is_playground && is_default(settings, "console-messages")),
         admin: admin_apis(settings)?,
@@ -300,11 +302,48 @@ fn remote_access_risk(security: &KafkaSecurity, has_tls: bool) -> Option<&'stati
         false if !has_tls => Some(
             "users would send their passwords to the console unencrypted: set --console-tls-cert",
         ),
-        true if !security.is_public => Some(
+        true => Some(
             "other hosts would get access to the cluster without signing in: enable SASL on the Kafka listener",
         ),
-        _ => None,
+        false => None,
     }
+}
+
+/// Returns the mechanisms to offer at sign-in. All but SCRAM send the secret itself to the broker.
+fn offered_mechanisms(
+    security: &KafkaSecurity,
+    allows_insecure: bool,
+) -> Result<Vec<String>, String> {
+    let mut offered = security.sasl_mechanisms.clone();
+    if security.is_exposed && !allows_insecure && !offered.is_empty() {
+        offered.retain(|name| Scram::from_name(name).is_some());
+        if offered.is_empty() {
+            return Err(format!(
+                "with {}, the console would send its users' credentials to the broker unencrypted: enable TLS or SCRAM \
+                 on the Kafka listener, or accept the risk with --console-allow-insecure",
+                security.sasl_mechanisms.join(", ")
+            ));
+        }
+    }
+    Ok(offered)
+}
+
+/// Parses `console-hosts`.
+fn host_names(settings: &Settings) -> Result<Vec<String>, String> {
+    let name = |text: &str| {
+        let is_valid = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+        match !text.is_empty() && text.chars().all(is_valid) {
+            true => Ok(text.to_owned()),
+            false => Err("expected host names without a scheme or port".to_owned()),
+        }
+    };
+    let names = settings.parse("console-hosts", |text| {
+        text.split(',')
+            .map(str::trim)
+            .map(name)
+            .collect::<Result<Vec<_>, _>>()
+    });
+    Ok(names.map_err(to_message)?.unwrap_or_default())
 }
 
 /// Parses `console-admin`.
@@ -337,7 +376,8 @@ fn admin_apis(settings: &Settings) -> Result<Vec<AdminApi>, String> {
 /// Returns the listener through which the services reach the broker.
 ///
 /// Services have no identity of their own, so they cannot use a listener that requires a client certificate. A listener
-/// without authentication is never chosen by default if another one has any, because the console would bypass it.
+/// without authentication is never chosen by default if another one has any, because the console would bypass it. Among
+/// SASL listeners, one with TLS is preferred.
 fn choose_listener<'a>(
     settings: &Settings,
     listeners: &'a [ListenerConfig],
@@ -369,7 +409,8 @@ fn choose_listener<'a>(
     let with_sasl = || {
         listeners
             .iter()
-            .find(|one| one.sasl.is_some() && !is_mutual(one))
+            .filter(|one| one.sasl.is_some() && !is_mutual(one))
+            .min_by_key(|one| one.tls.is_none())
     };
     let unprotected = || {
         listeners
@@ -456,4 +497,27 @@ fn connectable(mut address: SocketAddr) -> SocketAddr {
         });
     }
     address
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offers_only_scram_on_an_exposed_listener() {
+        let offered = |mechanisms: &[&str], is_exposed, allows_insecure| {
+            let security = KafkaSecurity {
+                sasl_mechanisms: mechanisms.iter().map(|&name| name.to_owned()).collect(),
+                is_exposed,
+            };
+            offered_mechanisms(&security, allows_insecure).map(|names| names.join(","))
+        };
+        let mixed = ["PLAIN", "SCRAM-SHA-256", "OAUTHBEARER"];
+        assert_eq!(offered(&mixed, true, false).unwrap(), "SCRAM-SHA-256");
+        assert_eq!(offered(&mixed, true, true).unwrap(), mixed.join(","));
+        assert_eq!(offered(&mixed, false, false).unwrap(), mixed.join(","));
+        assert_eq!(offered(&[], true, false).unwrap(), "");
+        // An empty list would turn sign-in off.
+        assert!(offered(&["PLAIN"], true, false).is_err());
+    }
 }

@@ -92,7 +92,7 @@ pub(crate) const KEYS: &[Key] = &[
         name: "metrics-max-groups",
         shape: "N",
         default: Some("1000"),
-        doc: "Maximum number of pairs of consumer group and topic with their own lag series in /metrics. Those with the least lag are added up under the group (other).",
+        doc: "Maximum number of pairs of consumer group and topic with their own lag series in /metrics. Further ones are added up under the group (other).",
     },
     Key {
         name: "first-user",
@@ -152,7 +152,13 @@ pub(crate) const KEYS: &[Key] = &[
         name: "console-allow-insecure",
         shape: SWITCH,
         default: Some("false"),
-        doc: "Allow the console on an address other than loopback without TLS or without sign-in, for example behind a proxy that provides them.",
+        doc: "Allow the console on an address other than loopback without TLS or without sign-in, for example behind a proxy that provides them. Also allow PLAIN and bearer tokens on a Kafka listener without TLS that is not on loopback.",
+    },
+    Key {
+        name: "console-hosts",
+        shape: "NAME,...",
+        default: None,
+        doc: "Further host names under which a console without TLS may be opened, such as that of a reverse proxy. IP addresses and localhost are always accepted.",
     },
     Key {
         name: "console-admin",

@@ -16,6 +16,8 @@ pub struct ConsoleConfig {
     pub admin: Vec<AdminEndpoint>,
     /// The certificate for HTTPS, or `None` for plain HTTP.
     pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// Further names to accept in the `Host` header, such as that of a reverse proxy.
+    pub host_names: Vec<String>,
     /// Whether users can read and produce records.
     pub shows_messages: bool,
     /// The version shown on every page.

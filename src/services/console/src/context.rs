@@ -1,17 +1,19 @@
 //! The state that all requests share, and the state of one request.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Client, Tokio};
-use tokio::sync::Semaphore;
+use tailwater_client::{Client, Consumer, Tokio};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
 use crate::admin_api::AdminApi;
 use crate::error::{ConsoleError, Result};
 use crate::history::History;
 use crate::location::Location;
+use crate::quota::{Quota, QuotaPermit};
 use crate::session::{PooledClient, Session, Sessions};
 use crate::sign_in::{MECHANISMS, SignInAttempts};
 use crate::{ConsoleConfig, kafka};
@@ -21,10 +23,22 @@ const REQUESTS_MAX: usize = 32;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for all the queries of one page or change.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum concurrent record scans and live tails. Each holds one poll's records. Further scans wait, and further
-/// tails are rejected.
-const SCANS_MAX: usize = 4;
+/// Maximum running record scans. Each holds one poll's records.
+const RUNNING_SCANS_MAX: usize = 4;
+/// Maximum running and waiting scans, in total and of one user. Further ones are rejected, because each also counts
+/// towards [`REQUESTS_MAX`].
+const SCANS_MAX: usize = 12;
+const SCANS_PER_USER_MAX: usize = 6;
+/// Maximum live tails, in total and of one user. Further ones are rejected.
 const TAILS_MAX: usize = 16;
+const TAILS_PER_USER_MAX: usize = 8;
+/// Maximum live tails that hold a poll's records at once. The others wait.
+const TAIL_POLLS_MAX: usize = 2;
+/// The memory at which a poll stops decoding records.
+const POLL_BYTES_MAX: usize = 16 << 20;
+
+/// A permit that is counted by user name. Without sign-in, everyone is the same user.
+pub(crate) type UserPermit = QuotaPermit<Option<String>>;
 
 /// The state that all requests share.
 pub(crate) struct Console {
@@ -37,13 +51,16 @@ pub(crate) struct Console {
     pub(crate) sign_in_attempts: SignInAttempts,
     pub(crate) admin_apis: Vec<AdminApi>,
     pub(crate) history: History,
-    pub(crate) scans: Semaphore,
-    pub(crate) tails: Arc<Semaphore>,
+    pub(crate) is_on_loopback: bool,
+    pub(crate) tails: Quota<Option<String>>,
+    pub(crate) tail_polls: Arc<Semaphore>,
+    scans: Quota<Option<String>>,
+    running_scans: Semaphore,
     requests: Semaphore,
 }
 
 impl Console {
-    pub(crate) fn new(mut config: ConsoleConfig, port: u16) -> io::Result<Self> {
+    pub(crate) fn new(mut config: ConsoleConfig, address: SocketAddr) -> io::Result<Self> {
         let offered = &config.sasl_mechanisms;
         let is_offered = |name: &&str| {
             offered
@@ -67,12 +84,15 @@ impl Console {
         Ok(Self {
             sessions: Sessions::new(!mechanisms.is_empty()),
             mechanisms,
-            cookie_name: format!("tailwater_session_{port}"),
+            cookie_name: format!("tailwater_session_{}", address.port()),
             sign_in_attempts: SignInAttempts::default(),
             admin_apis: config.admin.iter().cloned().map(AdminApi::new).collect(),
             history: History::new(),
-            scans: Semaphore::new(SCANS_MAX),
-            tails: Arc::new(Semaphore::new(TAILS_MAX)),
+            is_on_loopback: address.ip().to_canonical().is_loopback(),
+            tails: Quota::new(TAILS_MAX, TAILS_PER_USER_MAX),
+            tail_polls: Arc::new(Semaphore::new(TAIL_POLLS_MAX)),
+            scans: Quota::new(SCANS_MAX, SCANS_PER_USER_MAX),
+            running_scans: Semaphore::new(RUNNING_SCANS_MAX),
             requests: Semaphore::new(REQUESTS_MAX),
             config,
         })
@@ -101,6 +121,27 @@ impl Console {
             client,
             opened: Instant::now(),
         })
+    }
+
+    /// Opens a new consumer as the session's user.
+    pub(crate) async fn consumer(&self, session: &Session) -> Result<Consumer<Tokio>> {
+        let mut consumer = Consumer::new(self.connect(session).await?.client);
+        consumer.poll_bytes_max = POLL_BYTES_MAX;
+        Ok(consumer)
+    }
+
+    /// Waits until a scan may run, or fails at once if too many are waiting.
+    pub(crate) async fn admit_scan(
+        &self,
+        session: &Session,
+    ) -> Result<(UserPermit, SemaphorePermit<'_>)> {
+        let busy = || ConsoleError::Busy("message scans");
+        let admitted = self
+            .scans
+            .try_acquire(session.user.clone())
+            .ok_or_else(busy)?;
+        let running = self.running_scans.acquire().await.map_err(|_| busy())?;
+        Ok((admitted, running))
     }
 
     /// Runs `work` within the limits on concurrency and time.
@@ -174,19 +215,53 @@ impl Context {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
+
+    pub(crate) fn config(mechanism: &str) -> ConsoleConfig {
+        ConsoleConfig {
+            kafka: tailwater_client::Config::new(Vec::new()),
+            sasl_mechanisms: vec![mechanism.to_owned()],
+            admin: Vec::new(),
+            tls: None,
+            host_names: Vec::new(),
+            shows_messages: false,
+            version: "",
+        }
+    }
+
+    fn console(mechanism: &str) -> io::Result<Console> {
+        Console::new(config(mechanism), ([127, 0, 0, 1], 0).into())
+    }
 
     #[test]
     fn refuses_to_start_without_a_usable_mechanism() {
-        let config = ConsoleConfig {
-            kafka: tailwater_client::Config::new(Vec::new()),
-            sasl_mechanisms: vec!["GSSAPI".to_owned()],
-            admin: Vec::new(),
-            tls: None,
-            shows_messages: false,
-            version: "",
-        };
-        assert!(Console::new(config, 0).is_err_and(|error| error.to_string().contains("GSSAPI")));
+        assert!(console("GSSAPI").is_err_and(|error| error.to_string().contains("GSSAPI")));
+    }
+
+    #[test]
+    fn limits_waiting_scans_across_the_sessions_of_a_user() {
+        let console = console("PLAIN").unwrap();
+        let [first, second, other] = ["a", "a", "b"].map(|user| {
+            let mut session = Session::new(None);
+            session.user = Some(user.to_owned());
+            session
+        });
+        let mut scans: Vec<_> = (0..SCANS_PER_USER_MAX)
+            .map(|_| Box::pin(console.admit_scan(&first)))
+            .collect();
+        let running: Vec<_> = scans
+            .iter_mut()
+            .filter_map(|scan| scan.now_or_never())
+            .collect();
+        assert_eq!(running.len(), RUNNING_SCANS_MAX);
+        let rejected = console.admit_scan(&second).now_or_never();
+        assert!(matches!(rejected, Some(Err(ConsoleError::Busy(_)))));
+        assert!(
+            console.admit_scan(&other).now_or_never().is_none(),
+            "another user may wait"
+        );
     }
 }

@@ -22,7 +22,7 @@ const RESPONSE_HEADERS: [(HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-store"),
 ];
 
-const UNKNOWN_HOST: &str = "Unknown host name. Without sign-in or TLS, the console accepts only an IP address, localhost or a bootstrap server's name, to prevent DNS rebinding.\n";
+const UNKNOWN_HOST: &str = "Unknown host name. To prevent DNS rebinding, the console accepts only an IP address, localhost, a bootstrap server's name or a name in --console-hosts.\n";
 const CROSS_ORIGIN: &str = "Cross-origin request rejected: the Origin header must match the Host header. A reverse proxy must pass both on unchanged.\n";
 
 pub(crate) async fn check(
@@ -45,10 +45,14 @@ pub(crate) async fn check(
 
 fn rejection(console: &Console, request: &Request) -> Option<&'static str> {
     let host = header_text(request.headers(), header::HOST);
-    // A rebound name has neither the session cookie nor a matching certificate.
-    let accepts_any_host = console.requires_sign_in() || console.config.tls.is_some();
-    let bootstrap = console.config.kafka.bootstrap.iter();
-    if !accepts_any_host && !is_known_host(host, bootstrap.map(|address| address.host.as_str())) {
+    // A rebound name has neither a matching certificate nor the session cookie. It does reach the sign-in form, which
+    // on loopback is meant to be out of reach.
+    let config = &console.config;
+    let accepts_any_host =
+        config.tls.is_some() || (console.requires_sign_in() && !console.is_on_loopback);
+    let bootstrap = config.kafka.bootstrap.iter().map(|address| &address.host);
+    let known = bootstrap.chain(&config.host_names).map(String::as_str);
+    if !accepts_any_host && !is_known_host(host, known) {
         return Some(UNKNOWN_HOST);
     }
     let origin = header_text(request.headers(), header::ORIGIN);
@@ -110,5 +114,19 @@ mod tests {
         ] {
             assert!(!is_same_origin(origin, "a:1"), "{origin}");
         }
+    }
+
+    #[test]
+    fn checks_host_on_loopback_despite_sign_in() {
+        let accepts = |address: &str, host: &str| {
+            let mut config = crate::context::tests::config("PLAIN");
+            config.host_names.push("proxy.example".to_owned());
+            let console = Console::new(config, address.parse().unwrap()).unwrap();
+            let request = Request::builder().header(header::HOST, host);
+            rejection(&console, &request.body(axum::body::Body::empty()).unwrap()).is_none()
+        };
+        assert!(!accepts("127.0.0.1:1", "attacker.example"));
+        assert!(accepts("127.0.0.1:1", "proxy.example:443"));
+        assert!(accepts("0.0.0.0:1", "any.example"));
     }
 }

@@ -15,6 +15,7 @@
 //!     sasl_mechanisms: Vec::new(),
 //!     admin: Vec::new(),
 //!     tls: None,
+//!     host_names: Vec::new(),
 //!     shows_messages: true,
 //!     version: "1.0.0",
 //! };
@@ -33,12 +34,14 @@ mod history;
 mod kafka;
 mod location;
 mod pages;
+mod quota;
 mod records;
 mod routes;
 mod sampler;
 mod server;
 mod session;
 mod sign_in;
+mod unsent;
 mod view;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -55,10 +58,7 @@ pub async fn serve(
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
     let tls = config.tls.clone().map(Into::into);
-    let console = Arc::new(context::Console::new(
-        config,
-        listener.local_addr()?.port(),
-    )?);
+    let console = Arc::new(context::Console::new(config, listener.local_addr()?)?);
     tokio::select! {
         () = server::accept(listener, tls, routes::router(Arc::clone(&console))) => {}
         () = Box::pin(sampler::run(&console)) => {}

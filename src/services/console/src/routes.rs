@@ -9,6 +9,7 @@ use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Router, middleware};
 use bytes::Bytes;
 use tailwater_security::same_secret;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::context::{Console, Context};
@@ -18,7 +19,7 @@ use crate::records::tail;
 use crate::server::Peer;
 use crate::session::Session;
 use crate::view::layout::{self, Page};
-use crate::{changes, guard, pages, sign_in};
+use crate::{changes, guard, pages, sign_in, unsent};
 
 /// Maximum size of a submitted form, and so of a produced record. Larger ones get status 413.
 const FORM_BYTES_MAX: usize = 256 << 10;
@@ -50,6 +51,10 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/messages/tail", get(live_tail))
         .fallback(show)
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
+        .layer(middleware::map_response_with_state(
+            Arc::new(Semaphore::new(unsent::UNSENT_BYTES_MAX)),
+            unsent::charge,
+        ))
         .layer(middleware::from_fn_with_state(
             Arc::clone(&console),
             guard::check,

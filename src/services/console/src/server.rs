@@ -1,8 +1,6 @@
 //! The HTTP server: accepting connections, TLS, and the limits of each connection.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use axum::Router;
@@ -18,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use crate::lock;
+use crate::quota::Quota;
 
 /// Maximum open connections, in total and from one address. Further connections are closed at once.
 const CONNECTIONS_MAX: usize = 512;
@@ -37,41 +35,17 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Peer(pub(crate) IpAddr);
 
-type OpenCounts = Arc<Mutex<BTreeMap<IpAddr, usize>>>;
-
-/// One open connection's share of the connection limits.
-struct ConnectionPermit {
-    counts: OpenCounts,
-    client: IpAddr,
-}
-
-impl ConnectionPermit {
-    fn acquire(counts: &OpenCounts, client: IpAddr) -> Option<Self> {
-        let mut open = lock(counts);
-        let from_client = open.get(&client).copied().unwrap_or(0);
-        if from_client >= CONNECTIONS_PER_ADDRESS_MAX
-            || open.values().sum::<usize>() >= CONNECTIONS_MAX
-        {
-            return None;
-        }
-        open.insert(client, from_client + 1);
-        let counts = Arc::clone(counts);
-        Some(Self { counts, client })
-    }
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        let mut open = lock(&self.counts);
-        if let Some(count @ 2..) = open.remove(&self.client) {
-            open.insert(self.client, count - 1);
-        }
+/// Returns the address by which a client is limited. For IPv6 that is its /64 prefix, all of which one host can use.
+pub(crate) fn limit_key(client: IpAddr) -> IpAddr {
+    match client.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        address @ IpAddr::V4(_) => address,
     }
 }
 
 /// Serves connections until the future is dropped, which closes them all. A panic ends only its own connection.
 pub(crate) async fn accept(listener: TcpListener, tls: Option<TlsAcceptor>, router: Router) {
-    let counts = OpenCounts::default();
+    let quota = Quota::new(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX);
     let mut connections = JoinSet::new();
     loop {
         let accepted = listener.accept().await;
@@ -85,7 +59,7 @@ pub(crate) async fn accept(listener: TcpListener, tls: Option<TlsAcceptor>, rout
             }
         };
         let peer = Peer(client.ip().to_canonical());
-        let Some(permit) = ConnectionPermit::acquire(&counts, peer.0) else {
+        let Some(permit) = quota.try_acquire(limit_key(peer.0)) else {
             tracing::debug!(%client, "console connection rejected at the connection limit");
             continue;
         };
@@ -126,6 +100,8 @@ async fn serve_http(
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEADER_BYTES_MAX)
+        // Otherwise a body may be copied to a buffer, where `unsent` does not count it.
+        .writev(true)
         .serve_connection(TokioIo::new(stream), service);
     let stalled = async {
         while timeout(EXCHANGE_TIMEOUT, request_started.notified())
@@ -146,16 +122,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_connections_per_address_and_in_total() {
-        let counts = OpenCounts::default();
-        let fill = |host: u8| -> Vec<_> {
-            std::iter::from_fn(|| ConnectionPermit::acquire(&counts, [10, 0, 0, host].into()))
-                .collect()
-        };
-        let held: Vec<_> = (0..10).map(fill).collect();
-        assert_eq!(held[0].len(), CONNECTIONS_PER_ADDRESS_MAX);
-        assert_eq!(held.iter().map(Vec::len).sum::<usize>(), CONNECTIONS_MAX);
-        drop(held);
-        assert!(lock(&counts).is_empty());
+    fn limits_ipv6_clients_by_prefix() {
+        let key = |address: &str| limit_key(address.parse().unwrap()).to_string();
+        assert_eq!(key("2001:db8:0:1:ffff::7"), "2001:db8:0:1::");
+        assert_eq!(key("::ffff:10.0.0.1"), "10.0.0.1");
     }
 }

@@ -1,11 +1,11 @@
 //! Sessions: a user's credentials, idle Kafka connections, and changes that await confirmation.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tailwater_client::{Client, SaslCredentials, Tokio};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::changes::Change;
@@ -26,7 +26,6 @@ const CLIENT_AGE_MAX: Duration = Duration::from_secs(60);
 const RECENT_MAX: usize = 16;
 /// How long a planned change can be confirmed.
 const RECENT_AGE_MAX: Duration = Duration::from_mins(10);
-const TAILS_PER_SESSION_MAX: usize = 8;
 
 /// Returns an unguessable identifier.
 fn random_id() -> String {
@@ -82,7 +81,7 @@ pub(crate) struct Session {
     pub(crate) planned: Recent<Change>,
     /// The results of applied changes. URLs refer to them by ID, so a link cannot inject text.
     pub(crate) notices: Recent<String>,
-    pub(crate) tails: Arc<Semaphore>,
+    has_ended: AtomicBool,
     /// The write rate of the topics that this user may describe.
     pub(crate) offset_rate: Mutex<OffsetRate>,
     idle_clients: Mutex<Vec<PooledClient>>,
@@ -97,10 +96,14 @@ impl Session {
             csrf_token: random_id(),
             planned: Recent::new(),
             notices: Recent::new(),
-            tails: Arc::new(Semaphore::new(TAILS_PER_SESSION_MAX)),
+            has_ended: AtomicBool::new(false),
             offset_rate: Mutex::default(),
             idle_clients: Mutex::default(),
         }
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Relaxed)
     }
 
     pub(crate) fn take_client(&self) -> Option<PooledClient> {
@@ -191,7 +194,7 @@ impl Sessions {
 
     pub(crate) fn end(&self, session: &Arc<Session>) {
         // This also ends its live tails.
-        session.tails.close();
+        session.has_ended.store(true, Ordering::Relaxed);
         lock(&self.signed_in).retain(|_, entry| !Arc::ptr_eq(&entry.session, session));
     }
 }

@@ -21,7 +21,7 @@ use crate::error::{ConsoleError, Result};
 use crate::guard::header_text;
 use crate::location::Location;
 use crate::lock;
-use crate::server::Peer;
+use crate::server::{Peer, limit_key};
 use crate::session::{LIFETIME_MAX, Session};
 use crate::view::{form, layout};
 
@@ -33,7 +33,7 @@ pub(crate) const MECHANISMS: [&str; 4] = ["SCRAM-SHA-512", "SCRAM-SHA-256", "PLA
 const FAILURES_PER_USER_MAX: usize = 5;
 const FAILURES_PER_ADDRESS_MAX: usize = 30;
 const FAILURE_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum addresses with recent failures. At the limit, other addresses must wait.
+/// Maximum addresses with recent failures. At the limit, the one whose last failure is oldest is evicted.
 const ADDRESSES_MAX: usize = 4096;
 const USER_BYTES_MAX: usize = 256;
 const SECRET_BYTES_MAX: usize = 16 << 10;
@@ -45,13 +45,16 @@ pub(crate) struct SignInAttempts(Mutex<BTreeMap<IpAddr, Vec<(Instant, String)>>>
 impl SignInAttempts {
     /// Counts an attempt before its result is known, so that concurrent attempts are limited too.
     fn admit(&self, client: IpAddr, user: &str, now: Instant) -> bool {
-        let mut all = lock(&self.0);
+        let (client, mut all) = (limit_key(client), lock(&self.0));
         all.retain(|_, attempts| {
             attempts.retain(|(at, _)| now < *at + FAILURE_WINDOW);
             !attempts.is_empty()
         });
         if all.len() >= ADDRESSES_MAX && !all.contains_key(&client) {
-            return false;
+            let oldest = all.iter().min_by_key(|(_, attempts)| attempts.last());
+            if let Some(address) = oldest.map(|(address, _)| *address) {
+                all.remove(&address);
+            }
         }
         let attempts = all.entry(client).or_default();
         let of_user = attempts.iter().filter(|(_, name)| name == user).count();
@@ -64,7 +67,7 @@ impl SignInAttempts {
     }
 
     fn succeeded(&self, client: IpAddr, user: &str) {
-        if let Some(attempts) = lock(&self.0).get_mut(&client) {
+        if let Some(attempts) = lock(&self.0).get_mut(&limit_key(client)) {
             attempts.retain(|(_, name)| name != user);
         }
     }
@@ -275,5 +278,19 @@ mod tests {
             Some("alice1")
         );
         assert_eq!(subject("opaque"), None);
+    }
+
+    #[test]
+    fn full_table_evicts_the_oldest_address() {
+        let (attempts, start) = (SignInAttempts::default(), Instant::now());
+        let address = |index: usize| IpAddr::from(u32::try_from(index).unwrap().to_be_bytes());
+        let later = start + Duration::from_secs(1);
+        lock(&attempts.0).extend((0..ADDRESSES_MAX).map(|index| {
+            let at = if index == 7 { start } else { later };
+            (address(index), vec![(at, String::new())])
+        }));
+        assert!(attempts.admit(address(ADDRESSES_MAX), "admin", later));
+        let all = lock(&attempts.0);
+        assert!(all.len() == ADDRESSES_MAX && !all.contains_key(&address(7)));
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use maud::{Markup, html};
-use tailwater_client::{Cluster, Consumer, Topic};
+use tailwater_client::{Cluster, Topic};
 
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
@@ -53,6 +53,9 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
     };
     let body = html! {
         (controls(&cluster, &cx.location))
+        @if cx.location.get("match") == Some("regex") {
+            p.muted { "A regex is matched against the first " (filter::REGEX_BYTES_MAX >> 10) " KiB of each message: its key, headers and value, in that order." }
+        }
         section.card { (or_problem(results)) }
         (form::dialog(&cx.session, "produce", &format!("Produce to {name}"), &fields))
     };
@@ -133,8 +136,8 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         cx.location.required_number("partition")?,
         cx.location.required_number("offset")?,
     );
-    let _permit = cx.console.scans.acquire().await;
-    let mut consumer = Consumer::new(cx.console.connect(&cx.session).await?.client);
+    let _permits = cx.console.admit_scan(&cx.session).await?;
+    let mut consumer = cx.console.consumer(&cx.session).await?;
     consumer.reset = Some(tailwater_client::OffsetQuery::Latest);
     consumer.assign(&topic.name, partition, offset);
     let fetched = Box::pin(consumer.poll(Duration::ZERO)).await?;

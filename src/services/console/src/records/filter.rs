@@ -15,14 +15,19 @@ pub(crate) const MODES: [(&str, &str); 3] = [
 
 const FILTER_BYTES_MAX: usize = 500;
 const COMPILED_BYTES_MAX: usize = 256 << 10;
+/// The bytes of a record that a regex sees. A match cannot be interrupted, and may take thousands of steps per byte.
+pub(crate) const REGEX_BYTES_MAX: usize = 64 << 10;
 /// Larger values never match a JSON filter, because parsed JSON takes many times its size in memory.
 const JSON_BYTES_MAX: usize = 1 << 20;
 
 /// A condition on a record.
 pub(crate) enum Filter {
     All,
-    /// Matches the key, the value or a header.
-    Pattern(Regex),
+    /// Matches the key, a header or the value, within the first `bytes_max` bytes of them all.
+    Pattern {
+        regex: Regex,
+        bytes_max: usize,
+    },
     /// Compares the field at a JSON pointer with a string, or with the JSON text of any other value.
     Field {
         pointer: String,
@@ -40,17 +45,17 @@ impl Filter {
                 "The filter is longer than {FILTER_BYTES_MAX} bytes."
             )));
         }
-        let compile = |pattern: &str, ignores_case| {
+        let compile = |pattern: &str, ignores_case, bytes_max| {
             let built = RegexBuilder::new(pattern)
                 .case_insensitive(ignores_case)
                 .size_limit(COMPILED_BYTES_MAX)
                 .build();
             built
-                .map(Self::Pattern)
+                .map(|regex| Self::Pattern { regex, bytes_max })
                 .map_err(|error| ConsoleError::Invalid(error.to_string()))
         };
         match location.get("match") {
-            Some("regex") => compile(text, false),
+            Some("regex") => compile(text, false, REGEX_BYTES_MAX),
             Some("json") => {
                 let invalid = || {
                     ConsoleError::Invalid(
@@ -68,24 +73,27 @@ impl Filter {
                     expected: expected.trim().trim_matches('"').to_owned(),
                 })
             }
-            _ => compile(&regex::escape(text), true),
+            _ => compile(&regex::escape(text), true, usize::MAX),
         }
     }
 
     pub(crate) fn matches(&self, record: &Record) -> bool {
         match self {
             Self::All => true,
-            Self::Pattern(regex) => {
+            Self::Pattern { regex, bytes_max } => {
                 let headers = record
                     .headers
                     .iter()
                     .flat_map(|header| std::iter::once(&header.key).chain(&header.value));
-                record
-                    .key
-                    .iter()
-                    .chain(&record.value)
-                    .chain(headers)
-                    .any(|bytes| regex.is_match(bytes))
+                let mut left = *bytes_max;
+                let fields = record.key.iter().chain(headers).chain(&record.value);
+                let mut prefixes = fields.map_while(|bytes| {
+                    let prefix = &bytes[..bytes.len().min(left)];
+                    // Empty headers take time too.
+                    left = left.checked_sub(prefix.len().max(1))?;
+                    Some(prefix)
+                });
+                prefixes.any(|bytes| regex.is_match(bytes))
             }
             Self::Field { pointer, expected } => {
                 let value = record
@@ -147,5 +155,21 @@ mod tests {
         ] {
             assert_eq!(matches(mode, filter), None, "{filter}");
         }
+    }
+
+    #[test]
+    fn regex_sees_only_the_start_of_a_record() {
+        let finds = |mode: &str, key_bytes: usize| {
+            let record = Record {
+                key: Some(vec![b'a'; key_bytes].into()),
+                value: Some("ax".into()),
+                ..Record::default()
+            };
+            let location = Location::new("/").with("match", mode).with("filter", "x");
+            Filter::of(&location).unwrap().matches(&record)
+        };
+        assert!(finds("regex", REGEX_BYTES_MAX - 2));
+        assert!(!finds("regex", REGEX_BYTES_MAX - 1));
+        assert!(finds("text", REGEX_BYTES_MAX));
     }
 }

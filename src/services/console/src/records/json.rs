@@ -1,19 +1,22 @@
 //! Indents and highlights JSON. It works on the text, so key order, duplicate keys and number precision are preserved.
 
-use maud::{Markup, html};
+use maud::{Markup, PreEscaped, html};
 
 use super::render::visible;
 
 /// Deeper levels are not indented further, which limits the size of the output.
 const INDENT_LEVELS_MAX: usize = 16;
+/// The HTML may be this many times as large as the text, plus an allowance for the markup of small documents.
+const GROWTH_MAX: usize = 4;
+const ALLOWANCE_BYTES: usize = 16 << 10;
 
-/// Returns the formatted text, or `None` if it is not a JSON object or array.
+/// Returns the formatted text, or `None` if it is not a JSON object or array, or would become too large.
 pub(super) fn format(text: &str) -> Option<Markup> {
     if !text.trim_start().starts_with(['{', '[']) {
         return None;
     }
     serde_json::from_str::<serde::de::IgnoredAny>(text).ok()?;
-    let mut pieces: Vec<(Option<&str>, String)> = Vec::new();
+    let (mut out, bytes_max) = (String::new(), text.len() * GROWTH_MAX + ALLOWANCE_BYTES);
     let (mut rest, mut depth) = (text.trim_start(), 0_usize);
     let line = |depth: usize| format!("\n{}", "  ".repeat(depth.min(INDENT_LEVELS_MAX)));
     let mut is_after_opening = false;
@@ -21,7 +24,7 @@ pub(super) fn format(text: &str) -> Option<Markup> {
         let (token, after) = rest.split_at(token_length(rest));
         rest = after.trim_start();
         let is_opening = matches!(token, "{" | "[");
-        pieces.push(match token {
+        let (class, piece) = match token {
             _ if is_opening => {
                 depth += 1;
                 (
@@ -49,12 +52,16 @@ pub(super) fn format(text: &str) -> Option<Markup> {
             _ if rest.starts_with(':') => (Some("key"), visible(token)),
             _ if token.starts_with('"') => (Some("string"), visible(token)),
             _ => (Some("literal"), token.to_owned()),
-        });
+        };
+        let piece =
+            html! { @if let Some(class) = class { span.(class) { (piece) } } @else { (piece) } };
+        out.push_str(&piece.into_string());
+        if out.len() > bytes_max {
+            return None;
+        }
         is_after_opening = is_opening;
     }
-    Some(
-        html! { @for (class, text) in pieces { @if let Some(class) = class { span.(class) { (text) } } @else { (text) } } },
-    )
+    Some(PreEscaped(out))
 }
 
 /// Returns the length of the first token of valid JSON.
@@ -92,13 +99,13 @@ mod tests {
     }
 
     #[test]
-    fn rejects_other_text_and_limits_indentation() {
+    fn rejects_other_text_and_excessive_growth() {
         assert!(
             ["", "1", "{", "[\"a]", "[]]"]
                 .into_iter()
                 .all(|text| format(text).is_none())
         );
         let deep = "[".repeat(10_000) + &"]".repeat(10_000);
-        assert!(format(&deep).unwrap().into_string().len() < deep.len() * 40);
+        assert!(format(&deep).is_none());
     }
 }

@@ -68,8 +68,8 @@ struct Scanner {
 pub(crate) async fn scan(cx: &mut Context, topic: &Topic) -> Result<ScanResult> {
     let filter = Filter::of(&cx.location)?;
     let (partitions, is_backward) = starting_positions(cx, topic).await?;
-    let _permit = cx.console.scans.acquire().await;
-    let mut consumer = Consumer::new(cx.console.connect(&cx.session).await?.client);
+    let _permits = cx.console.admit_scan(&cx.session).await?;
+    let mut consumer = cx.console.consumer(&cx.session).await?;
     consumer.reset = Some(OffsetQuery::Earliest);
     let deadline = Instant::now() + SCAN_TIME_MAX;
     let indexes: Vec<i32> = partitions.keys().copied().collect();

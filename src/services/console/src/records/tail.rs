@@ -11,21 +11,22 @@ use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use tailwater_client::{Consumer, Fetched, OffsetQuery, Tokio};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
 use super::filter::Filter;
 use super::{cursor_of, encode_cursor, render, selected_partitions};
-use crate::context::Console;
+use crate::context::{Console, UserPermit};
 use crate::error::{ConsoleError, Result};
 use crate::kafka;
 use crate::location::Location;
 use crate::session::Session;
 
 const STREAM_TIME_MAX: Duration = Duration::from_secs(45);
-const POLL_WAIT: Duration = Duration::from_secs(1);
+/// The pause before each poll, and the longer one after a poll without records.
 const POLL_PAUSE: Duration = Duration::from_millis(200);
+const IDLE_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum records per event, and time to filter them. The others are skipped, and the browser is told how many.
 const EVENT_RECORDS_MAX: usize = 50;
 const FILTER_TIME_MAX: Duration = Duration::from_millis(200);
@@ -35,7 +36,9 @@ struct Tail {
     filter: Filter,
     session: Arc<Session>,
     ends: Instant,
-    _permits: [OwnedSemaphorePermit; 2],
+    pause: Duration,
+    polls: Arc<Semaphore>,
+    _permit: UserPermit,
 }
 
 pub(crate) async fn start(
@@ -44,21 +47,16 @@ pub(crate) async fn start(
     location: &Location,
 ) -> Result<Response> {
     console.check_shows_messages()?;
-    let [own, shared] = [&session.tails, &console.tails].map(|tails| {
-        Arc::clone(tails)
-            .try_acquire_owned()
-            .map_err(|_| ConsoleError::Busy("live tails"))
-    });
-    let permits = [own?, shared?];
+    let permit = console.tails.try_acquire(session.user.clone());
+    let permit = permit.ok_or(ConsoleError::Busy("live tails"))?;
     let (filter, cursor) = (
         Filter::of(location)?,
         cursor_of(location)?.unwrap_or_default(),
     );
-    let mut client = console.connect(session).await?.client;
-    let topic = kafka::topic(&mut client, location.required("topic")?).await?;
+    let mut consumer = console.consumer(session).await?;
+    let topic = kafka::topic(consumer.client(), location.required("topic")?).await?;
     let selected = selected_partitions(&topic, location)?;
-    let ends = kafka::offsets(&mut client, &selected, OffsetQuery::Latest).await?;
-    let mut consumer = Consumer::new(client);
+    let ends = kafka::offsets(consumer.client(), &selected, OffsetQuery::Latest).await?;
     consumer.reset = Some(OffsetQuery::Latest);
     for ((topic, partition), end) in ends {
         consumer.assign(
@@ -72,7 +70,9 @@ pub(crate) async fn start(
         filter,
         session: Arc::clone(session),
         ends: Instant::now() + STREAM_TIME_MAX,
-        _permits: permits,
+        pause: POLL_PAUSE,
+        polls: Arc::clone(&console.tail_polls),
+        _permit: permit,
     };
     let events = stream::unfold(Box::new(tail), |mut tail| async move {
         let event = Box::pin(tail.next_event()).await?;
@@ -95,12 +95,23 @@ fn problem(error: &ConsoleError) -> Event {
 
 impl Tail {
     async fn next_event(&mut self) -> Option<Event> {
-        if Instant::now() >= self.ends || self.session.tails.is_closed() {
+        if Instant::now() >= self.ends || self.session.has_ended() {
             return None;
         }
-        sleep(POLL_PAUSE).await;
-        Some(match self.consumer.poll(POLL_WAIT).await {
-            Ok(fetched) => block_in_place(|| self.event_of(&fetched)),
+        sleep(self.pause).await;
+        // The fetch does not wait for records, so that an idle tail does not hold the permit.
+        let _permit = Arc::clone(&self.polls).acquire_owned().await.ok()?;
+        let polled = self.consumer.poll(Duration::ZERO).await;
+        self.consumer.release_buffers();
+        Some(match polled {
+            Ok(fetched) => {
+                self.pause = if fetched.is_empty() {
+                    IDLE_PAUSE
+                } else {
+                    POLL_PAUSE
+                };
+                block_in_place(|| self.event_of(&fetched))
+            }
             Err(error) => {
                 self.ends = Instant::now();
                 problem(&error.into())
