@@ -1,6 +1,6 @@
 //! The broker's part of the metrics: client traffic per topic, log sizes and offsets, and the inputs of consumer lag.
 //!
-//! Only [`TopicTraffic`] is updated on the request path. Everything else is read on demand, in slices that yield.
+//! Only `TopicTraffic` is updated on the request path. Everything else is read on demand, in slices that yield.
 
 mod lag;
 mod traffic;
