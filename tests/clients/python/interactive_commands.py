@@ -77,7 +77,7 @@ def progress(cli):
         lines, fifo = Path(work) / "lines", Path(work) / "fifo"
         lines.write_text("line\n" * 1000)
         os.mkfifo(fifo)
-        cli.run("produce", "slow", "--file", lines, says="^$")
+        cli.run("produce", "slow", "--file", lines, says="^1000 records written to slow$")
         slow = {
             r"producing .* [1-9]\d*/1,000 records, ETA": ["produce", "slow", "x", "-n", 1000, "--rate", 5],
             r"producing .* [1-9]\d* B/4.88 KiB": ["produce", "slow", "--file", lines, "--rate", 5],
