@@ -34,6 +34,8 @@ const ACCEPTED_MAX: usize = 16;
 pub(crate) struct Listener {
     local: SocketAddr,
     accepted: Rc<AcceptedQueue>,
+    /// A second descriptor of the listening socket.
+    socket: OwnedFd,
     /// The task that accepts connections while the listener exists.
     _acceptor: TaskHandle<Result<(), TaskPanicked>>,
 }
@@ -51,13 +53,15 @@ impl Listener {
     pub(crate) fn bind(addr: SocketAddr) -> io::Result<Listener> {
         // glommio's own bind is not used, because it sets SO_REUSEPORT.
         let (socket, local) = sockets::listen(addr, SocketFlags::empty())?;
+        let duplicate = socket.try_clone()?;
         // SAFETY: the descriptor is a listening TCP socket, and its ownership is transferred here.
-        let listener = unsafe { TcpListener::from_raw_fd(socket.into_raw_fd()) };
+        let listener = unsafe { TcpListener::from_raw_fd(duplicate.into_raw_fd()) };
         let accepted = Rc::new(AcceptedQueue::default());
-        let acceptor = accept_all(listener, Rc::clone(&accepted));
+        let acceptor = accept_all(Rc::new(listener), Rc::clone(&accepted));
         Ok(Listener {
             local,
             accepted,
+            socket,
             _acceptor: Shard::current().spawn("accept", CatchPanic::new("accept", acceptor)),
         })
     }
@@ -79,13 +83,26 @@ impl Listener {
     }
 }
 
+impl Drop for Listener {
+    fn drop(&mut self) {
+        // This makes a pending accept fail.
+        let _closed = rustix::net::shutdown(&self.socket, Shutdown::Both);
+    }
+}
+
 /// Accepts connections in a loop. Errors are queued like sockets.
-async fn accept_all(listener: TcpListener, accepted: Rc<AcceptedQueue>) {
+async fn accept_all(listener: Rc<TcpListener>, accepted: Rc<AcceptedQueue>) {
+    let shard = Shard::current();
     loop {
         while accepted.queue.borrow().len() >= ACCEPTED_MAX {
             accepted.emptied.notified().await;
         }
-        let next = accept_one(&listener).await;
+        let accept = accept_one(Rc::clone(&listener));
+        // The process of an embedded shard continues, so even the last accept must close its socket.
+        let next = match shard.inner.is_embedded {
+            true => shard.file_operation(accept).await,
+            false => accept.await,
+        };
         let failed = next.is_err();
         accepted.queue.borrow_mut().push_back(next);
         accepted.filled.notify_one();
@@ -96,7 +113,7 @@ async fn accept_all(listener: TcpListener, accepted: Rc<AcceptedQueue>) {
     }
 }
 
-async fn accept_one(listener: &TcpListener) -> io::Result<Accepted> {
+async fn accept_one(listener: Rc<TcpListener>) -> io::Result<Accepted> {
     let accepted = listener.shared_accept().await?;
     // glommio's accepted socket neither closes on drop nor exposes its descriptor until it is bound to an executor.
     let bound = accepted.bind_to_executor();
