@@ -1,30 +1,44 @@
-"""The cases of tests/clients/console. They share one broker, which enforces ACLs on its SASL listener."""
+"""The cases of tests/clients/console. Most share one broker, which enforces ACLs on its SASL listener."""
+import base64
 import contextlib
 import html
 import http.client
+import json
+import os
 import re
 import signal
+import socket
+import ssl
+import struct
 import subprocess
+import tempfile
+import time
 from pathlib import Path
 from urllib.parse import urlencode
 
 import brokers
 from browser import Browser
 from cli import BINARY, Cli
+from security_cases.sasl import CREATE_TOPICS, Connection, array, string
 from waiting import wait_until
 
 MARKUP = "<img id=injected src=x>"
 
 
 class Visitor:
-    """An HTTP client with a cookie, which follows no redirects."""
+    """An HTTP client with a cookie, which follows no redirects. With `ca`, it uses HTTPS."""
 
-    def __init__(self, address):
+    def __init__(self, address, ca=None):
         self.address, self.cookie = address, ""
+        self.tls = ca and ssl.create_default_context(cafile=ca)
+        self.origin = f"{'https' if ca else 'http'}://{address}"
 
     def send(self, path, fields=None, **headers):
-        connection = http.client.HTTPConnection(self.address, timeout=60)
-        headers = {"Cookie": self.cookie, "Origin": f"http://{self.address}", **headers}
+        if self.tls:
+            connection = http.client.HTTPSConnection(self.address, timeout=60, context=self.tls)
+        else:
+            connection = http.client.HTTPConnection(self.address, timeout=60)
+        headers = {"Cookie": self.cookie, "Origin": self.origin, **headers}
         connection.request("GET" if fields is None else "POST", path, urlencode(fields or {}), headers)
         return connection.getresponse()
 
@@ -35,8 +49,8 @@ class Visitor:
         assert status in (None, response.status), (path, response.status, body)
         return body
 
-    def sign_in(self, user, status=303, password="secret"):
-        self.get("/sign-in", status, {"mechanism": "SCRAM-SHA-512", "user": user, "password": password})
+    def sign_in(self, user, status=303, password="secret", mechanism="SCRAM-SHA-512", token=""):
+        self.get("/sign-in", status, {"mechanism": mechanism, "user": user, "password": password, "token": token})
         self.cookie = self.headers.get("Set-Cookie", "").partition(";")[0]
         return self
 
@@ -107,6 +121,31 @@ class Site:
     def visit(self, path):
         return self.browser.open(f"http://{self.open.address}{path}")
 
+    def screenshot(self, name):
+        for theme in ("light", "dark") if self.screenshots else ():
+            self.browser.evaluate(f"document.documentElement.dataset.theme = '{theme}'")
+            self.browser.screenshot(self.screenshots / f"{name}-{theme}.png")
+
+
+@contextlib.contextmanager
+def own_broker(work, *flags):
+    """Runs another Tailwater with the console as its service. Yields the console's and the broker's address."""
+    console = f"127.0.0.1:{brokers.free_port()}"
+    process, address = brokers.start_ours(work, ["--shards", "1", "--wal-size", "32MiB", "--services", "console", "--console", console, *flags])
+    try:
+        brokers.wait_port(process, console)
+        yield console, address
+    finally:
+        process.terminate()
+        process.wait()
+
+
+def audited_topics(log):
+    """Returns the user who created each topic, according to the broker's audit log."""
+    entries = [json.loads(line) for line in log.read_text().split("\n")[:-1]]
+    created = [entry for entry in entries if entry["message"] == "change" and entry["api"]["operation"] == "CreateTopics"]
+    return {entry["resources"][0]["name"]: entry["actor"]["user"]["name"] for entry in created}
+
 
 def every_page_renders(site):
     latency = "Waiting for the disk to make the write durable" if site.admin else "started without an admin address"
@@ -128,9 +167,7 @@ def every_page_renders(site):
         ("missing", "/topic?name=missing", "Not found"),
     ):
         assert text in site.visit(path), (path, site.browser.text())
-        for theme in ("light", "dark") if site.screenshots else ():
-            site.browser.evaluate(f"document.documentElement.dataset.theme = '{theme}'")
-            site.browser.screenshot(site.screenshots / f"{name}-{theme}.png")
+        site.screenshot(name)
     if site.admin:
         site.visit("/latency?api=Produce")
         site.browser.evaluate("document.querySelector('.heat-map a').dispatchEvent(new MouseEvent('click'))")
@@ -232,6 +269,7 @@ def broker_authorizes_each_user(site):
     assert "Sign in" in browser.open(f"http://{site.secured}/topics")
     browser.submit("form", mechanism="SCRAM-SHA-512", user="alice", password="wrong")
     browser.wait_for("rejected these credentials")
+    site.screenshot("sign-in")
     browser.submit("form", password="secret")
     browser.wait_for("There are no topics that you may see")
     assert browser.evaluate("document.cookie") == ""
@@ -264,6 +302,114 @@ def password_guessing_is_limited(site):
     Visitor(site.secured).sign_in("bob", 429)
 
 
+def plain_and_bearer_users_are_audited(site):
+    def token(user, lifetime_s):
+        now = int(time.time())
+        parts = ({"alg": "none"}, {"sub": user, "iat": now - 7200, "exp": now + lifetime_s})
+        return "".join(base64.urlsafe_b64encode(json.dumps(part).encode()).decode().rstrip("=") + "." for part in parts)
+
+    with tempfile.TemporaryDirectory() as work:
+        audit, password = Path(work) / "audit", Path(work) / "password"
+        password.write_text("secret")
+        handler = "org.apache.kafka.common.security.oauthbearer.internals.unsecured.OAuthBearerUnsecuredValidatorCallbackHandler"
+        settings = [f"listeners=SASL_PLAINTEXT://127.0.0.1:{brokers.free_port()}", "sasl.enabled.mechanisms=PLAIN,OAUTHBEARER"]
+        settings.append(f"listener.name.sasl_plaintext.oauthbearer.sasl.server.callback.handler.class={handler}")
+        flags = ["--audit-log", audit, "--first-user", f"carol={password}", *(word for line in settings for word in ("--set", line))]
+        with own_broker(work, *map(str, flags)) as (console, _):
+            Visitor(console).sign_in("carol", 401, "wrong", "PLAIN")
+            Visitor(console).sign_in("carol", mechanism="PLAIN").change("create-topic", topic="by-plain")
+            Visitor(console).sign_in("", 401, mechanism="OAUTHBEARER", token=token("dave", -3600))
+            Visitor(console).sign_in("", mechanism="OAUTHBEARER", token=token("dave", 3600)).change("create-topic", topic="by-bearer")
+            wait_until("both changes are audited", lambda: len(audited_topics(audit)) == 2)
+            assert audited_topics(audit) == {"by-plain": "carol", "by-bearer": "dave"}, audited_topics(audit)
+
+
+def secure_broker_serves_the_console_over_https(site):
+    with tempfile.TemporaryDirectory() as work:
+        audit, secure = Path(work) / "audit", Path(work) / "ours" / "secure"
+        flags = ["--secure", "--audit-log", audit, "--console-tls-cert", secure / "server.pem", "--console-tls-key", secure / "server-key.pem"]
+        with own_broker(work, *map(str, flags)) as (console, _):
+            admin = Visitor(console, secure / "ca.pem")
+            admin.get("/topics", 303)
+            admin.sign_in("admin", 401, "wrong")
+            admin.sign_in("admin", password=(secure / "admin.password").read_text().strip())
+            assert "; Secure" in admin.headers["Set-Cookie"]
+            admin.change("create-topic", topic="over-tls")
+            admin.shows("/topics", "over-tls")
+            assert wait_until("the change is audited", lambda: audited_topics(audit)) == {"over-tls": "admin"}
+
+
+def stalled_browsers_do_not_block_others(site):
+    def produce(marker):
+        # A quote is escaped as six bytes, so a page or a tail's update has 4.8 MB, more than a socket buffers by default.
+        quotes = '"' * 8000
+        lines = f"{quotes} {quotes}\n" * 49 + f"{quotes} {marker}\n"
+        site.cli.run("produce", "large", "-f", "%k %v", stdin=lines.encode())
+
+    def request_without_reading(path):
+        host, port = site.open.address.split(":")
+        connection = connections.enter_context(socket.socket())
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        connection.settimeout(60)
+        connection.connect((host, int(port)))
+        connection.sendall(f"GET {path} HTTP/1.1\r\nHost: {site.open.address}\r\n\r\n".encode())
+        assert connection.recv(12, socket.MSG_PEEK) == b"HTTP/1.1 200", path
+
+    site.create("large", 1)
+    produce("first")
+    assert len(site.open.get("/messages?topic=large")) > 4 << 20
+    with contextlib.ExitStack() as connections:
+        # More than the limits on concurrent scans (12) and on tails that decode at once (2).
+        for path in ["/messages?topic=large"] * 13 + ["/messages/tail?topic=large"] * 3:
+            request_without_reading(path)
+        tail = connections.enter_context(site.open.send("/messages/tail?topic=large"))
+        assert tail.readline().startswith(b"id:")
+        for update in range(4):
+            produce(f"update-{update}")
+            assert any(f"update-{update}".encode() in line for line in tail)
+        site.open.change("produce", topic="large", value="from-the-console")
+        assert "from-the-console" in site.open.get("/messages?topic=large")
+        assert "orders" in site.visit("/topics")
+
+
+def ten_thousand_topics_are_searched_and_sorted(site):
+    def names(query):
+        began, page = time.monotonic(), visitor.get(f"/topics?{query}")
+        print(f"  /topics?{query} took {time.monotonic() - began:.2f} s")
+        return re.findall(r">(t\d{4})</a>", page)
+
+    with tempfile.TemporaryDirectory() as work, own_broker(work, "--admin", f"127.0.0.1:{brokers.free_port()}") as (console, address):
+        visitor, topics = Visitor(console), [f"t{index:04}" for index in range(10_000)]
+        with Connection(address) as admin:
+            for first in range(0, len(topics), 1000):
+                entries = [string(name) + struct.pack(">ihii", 1, 1, 0, 0) for name in topics[first : first + 1000]]
+                admin.call(CREATE_TOPICS, 2, array(entries) + struct.pack(">i?", 60_000, False))
+        Cli("broker", address, work).run("produce", "t7777", stdin=b"record\n")
+        assert names("") == topics[:50]
+        assert names("topics.page=200") == topics[-50:]
+        assert names("topics.sort=-Topic") == topics[:-51:-1]
+        assert names("topics.sort=-Messages")[0] == "t7777"
+        assert names("topics.q=t432") == topics[4320:4330]
+        assert "of 10,000" in site.browser.open(f"{visitor.origin}/topics")
+        site.browser.evaluate("{ const q = document.querySelector('[type=search]'); q.value = 't9876'; q.dispatchEvent(new Event('input', {bubbles: true})) }")
+        site.browser.wait_for("t9876", "[data-rows]")
+        site.visit("/topics")
+
+
+def hung_broker_gives_an_error_page_until_it_resumes(site):
+    site.visit("/topics")
+    site.broker.send_signal(signal.SIGSTOP)
+    try:
+        # The signal is asynchronous. If the broker still serves the metadata, the page shows it without offsets.
+        os.waitpid(site.broker.pid, os.WUNTRACED)
+        assert "Cannot reach the cluster" in site.open.get("/topics", 502)
+        site.browser.wait_for("Cannot reach the cluster")
+    finally:
+        site.broker.send_signal(signal.SIGCONT)
+    site.open.shows("/topics", "orders")
+    site.browser.wait_for("orders")
+
+
 def dead_broker_gives_an_error_page(site):
     site.visit("/topics")
     site.broker.send_signal(signal.SIGKILL)
@@ -281,5 +427,12 @@ CASES = [
     forged_requests_are_rejected,
     broker_authorizes_each_user,
     password_guessing_is_limited,
+    plain_and_bearer_users_are_audited,
+    secure_broker_serves_the_console_over_https,
+    stalled_browsers_do_not_block_others,
+    ten_thousand_topics_are_searched_and_sorted,
+    hung_broker_gives_an_error_page_until_it_resumes,
     dead_broker_gives_an_error_page,
 ]
+# These take more than about three seconds, and run only with --long.
+LONG_CASES = {stalled_browsers_do_not_block_others, ten_thousand_topics_are_searched_and_sorted, hung_broker_gives_an_error_page_until_it_resumes}
