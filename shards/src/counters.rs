@@ -111,6 +111,8 @@ counters! {
     /// Client requests for records, offsets or groups that were forwarded to another shard. Excludes metadata and
     /// follow-up messages.
     CrossShardRequests => "cross_shard_requests",
+    /// Requests and replies sent to other shards, for any purpose.
+    MeshMessages => "mesh_messages",
     /// Record bytes sent to followers.
     ReplicationBytesOut => "replication_bytes_out",
     /// Record bytes fetched from leaders and appended.

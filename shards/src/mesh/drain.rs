@@ -10,8 +10,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::busy_poll::BusyPoll;
-use super::endpoint::Endpoint;
-use crate::{now, task};
+use super::endpoint::{Endpoint, Peer};
+use crate::{ShardId, now, task};
 
 /// The maximum number of messages handled from one peer before moving to the next.
 const MESSAGES_PER_PEER: usize = 32;
@@ -27,6 +27,9 @@ const POLL_MAX: Duration = Duration::from_micros(250);
 pub(super) struct Drain<Q: 'static, A: 'static> {
     endpoint: Rc<Endpoint<Q, A>>,
     busy_poll: BusyPoll,
+    /// The sender of the latest message. It stays active while its ring is empty, so that two shards that exchange
+    /// messages do not write to each other's inboxes.
+    last_sender: Option<ShardId>,
 }
 
 impl<Q, A> Drain<Q, A> {
@@ -35,39 +38,45 @@ impl<Q, A> Drain<Q, A> {
         Drain {
             endpoint,
             busy_poll: BusyPoll::for_current_thread(),
+            last_sender: None,
         }
     }
 
-    /// Handles a limited number of messages from each peer, normally at least one. Returns the number handled.
-    fn drain_round(&self) -> usize {
+    /// Handles a limited number of messages from each active peer. Returns the number handled.
+    fn drain_round(&mut self) -> usize {
         let mut handled = 0;
-        let peers = self.endpoint.peers();
-        let share = POLL_MAX / u32::try_from(peers.len().max(1)).unwrap_or(u32::MAX);
-        for peer in peers {
-            let began = now();
-            for _ in 0..MESSAGES_PER_PEER {
-                if now() - began >= share {
-                    break;
-                }
-                let Some(message) = peer.link.pop() else {
-                    break;
-                };
-                self.endpoint.handle(peer, message);
-                handled += 1;
+        for peer in self.endpoint.active_peers() {
+            let sender = peer.link.peer;
+            if peer.has_work() {
+                handled += self.drain_peer(peer);
+                self.last_sender = Some(sender);
+            } else if self.last_sender != Some(sender) {
+                self.endpoint.inbox().deactivate(sender, || peer.has_work());
             }
-            if peer.link.is_finished() {
-                self.endpoint.disconnect(peer);
+        }
+        handled
+    }
+
+    /// Handles messages from `peer` for its share of [`POLL_MAX`], and at least one. Returns the number handled.
+    fn drain_peer(&self, peer: &Peer<Q, A>) -> usize {
+        let until = now() + POLL_MAX / self.endpoint.inbox().active_count().max(1);
+        let mut handled = 0;
+        while let Some(message) = peer.link.pop() {
+            self.endpoint.handle(peer, message);
+            handled += 1;
+            if handled == MESSAGES_PER_PEER || now() >= until {
+                break;
             }
+        }
+        if peer.link.is_finished() {
+            self.endpoint.disconnect(peer);
         }
         handled
     }
 
     /// Returns whether all inbound rings are empty and no peer disconnect is pending.
     fn is_idle(&self) -> bool {
-        let mut peers = self.endpoint.peers().iter();
-        peers.all(|peer| {
-            peer.link.is_empty() && (peer.is_disconnected() || !peer.link.is_finished())
-        })
+        !self.endpoint.active_peers().any(Peer::has_work)
     }
 
     /// Busy-polls or prepares to sleep after finding no messages. Returns false if a message has arrived meanwhile.

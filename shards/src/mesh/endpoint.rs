@@ -12,10 +12,12 @@ use std::task::{Context, Poll, Waker};
 use futures_util::future::LocalBoxFuture;
 
 use super::credits::Credits;
-use super::link::{Link, Links, Message, SharedWakeCell};
+use super::inbox::Inbox;
+use super::link::{Link, Links, Message};
 use super::reply::{MeshClosed, PendingReply, Replies, ReplySlot};
+use super::sync::Arc;
 use super::wake_cell::WakeCell;
-use crate::{ShardId, spawn, task};
+use crate::{Counter, ShardId, count, spawn, task};
 
 /// The name of the tasks that finish requests whose handler did not reply immediately.
 const TASK_NAME: &str = "mesh request";
@@ -38,6 +40,8 @@ pub struct MeshStats {
     /// Number of requests that had to wait for a flow-control credit, because too many were in flight to the same
     /// shard.
     pub credit_waits: u64,
+    /// Number of times that an inbound ring was polled for messages.
+    pub ring_polls: u64,
 }
 
 type Handler<Q, A> = Rc<dyn Fn(ShardId, Q) -> MeshReply<A>>;
@@ -46,13 +50,14 @@ type Handler<Q, A> = Rc<dyn Fn(ShardId, Q) -> MeshReply<A>>;
 pub(super) struct Endpoint<Q, A> {
     pub(super) me: ShardId,
     peers: Vec<Peer<Q, A>>,
-    wake_cell: SharedWakeCell,
+    inbox: Arc<Inbox>,
     replies: Rc<Replies<A>>,
     handler: RefCell<Option<Handler<Q, A>>>,
     /// Requests that arrived before a handler was set. Bounded by the peers' limits on in-flight requests.
     early_requests: RefCell<VecDeque<(ShardId, ReplySlot, Q)>>,
     messages_sent: Cell<u64>,
     wakes: Cell<u64>,
+    ring_polls: Cell<u64>,
     closed: Cell<bool>,
 }
 
@@ -62,9 +67,9 @@ pub(super) struct Peer<Q, A> {
 }
 
 impl<Q, A> Peer<Q, A> {
-    /// Returns whether the peer's disconnect has been processed.
-    pub(super) fn is_disconnected(&self) -> bool {
-        self.credits.is_closed()
+    /// Returns whether the peer has sent a message, or has left the mesh and is yet to be disconnected.
+    pub(super) fn has_work(&self) -> bool {
+        !self.link.is_empty() || (self.link.is_finished() && !self.credits.is_closed())
     }
 }
 
@@ -77,18 +82,27 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         Endpoint {
             me,
             peers: links.links.into_iter().map(peer).collect(),
-            wake_cell: links.wake_cell,
+            inbox: links.inbox,
             replies: Replies::new(),
             handler: RefCell::new(None),
             early_requests: RefCell::new(VecDeque::new()),
             messages_sent: Cell::new(0),
             wakes: Cell::new(0),
+            ring_polls: Cell::new(0),
             closed: Cell::new(false),
         }
     }
 
-    pub(super) fn peers(&self) -> &[Peer<Q, A>] {
-        &self.peers
+    /// Returns the peers whose inbound rings must be polled, in shard order.
+    pub(super) fn active_peers(&self) -> impl Iterator<Item = &Peer<Q, A>> {
+        self.inbox.active_senders().map(|sender| {
+            self.ring_polls.set(self.ring_polls.get() + 1);
+            self.peer(sender).expect("a shard has no ring to itself")
+        })
+    }
+
+    pub(super) fn inbox(&self) -> &Inbox {
+        &self.inbox
     }
 
     pub(super) fn shards(&self) -> u16 {
@@ -96,7 +110,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
     }
 
     pub(super) fn wake_cell(&self) -> &WakeCell {
-        &self.wake_cell
+        &self.inbox.wake_cell
     }
 
     pub(super) fn is_closed(&self) -> bool {
@@ -114,6 +128,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
             messages_sent: self.messages_sent.get(),
             wakes: self.wakes.get(),
             credit_waits: self.peers.iter().map(|peer| peer.credits.waits()).sum(),
+            ring_polls: self.ring_polls.get(),
         }
     }
 
@@ -181,6 +196,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
             return;
         }
         let woke = peer.link.push(message);
+        count(Counter::MeshMessages);
         self.messages_sent.set(self.messages_sent.get() + 1);
         self.wakes.set(self.wakes.get() + u64::from(woke));
     }
@@ -294,7 +310,7 @@ impl<Q: 'static, A: 'static> Endpoint<Q, A> {
         let early_requests = std::mem::take(&mut *self.early_requests.borrow_mut());
         drop((handler, early_requests));
         // SAFETY: the endpoint stays on its shard and is the only sleeper on this wake cell.
-        let drain = unsafe { self.wake_cell.take_waker() };
+        let drain = unsafe { self.wake_cell().take_waker() };
         // Wake the drain task, so that it sees the close.
         if let Some(drain) = drain {
             drain.wake();

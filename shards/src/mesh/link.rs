@@ -1,10 +1,9 @@
-//! A link to one peer shard: an outbound message ring, an inbound message ring, and the `WakeCell` that wakes the peer.
+//! A link to one peer shard: an outbound message ring, an inbound message ring, and the peer's `Inbox`.
 
-use super::cache_line::CacheLine;
+use super::inbox::Inbox;
 use super::reply::ReplySlot;
 use super::ring::{Consumer, Producer, ring};
 use super::sync::Arc;
-use super::wake_cell::WakeCell;
 use crate::ShardId;
 
 /// A ring message: a request from the sending shard, or its reply to one of the receiver's requests.
@@ -15,30 +14,29 @@ pub(super) enum Message<Q, A> {
     NoReply(ReplySlot),
 }
 
-/// A shared handle through which other shards wake a shard's sleeping drain task.
-pub(super) type SharedWakeCell = Arc<CacheLine<WakeCell>>;
-
 /// One shard's side of a link to a peer. Closed when dropped.
 pub(super) struct Link<Q, A> {
+    me: ShardId,
     pub(super) peer: ShardId,
     out: Producer<Message<Q, A>>,
-    inbox: Consumer<Message<Q, A>>,
-    /// The peer's wake cell.
-    wake_cell: SharedWakeCell,
+    inbound: Consumer<Message<Q, A>>,
+    peer_inbox: Arc<Inbox>,
 }
 
 impl<Q, A> Link<Q, A> {
     fn new(
+        me: u16,
         peer: u16,
         out: Producer<Message<Q, A>>,
-        inbox: Consumer<Message<Q, A>>,
-        wake_cell: &SharedWakeCell,
+        inbound: Consumer<Message<Q, A>>,
+        peer_inbox: &Arc<Inbox>,
     ) -> Link<Q, A> {
         Link {
+            me: ShardId(me),
             peer: ShardId(peer),
             out,
-            inbox,
-            wake_cell: Arc::clone(wake_cell),
+            inbound,
+            peer_inbox: Arc::clone(peer_inbox),
         }
     }
 
@@ -48,27 +46,27 @@ impl<Q, A> Link<Q, A> {
         if self.out.push(message).is_err() {
             unreachable!("a credit reserves a slot for a request and one for its reply");
         }
-        self.wake_cell.notify()
+        self.peer_inbox.notify(self.me)
     }
 
     pub(super) fn pop(&self) -> Option<Message<Q, A>> {
-        self.inbox.pop()
+        self.inbound.pop()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.inbox.is_empty()
+        self.inbound.is_empty()
     }
 
     /// Returns whether the peer has closed the link and all its messages have been popped.
     pub(super) fn is_finished(&self) -> bool {
-        self.inbox.is_finished()
+        self.inbound.is_finished()
     }
 
     /// Closes the outbound ring and drops the pending inbound messages. Idempotent.
     pub(super) fn close(&self) {
         self.out.close();
-        self.wake_cell.notify();
-        while let Some(message) = self.inbox.pop() {
+        self.peer_inbox.notify(self.me);
+        while let Some(message) = self.inbound.pop() {
             drop(message);
         }
     }
@@ -80,10 +78,9 @@ impl<Q, A> Drop for Link<Q, A> {
     }
 }
 
-/// One shard's links to its peers, and the `WakeCell` through which they wake it.
+/// One shard's links to its peers, and the `Inbox` through which they notify it.
 pub(super) struct Links<Q, A> {
-    /// The cell through which peers wake this shard.
-    pub(super) wake_cell: SharedWakeCell,
+    pub(super) inbox: Arc<Inbox>,
     /// One link per other shard, in shard order.
     pub(super) links: Vec<Link<Q, A>>,
 }
@@ -91,17 +88,17 @@ pub(super) struct Links<Q, A> {
 /// Links every pair of shards. Each ring holds `requests` requests and as many replies.
 pub(super) fn links<Q, A>(shards: u16, requests: usize) -> Vec<Links<Q, A>> {
     let unlinked = || Links {
-        wake_cell: Arc::new(CacheLine(WakeCell::new())),
+        inbox: Arc::new(Inbox::new(shards)),
         links: Vec::new(),
     };
     let mut all: Vec<Links<Q, A>> = (0..shards).map(|_| unlinked()).collect();
     for high in 0..shards {
         for low in 0..high {
-            let (low_out, high_inbox) = ring(requests * 2);
-            let (high_out, low_inbox) = ring(requests * 2);
+            let (low_out, high_in) = ring(requests * 2);
+            let (high_out, low_in) = ring(requests * 2);
             let (at_low, at_high) = (usize::from(low), usize::from(high));
-            let to_high = Link::new(high, low_out, low_inbox, &all[at_high].wake_cell);
-            let to_low = Link::new(low, high_out, high_inbox, &all[at_low].wake_cell);
+            let to_high = Link::new(low, high, low_out, low_in, &all[at_high].inbox);
+            let to_low = Link::new(high, low, high_out, high_in, &all[at_low].inbox);
             all[at_low].links.push(to_high);
             all[at_high].links.push(to_low);
         }

@@ -1,8 +1,9 @@
 //! The mesh: request-reply messaging between shards.
 //!
-//! It consists of one bounded single-producer, single-consumer ring per ordered pair of shards, one wake cell per
+//! It consists of one bounded single-producer, single-consumer ring per ordered pair of shards, one inbox per
 //! shard, and coalescing readiness flags ([`ReadySet`]). It is generic over the message types. The lock-free parts are
-//! [`ring`], [`wake_cell`] and [`ready_set`]; `tests/loom` model-checks them together with the links and credits.
+//! [`ring`], [`inbox`], [`wake_cell`] and [`ready_set`]; `tests/loom` model-checks them together with the links and
+//! credits.
 //!
 //! Invariants:
 //! - Requests from one shard to another are handled in the order in which they were sent.
@@ -11,6 +12,7 @@
 //!   dropped.
 //! - A shard always drains its inbound rings. A handler's synchronous part runs in the drain task and must be short;
 //!   anything it awaits runs in a separate task.
+//! - A shard polls only the rings of peers that have sent to it recently; see inbox.rs.
 //! - A peer is woken only if it is asleep. A spinning shard never sleeps; see busy_poll.rs.
 //!
 //! Because credits limit in-flight requests, a handler may await another shard, but not through a chain that needs a
@@ -24,6 +26,7 @@ mod credits;
 mod drain;
 mod endpoint;
 mod handle;
+mod inbox;
 mod link;
 mod ready_set;
 mod reply;

@@ -453,6 +453,27 @@ fn burst_needs_one_wakeup_and_yields_to_other_tasks() {
 }
 
 #[test]
+fn ring_polls_per_message_do_not_grow_with_shard_count() {
+    // With 70 shards, the set of active senders has two words.
+    for shards in [2, 8, 70] {
+        run(shards, 1, move |mesh| async move {
+            if mesh.shard() != ZERO {
+                return serve_sums(&mesh);
+            }
+            const CALLS: u16 = 140;
+            for call in 0..CALLS {
+                let to = ShardId(1 + call % (shards - 1));
+                assert_eq!(mesh.call(to, 1).await, Ok(101));
+            }
+            // The sender's ring is polled three times, and the previous sender's at most twice.
+            let polls = mesh.stats().ring_polls;
+            let expected = u64::from(CALLS)..=5 * u64::from(CALLS);
+            assert!(expected.contains(&polls), "{polls} with {shards} shards");
+        });
+    }
+}
+
+#[test]
 fn remote_marks_coalesce_and_wake_at_threshold() {
     let markers = Rc::new(RefCell::new(Vec::<ReadyMarker>::new()));
     run(3, 4, move |mesh| {

@@ -16,4 +16,6 @@
 mod mesh;
 mod shard;
 
-use shard::{Instant, PollMode, ShardId, Task, embedded, now, run_shard, shard, spawn, task};
+use shard::{
+    Counter, Instant, PollMode, ShardId, Task, count, embedded, now, run_shard, shard, spawn, task,
+};

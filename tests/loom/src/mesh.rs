@@ -14,6 +14,8 @@ mod drain;
 mod endpoint;
 #[path = "../../../shards/src/mesh/handle.rs"]
 mod handle;
+#[path = "../../../shards/src/mesh/inbox.rs"]
+mod inbox;
 #[path = "../../../shards/src/mesh/link.rs"]
 mod link;
 #[path = "../../../shards/src/mesh/ready_set.rs"]

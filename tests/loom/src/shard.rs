@@ -25,6 +25,14 @@ pub(crate) enum PollMode {
     Spin,
 }
 
+/// A stand-in for `tailwater_shards::Counter`.
+pub(crate) enum Counter {
+    MeshMessages,
+}
+
+/// Does nothing, because models have no metrics.
+pub(crate) fn count(_counter: Counter) {}
+
 pub(crate) type Instant = Duration;
 
 /// Returns a constant, because time does not pass in a model.

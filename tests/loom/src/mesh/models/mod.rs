@@ -1,5 +1,6 @@
 //! The loom models. Each runs a few operations on a few threads, in every interleaving within its preemption bound.
 
+mod inbox;
 mod mesh;
 mod ready_set;
 mod ring;
