@@ -42,12 +42,14 @@ impl ConnectionRejected {
 /// One connection's entry in the connection counts, released on drop.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
+    total: Arc<AtomicUsize>,
     of_shard: Arc<AtomicUsize>,
     of_address: Arc<AtomicUsize>,
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
+        self.total.fetch_sub(1, Ordering::Relaxed);
         self.of_shard.fetch_sub(1, Ordering::Relaxed);
         self.of_address.fetch_sub(1, Ordering::Relaxed);
     }
@@ -74,6 +76,7 @@ struct AddressState {
 pub(crate) struct ConnectionQuotas {
     connections_max: usize,
     per_address_max: usize,
+    total: Arc<AtomicUsize>,
     shards: Vec<Arc<AtomicUsize>>,
     addresses: BTreeMap<IpAddr, AddressState>,
     rate_bucket: Bucket,
@@ -84,6 +87,7 @@ impl ConnectionQuotas {
         Self {
             connections_max: limits.connections_max,
             per_address_max: limits.connections_per_ip_max,
+            total: Arc::default(),
             shards: (0..shards).map(|_| Arc::default()).collect(),
             addresses: BTreeMap::new(),
             rate_bucket: Bucket::default(),
@@ -159,9 +163,11 @@ impl ConnectionQuotas {
             .shards
             .get(usize::from(shard.0))
             .expect("the shard exists");
+        self.total.fetch_add(1, Ordering::Relaxed);
         of_shard.fetch_add(1, Ordering::Relaxed);
         of_address.fetch_add(1, Ordering::Relaxed);
         Ok(ConnectionPermit {
+            total: Arc::clone(&self.total),
             of_shard: Arc::clone(of_shard),
             of_address: Arc::clone(of_address),
         })
@@ -169,10 +175,7 @@ impl ConnectionQuotas {
 
     /// Returns the number of open connections.
     fn open(&self) -> usize {
-        self.shards
-            .iter()
-            .map(|count| count.load(Ordering::Relaxed))
-            .sum()
+        self.total.load(Ordering::Relaxed)
     }
 
     fn forget_stale(&mut self) {
