@@ -8,7 +8,7 @@ use tailwater_group::GroupCoordinatorShard;
 use tailwater_metadata::{MetadataRecord, Topic};
 use tailwater_partition::{Partition, Role, log_config};
 use tailwater_shards::{YieldBudget, wall_clock_ms};
-use tailwater_storage::{LogConfig, TopicPartition, owner};
+use tailwater_storage::{LogConfig, TopicPartition};
 use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::broker::BrokerShard;
@@ -89,9 +89,12 @@ impl BrokerShard {
 
     /// Returns the partitions of `topic` that this shard owns.
     pub(crate) fn own_partitions(&self, topic: &Topic) -> impl Iterator<Item = TopicPartition> {
-        let (id, shard, shards) = (topic.id, self.shard, self.shards);
-        let all = (0..topic.partitions).map(move |partition| TopicPartition::new(id, partition));
-        all.filter(move |tp| owner(*tp, shards) == shard)
+        let (id, shards) = (topic.id, i32::from(self.shards));
+        // Partitions are assigned round-robin, starting at the owner of partition 0.
+        let start = self.owner(TopicPartition::new(id, 0));
+        let first = (i32::from(self.shard.0) - i32::from(start.0)).rem_euclid(shards);
+        let own = (first..topic.partitions).step_by(usize::from(self.shards));
+        own.map(move |partition| TopicPartition::new(id, partition))
     }
 
     pub(crate) fn open_partitions(&self, topic: &Arc<Topic>) -> Result<(), BrokerError> {
