@@ -1,6 +1,6 @@
-//! Decides whether a request may be forwarded to other shards.
+//! Decides whether a request may be forwarded to other shards, and groups its partitions by shard.
 
-use crate::BrokerError;
+use crate::{BrokerError, Parts};
 use tailwater_metadata::{MetadataError, MetadataImage, Topic, TopicTarget};
 use tailwater_shards::ShardId;
 
@@ -18,6 +18,19 @@ impl Routing {
     pub(crate) fn covers(self, local: ShardId, owner: ShardId) -> bool {
         self == Self::AnyShard || owner == local
     }
+}
+
+/// Items grouped by shard, in shard order. One item needs no allocation.
+pub(crate) type ByShard<T> = Parts<(ShardId, Parts<T>)>;
+
+/// Returns the items of `shard`, first adding an empty group if it has none.
+pub(crate) fn items_of<T>(by_shard: &mut ByShard<T>, shard: ShardId) -> &mut Parts<T> {
+    let known = by_shard.binary_search_by_key(&shard, |(shard, _)| *shard);
+    let at = known.unwrap_or_else(|at| {
+        by_shard.insert(at, (shard, Parts::new()));
+        at
+    });
+    &mut by_shard[at].1
 }
 
 /// Returns the topic, or an error if it is unknown, unauthorized or has no partition `index`.

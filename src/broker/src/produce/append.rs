@@ -56,25 +56,28 @@ impl ShardAppend {
         }
     }
 
-    /// Moves the pending partitions of shard `owner` into a separate `ShardAppend`.
-    pub(super) fn split_off(&mut self, owner: ShardId) -> Box<ShardAppend> {
+    /// Returns the pending partitions' owners, each with the position of its partition in `parts`.
+    pub(super) fn open_positions(&self) -> impl Iterator<Item = (ShardId, usize)> {
+        let parts = self.parts.iter().enumerate();
+        parts.filter_map(|(position, part)| Some((part.open()?.owner, position)))
+    }
+
+    /// Moves the partitions at `positions` into a separate `ShardAppend`.
+    pub(super) fn split_off(&mut self, positions: &[usize]) -> Box<ShardAppend> {
         let mut split = Box::new(ShardAppend::new(self.acks, self.timeout));
-        split.parts.reserve_exact(self.count_owned_by(owner));
-        for part in &mut self.parts {
-            if part.open().is_some_and(|open| open.owner == owner) {
-                split
-                    .parts
-                    .push(std::mem::replace(part, ProducePartition::Remote(owner)));
-            }
+        split.parts.reserve_exact(positions.len());
+        for position in positions {
+            let part = std::mem::replace(&mut self.parts[*position], ProducePartition::Remote);
+            split.parts.push(part);
         }
         split
     }
 
-    /// Merges in the results from `owner`; `None` means that the shard has stopped. Keeps the timings of the shard that
-    /// finished last.
-    pub(super) fn merge(&mut self, owner: ShardId, mut results: Option<Box<ShardAppend>>) {
-        let is_remote = |part: &&mut ProducePartition| matches!(part, ProducePartition::Remote(at) if *at == owner);
-        for (index, part) in self.parts.iter_mut().filter(is_remote).enumerate() {
+    /// Merges in the results of the partitions that were split off at `positions`; `None` means that their shard has
+    /// stopped. Keeps the timings of the shard that finished last.
+    pub(super) fn merge(&mut self, positions: &[usize], mut results: Option<Box<ShardAppend>>) {
+        for (index, position) in positions.iter().enumerate() {
+            let part = &mut self.parts[*position];
             match &mut results {
                 Some(results) => std::mem::swap(part, &mut results.parts[index]),
                 None => *part = ProducePartition::Done(Err(BrokerError::ShuttingDown.into())),
@@ -244,10 +247,12 @@ mod tests {
     use super::*;
 
     /// The request decoder charges 512 bytes for each partition (`PartitionCost`). A partition of another shard has an
-    /// entry on both shards, and a wait.
+    /// entry on both shards, a wait, and a position in a list that may be half empty.
     #[test]
     fn partition_state_fits_its_memory_charge() {
-        let bytes = 2 * size_of::<ProducePartition>() + size_of::<(usize, CommitWait)>();
+        let bytes = 2 * size_of::<ProducePartition>()
+            + size_of::<(usize, CommitWait)>()
+            + 2 * size_of::<usize>();
         assert!(bytes <= 512, "{bytes} bytes");
     }
 }

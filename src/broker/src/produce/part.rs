@@ -11,8 +11,8 @@ use tailwater_storage::TopicPartition;
 pub(super) enum ProducePartition {
     /// The batch is waiting to be appended.
     Open(PendingBatch),
-    /// The batch was sent to the given shard, which will return the result.
-    Remote(ShardId),
+    /// The batch was sent to its owning shard, which will return the result.
+    Remote,
     /// The batch was appended or rejected. An append may be acknowledged only after the wait for `acks` completes.
     Done(PartOutcome),
 }
@@ -32,7 +32,7 @@ impl ProducePartition {
     pub(super) fn open(&self) -> Option<&PendingBatch> {
         match self {
             ProducePartition::Open(open) => Some(open),
-            ProducePartition::Remote(_) | ProducePartition::Done(_) => None,
+            ProducePartition::Remote | ProducePartition::Done(_) => None,
         }
     }
 }

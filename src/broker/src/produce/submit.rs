@@ -8,7 +8,7 @@ use super::part::{PendingBatch, ProducePartition};
 use super::{PartOutcome, ProduceParams, ProduceRejection, ProduceTimes, transactional};
 use crate::broker::BrokerShard;
 use crate::cross_shard::{ShardReply, ShardRequest};
-use crate::routing::{Routing, topic_with_partition};
+use crate::routing::{ByShard, Routing, items_of, topic_with_partition};
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
@@ -18,7 +18,7 @@ use std::task::{Context, Poll, ready};
 use tailwater_metadata::{MetadataError, MetadataImage, Topic, TopicTarget};
 use tailwater_partition::Acks;
 use tailwater_record::{Limits, Workspace};
-use tailwater_shards::{PendingReply, ShardId, now, offload, spawn, wall_clock_ms, yield_now};
+use tailwater_shards::{PendingReply, now, offload, spawn, wall_clock_ms, yield_now};
 use tailwater_storage::TopicPartition;
 
 /// One Produce request in progress. The caller keeps it in place, [adds](Self::add) the batches,
@@ -36,8 +36,8 @@ pub struct Produce {
     all: ShardAppend,
     /// The wait for `acks` of the batches that were appended directly on this shard.
     delayed: DelayedProduce,
-    /// The appends that are pending on other shards or queued for WAL space.
-    pending: Parts<(ShardId, PendingAppend)>,
+    /// The appends that are pending on other shards or queued for WAL space, each with its positions in `all.parts`.
+    pending: Parts<(Parts<usize>, PendingAppend)>,
     budget: CheckBudget,
     /// Batches whose validation was deferred until after a yield. They follow `all.parts` in the request.
     deferred: Vec<UncheckedBatch>,
@@ -149,12 +149,15 @@ impl Produce {
                 false => self.queue_here(&broker),
             }
         }
-        let next_owner = |all: &ShardAppend| all.open().next().map(|part| part.owner);
-        while let Some(owner) = next_owner(&self.all) {
-            let mut append = self.all.split_off(owner);
+        let mut by_owner = ByShard::new();
+        for (owner, position) in self.all.open_positions() {
+            items_of(&mut by_owner, owner).push(position);
+        }
+        for (owner, positions) in by_owner {
+            let mut append = self.all.split_off(&positions);
             append.times.sent_ns = now().as_nanos();
             let reply = broker.send(owner, ShardRequest::Append(append)).await;
-            self.pending.push((owner, PendingAppend::Sent(reply)));
+            self.pending.push((positions, PendingAppend::Sent(reply)));
         }
     }
 
@@ -165,8 +168,8 @@ impl Produce {
             self.delayed
                 .poll(&mut self.all.parts, &mut self.all.times, cx)
         );
-        while let Some((owner, result)) = self.pending.last_mut() {
-            self.all.merge(*owner, ready!(result.poll(cx)));
+        while let Some((positions, result)) = self.pending.last_mut() {
+            self.all.merge(positions, ready!(result.poll(cx)));
             self.pending.pop();
         }
         Poll::Ready(())
@@ -183,7 +186,7 @@ impl Produce {
         );
         self.all.parts.iter().map(|part| match part {
             ProducePartition::Done(outcome) => outcome,
-            ProducePartition::Open(_) | ProducePartition::Remote(_) => {
+            ProducePartition::Open(_) | ProducePartition::Remote => {
                 unreachable!("produce results read before every shard replied")
             }
         })
@@ -208,14 +211,16 @@ impl Produce {
     /// Queues this shard's batches for WAL space. A separate task holds the queue position, because the caller may not
     /// poll for a long time and would then block all later appends.
     fn queue_here(&mut self, broker: &Rc<BrokerShard>) {
-        let append = self.all.split_off(broker.shard);
+        let local = |(owner, position)| (owner == broker.shard).then_some(position);
+        let positions: Parts<usize> = self.all.open_positions().filter_map(local).collect();
+        let append = self.all.split_off(&positions);
         let mut queued = Box::pin(append.append(Rc::clone(broker)));
         let result = match (&mut queued).now_or_never() {
             Some(append) => ready(Some(append)).boxed_local(),
             None => spawn("queued append", queued).map(Result::ok).boxed_local(),
         };
         self.pending
-            .push((broker.shard, PendingAppend::Queued(result)));
+            .push((positions, PendingAppend::Queued(result)));
     }
 
     /// Validates the deferred batches in order, yielding between slices.

@@ -19,6 +19,7 @@ mod recovery;
 mod replica_fetching;
 mod replica_roles;
 mod routing;
+mod scaling;
 mod sessions;
 mod transaction_add_partitions;
 mod transaction_power_loss;

@@ -2,6 +2,7 @@
 
 mod local;
 mod reader;
+mod refill;
 mod results;
 
 use super::FetchParams;
@@ -9,6 +10,7 @@ use super::session::{FetchPartitions, Slot};
 use crate::broker::BrokerShard;
 use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::response_memory::SLACK_BYTES;
+use crate::routing::{ByShard, items_of};
 use crate::{BrokerError, Parts};
 use futures_util::future::FutureExt;
 use local::{PendingReads, ReadPart};
@@ -33,20 +35,8 @@ pub(super) enum ReadMode {
     SmallCached,
 }
 
-/// The reads for one shard, each with its slot index.
-type ShardRead = Parts<(usize, ReadPart)>;
-
-/// The reads of one pass, grouped by owning shard.
-type ReadsByShard = Parts<(ShardId, ShardRead)>;
-
-fn reads_of(by_shard: &mut ReadsByShard, owner: ShardId) -> &mut ShardRead {
-    let known = by_shard.iter().position(|(shard, _)| *shard == owner);
-    let at = known.unwrap_or_else(|| {
-        by_shard.push((owner, ShardRead::new()));
-        by_shard.len() - 1
-    });
-    &mut by_shard[at].1
-}
+/// The reads of one pass, each with its slot index, grouped by owning shard.
+type ReadsByShard = ByShard<(usize, ReadPart)>;
 
 /// Reads the ready partitions: local ones directly, and remote ones from their tail snapshots (shared copies of the
 /// newest batches) or with one message per shard. Returns `None` if [`ReadMode::SmallCached`] cannot serve the first
@@ -102,6 +92,19 @@ pub(super) async fn read_partitions(
     let mut results = ReadResults::new(found);
     if params.replica.is_some() {
         clear_acknowledgements(partitions, &results);
+    }
+    if owners > 1 && mode == ReadMode::Reserved && results.values().any(|outcome| outcome.more) {
+        let request = |parts, bytes_max| request(parts, bytes_max, false, slack_max);
+        Box::pin(refill::refill(
+            broker,
+            partitions,
+            params,
+            &ready,
+            bytes_max,
+            request,
+            &mut results,
+        ))
+        .await;
     }
     let found = results.bytes();
     assert!(
@@ -171,7 +174,7 @@ fn group_by_shard(
                         snapshot_bytes_max -= outcome.bytes;
                         found.push((slot_index, outcome));
                     }
-                    None => reads_of(&mut by_shard, broker.owner(part.tp)).push((slot_index, part)),
+                    None => items_of(&mut by_shard, broker.owner(part.tp)).push((slot_index, part)),
                 }
             }
         }

@@ -1,0 +1,81 @@
+//! Gives the unused part of a fetch's byte limit to the shards that have more data.
+//!
+//! A read pass splits the limit evenly between the owning shards, so that they can read in parallel. If few of them have
+//! data, or batches are larger than a shard's part, the response would shrink as the shard count grows.
+
+use super::local::{ReadPart, ReadRequest};
+use super::{ReadResults, group_by_shard, read_all};
+use crate::Parts;
+use crate::broker::BrokerShard;
+use crate::fetch::FetchParams;
+use crate::fetch::session::FetchPartitions;
+use crate::routing::{ByShard, items_of};
+use std::cell::RefCell;
+use std::rc::Rc;
+use tailwater_storage::TopicPartition;
+
+/// Until the response is half full, reads again from each shard whose part of the limit was too small, with all of
+/// `bytes_max` that the others have left. Shards are read one at a time, in serving order, and at most once each.
+/// `request` builds a shard's request from its reads and its byte limit.
+pub(super) async fn refill(
+    broker: &Rc<BrokerShard>,
+    partitions: &RefCell<FetchPartitions>,
+    params: &FetchParams,
+    ready: &[usize],
+    bytes_max: usize,
+    request: impl Fn(Parts<ReadPart>, usize) -> ReadRequest,
+    results: &mut ReadResults,
+) {
+    let mut total = results.bytes();
+    for slots in slots_of_limited_shards(broker, partitions, ready, results) {
+        if total >= bytes_max / 2 {
+            break;
+        }
+        // Release the shard's records first, so that the fetch stays within its reserved memory.
+        for slot_index in &slots {
+            if let Some(outcome) = results.get_mut(*slot_index) {
+                total -= outcome.bytes;
+                outcome.records.clear();
+            }
+        }
+        let mut found = Parts::new();
+        let reads = group_by_shard(broker, partitions, params, &slots, false, 0, &mut found);
+        // The slots have several owners if a topic has been recreated meanwhile.
+        let left = (bytes_max - total) / reads.len().max(1);
+        let request = |parts| request(parts, left);
+        read_all(broker, params, reads, request, &mut found).await;
+        let is_limit_reached = found.iter().any(|(_, read)| read.more || read.starved);
+        for (slot_index, outcome) in found {
+            total += outcome.bytes;
+            if let Some(before) = results.get_mut(slot_index) {
+                *before = outcome;
+            }
+        }
+        if is_limit_reached {
+            break;
+        }
+    }
+}
+
+/// Returns the slots with data of each shard that reached its byte limit. Shards and slots are in serving order.
+fn slots_of_limited_shards(
+    broker: &BrokerShard,
+    partitions: &RefCell<FetchPartitions>,
+    ready: &[usize],
+    results: &ReadResults,
+) -> Vec<Vec<usize>> {
+    let (partitions, mut by_shard) = (partitions.borrow(), ByShard::new());
+    for (rank, &slot_index) in ready.iter().enumerate() {
+        if let (Some(slot), Some(outcome)) = (partitions.slot(slot_index), results.get(slot_index))
+            && (outcome.bytes > 0 || outcome.more)
+        {
+            let tp = TopicPartition::new(slot.topic_id, slot.request.partition);
+            items_of(&mut by_shard, broker.owner(tp)).push(rank);
+        }
+    }
+    let is_limited = |rank: &usize| results.get(ready[*rank]).is_some_and(|read| read.more);
+    by_shard.retain(|(_, ranks)| ranks.iter().any(is_limited));
+    by_shard.sort_unstable_by_key(|(_, ranks)| ranks[0]);
+    let slots = |ranks: &[usize]| ranks.iter().map(|rank| ready[*rank]).collect();
+    by_shard.iter().map(|(_, ranks)| slots(ranks)).collect()
+}
