@@ -8,7 +8,7 @@ use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::Deref;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 
@@ -21,6 +21,9 @@ use crate::sim::engine::net as sim;
 /// The maximum size of one receive into an engine buffer, and of a send that is deferred to the next I/O poll. Equals
 /// the largest size in the small allocation cache.
 pub(crate) const SMALL_BYTES_MAX: usize = 2048;
+
+/// The most bytes that [`Stream::poll_append`] copies from a stack buffer, where an engine cannot avoid that.
+const COPIED_BYTES_MAX: usize = 16 * 1024;
 
 /// Resolves a host to its addresses. DNS lookups run on a separate thread.
 ///
@@ -180,6 +183,47 @@ impl Stream {
     /// The polling form of [`Stream::read`].
     pub fn poll_read(&self, cx: &mut Context<'_>, buf: &mut [u8]) -> Poll<io::Result<usize>> {
         dispatch!(self, stream => stream.poll_read(cx, buf))
+    }
+
+    /// Like [`Stream::poll_read`], but appends up to `bytes_max` bytes to `buf`. The kernel writes to the spare capacity
+    /// directly, so a large message is neither zeroed first nor copied.
+    ///
+    /// # Panics
+    /// If `bytes_max` is 0 or exceeds the spare capacity.
+    pub fn poll_append(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut Vec<u8>,
+        bytes_max: usize,
+    ) -> Poll<io::Result<usize>> {
+        assert!(
+            (1..=buf.capacity() - buf.len()).contains(&bytes_max),
+            "the bytes must fit in the spare capacity"
+        );
+        match &self.inner {
+            StreamInner::Native(stream) => stream.poll_append(cx, buf, bytes_max),
+            StreamInner::Glommio(stream) => match stream.descriptor().try_append(buf, bytes_max) {
+                // glommio waits for a socket only as part of a read.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.poll_append_copy(cx, buf, bytes_max)
+                }
+                appended => Poll::Ready(appended),
+            },
+            StreamInner::Sim(_) => self.poll_append_copy(cx, buf, bytes_max),
+        }
+    }
+
+    #[inline(never)]
+    fn poll_append_copy(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut Vec<u8>,
+        bytes_max: usize,
+    ) -> Poll<io::Result<usize>> {
+        let piece = &mut [0; COPIED_BYTES_MAX][..bytes_max.min(COPIED_BYTES_MAX)];
+        let count = ready!(self.poll_read(cx, piece))?;
+        buf.extend_from_slice(&piece[..count]);
+        Poll::Ready(Ok(count))
     }
 
     /// Returns `Ready` when there may be data to read. If the engine has already received all available data (at most 2

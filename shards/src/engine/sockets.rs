@@ -90,6 +90,19 @@ impl Descriptor<'_> {
         Ok(count)
     }
 
+    /// Appends up to `bytes_max` of the bytes that have arrived to the spare capacity of `buf`, without blocking.
+    pub(crate) fn try_append(self, buf: &mut Vec<u8>, bytes_max: usize) -> io::Result<usize> {
+        let spare = &mut buf.spare_capacity_mut()[..bytes_max];
+        let count = rustix::io::retry_on_intr(|| {
+            let flags = rustix::net::RecvFlags::DONTWAIT;
+            let ((filled, _), _) = rustix::net::recv(self.0, &mut *spare, flags)?;
+            Ok(filled.len())
+        })?;
+        // SAFETY: `recv` has initialized the first `count` bytes of the spare capacity.
+        unsafe { buf.set_len(buf.len() + count) };
+        Ok(count)
+    }
+
     /// Sends as many bytes as fit in the socket buffer, without blocking.
     pub(super) fn send(self, bufs: &[impl Deref<Target = [u8]>]) -> rustix::io::Result<usize> {
         let bufs = bufs.iter().filter(|buf| !buf.is_empty()).take(SLICES_MAX);

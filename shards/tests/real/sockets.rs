@@ -48,6 +48,36 @@ fn slices(count: usize) -> Vec<Bytes> {
 }
 
 #[test]
+fn append_fills_spare_capacity_up_to_its_limit() {
+    on_shards(1, |_| async {
+        let (client, server) = pair().await;
+        let sent = slices(200);
+        let expected = sent.concat();
+        let writer = shards::spawn("writer", async move {
+            // The pauses make the reader wait in the middle of the stream.
+            for part in sent.chunks(23) {
+                client.write_vectored_all(part).await.unwrap();
+                shards::sleep(Duration::from_millis(1)).await;
+            }
+        });
+        let mut got = Vec::with_capacity(expected.len() + 1);
+        let address = got.as_ptr();
+        for limit in [1, 700, 3000, 100_000].into_iter().cycle() {
+            let (before, limit) = (got.len(), limit.min(got.capacity() - got.len()));
+            let count = poll_fn(|cx| server.poll_append(cx, &mut got, limit)).await;
+            let count = count.unwrap();
+            assert!(count <= limit && got.len() == before + count);
+            if count == 0 {
+                break;
+            }
+        }
+        assert!(got == expected && got.as_ptr() == address);
+        writer.await.unwrap();
+    })
+    .unwrap();
+}
+
+#[test]
 fn large_vectored_write_reaches_slow_reader_intact() {
     on_shards(1, |_| async {
         let (client, server) = pair().await;

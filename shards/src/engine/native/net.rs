@@ -281,6 +281,34 @@ impl Stream {
         }
     }
 
+    pub(crate) fn poll_append(
+        &self,
+        cx: &mut Context<'_>,
+        buf: &mut Vec<u8>,
+        bytes_max: usize,
+    ) -> Poll<io::Result<usize>> {
+        let arrivals = &mut *self.arrivals.borrow_mut();
+        loop {
+            ready!(arrivals.poll(self, cx))?;
+            if !arrivals.received.is_empty() {
+                let taken = arrivals.received.len().min(bytes_max);
+                buf.extend_from_slice(&arrivals.received[..taken]);
+                arrivals.received = arrivals.received[taken..].to_vec();
+                return Poll::Ready(Ok(taken));
+            }
+            match self.descriptor().try_append(buf, bytes_max) {
+                Ok(count) => {
+                    arrivals.is_drained = count < bytes_max && !arrivals.has_ended;
+                    return Poll::Ready(Ok(count));
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    arrivals.is_drained = true;
+                }
+                Err(error) => return Poll::Ready(Err(error)),
+            }
+        }
+    }
+
     pub(crate) fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &self.in_ring {
             Some(in_ring) => in_ring.poll_flush(cx),
