@@ -11,8 +11,8 @@ mod small;
 
 use std::ffi::c_int;
 
-pub use caching::CachingAllocator;
 pub(crate) use caching::enable_thread_cache;
+pub use caching::{BUFFER_CACHE_BYTES_DEFAULT, CachingAllocator, set_buffer_cache_limit};
 
 /// glibc's mmap threshold: allocations of at least this size are returned to the kernel when freed.
 const MMAP_THRESHOLD_BYTES: c_int = 128 * 1024;

@@ -10,7 +10,8 @@
 //!
 //! Invariants:
 //! - A cached buffer comes from the C library's allocator, is page-aligned, and belongs to one thread's cache.
-//! - A thread caches at most [`CACHE_BYTES_MAX`] in at most [`CACHE_COUNT_MAX`] buffers. At the limit the oldest is freed.
+//! - A thread caches at most [its limit](set_buffer_cache_limit) in at most [`CACHE_COUNT_MAX`] buffers. At the limit the
+//!   oldest is freed.
 //! - A cached buffer is reused only for an allocation at most an eighth smaller, so memory accounting by requested size
 //!   is accurate to within an eighth.
 
@@ -25,9 +26,14 @@ use super::small;
 /// library would map each one afresh. Below that, only page-aligned ones do.
 const BUFFER_BYTES: std::ops::RangeInclusive<usize> = PAGE_BYTES..=2 << 20;
 const MAPPED_BYTES: usize = 128 << 10;
-const CACHE_BYTES_MAX: usize = 5 << 20;
-const CACHE_COUNT_MAX: usize = 32;
+/// Buffers above [`BUFFER_BYTES`] are cached up to this size. Prefaulting, zeroing or copying one at once would stall the
+/// shard, so that is left to the kernel and the C library.
+const LARGE_BUFFER_BYTES_MAX: usize = 16 << 20;
+const CACHE_COUNT_MAX: usize = 256;
 const PAGE_BYTES: usize = 4096;
+
+/// The bytes of freed buffers that a shard caches unless [`set_buffer_cache_limit`] is called.
+pub const BUFFER_CACHE_BYTES_DEFAULT: usize = 5 << 20;
 
 /// The allocator to declare as `#[global_allocator]`. Wraps the system allocator with per-thread caches for I/O buffers
 /// and small allocations on shard threads.
@@ -37,6 +43,7 @@ pub struct CachingAllocator;
 /// One thread's cache of freed buffers, oldest first.
 struct FreeList {
     is_enabled: bool,
+    bytes_max: usize,
     bytes: usize,
     count: usize,
     /// The address and usable size of each cached buffer.
@@ -48,6 +55,7 @@ thread_local! {
     static CACHE: UnsafeCell<FreeList> = const {
         UnsafeCell::new(FreeList {
             is_enabled: false,
+            bytes_max: 0,
             bytes: 0,
             count: 0,
             blocks: [(ptr::null_mut(), 0); CACHE_COUNT_MAX],
@@ -57,9 +65,20 @@ thread_local! {
 
 /// Enables caching on this thread until the guard is dropped, which frees the cached memory.
 pub(crate) fn enable_thread_cache() -> ThreadCacheGuard {
-    with_cache(|cache| cache.is_enabled = true);
+    with_cache(|cache| (cache.is_enabled, cache.bytes_max) = (true, BUFFER_CACHE_BYTES_DEFAULT));
     small::set_enabled(true);
     ThreadCacheGuard(())
+}
+
+/// Sets the bytes of freed buffers that the current shard keeps for reuse. To avoid page faults, this must cover the
+/// buffers that are in flight at once. A buffer above half of the limit is not cached.
+pub fn set_buffer_cache_limit(bytes_max: usize) {
+    with_cache(|cache| {
+        cache.bytes_max = bytes_max;
+        while cache.bytes > bytes_max {
+            cache.evict_oldest();
+        }
+    });
 }
 
 pub(crate) struct ThreadCacheGuard(());
@@ -103,9 +122,10 @@ impl FreeList {
             return false;
         }
         let holds = usable(block);
-        while self.count == CACHE_COUNT_MAX
-            || (self.count > 0 && self.bytes + holds > CACHE_BYTES_MAX)
-        {
+        if holds > self.bytes_max / 2 {
+            return false;
+        }
+        while self.count == CACHE_COUNT_MAX || self.bytes + holds > self.bytes_max {
             self.evict_oldest();
         }
         self.blocks[self.count] = (block, holds);
@@ -140,23 +160,30 @@ fn is_small(layout: Layout) -> bool {
     small::class_of(layout.size(), layout.align()).is_some()
 }
 
-/// Returns whether [`CachingAllocator`] treats this layout as a cacheable buffer.
-fn is_buffer(layout: Layout) -> bool {
+/// Returns whether a freed allocation with this layout may be cached.
+fn is_cacheable(layout: Layout) -> bool {
     let is_aligned = layout.align() == PAGE_BYTES;
     let is_mapped = layout.size() >= MAPPED_BYTES && layout.align() < PAGE_BYTES;
-    BUFFER_BYTES.contains(&layout.size()) && (is_aligned || is_mapped)
+    (*BUFFER_BYTES.start()..=LARGE_BUFFER_BYTES_MAX).contains(&layout.size())
+        && (is_aligned || is_mapped)
+}
+
+/// Returns whether the layout is cacheable, and small enough to be prefaulted, zeroed or copied at once.
+fn is_buffer(layout: Layout) -> bool {
+    is_cacheable(layout) && layout.size() <= *BUFFER_BYTES.end()
 }
 
 // SAFETY: buffers come from the C library, are page-aligned (which satisfies the layout) and are at least as large as
 // the layout. They are either freed to the C library or held by exactly one thread's cache until reused. The same holds
 // for small allocations, which have malloc's default alignment. Everything else goes to the system allocator. The
-// category depends only on the layout, so allocation and deallocation agree on it.
+// category depends only on the layout, so allocation and deallocation agree on it. A large buffer may also come from, or
+// be resized by, the system allocator. That is the C library's too, and the cache accepts only page-aligned blocks.
 unsafe impl GlobalAlloc for CachingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if let Some(class) = small::class_of(layout.size(), layout.align()) {
             return small::alloc(class);
         }
-        if !is_buffer(layout) {
+        if !is_cacheable(layout) {
             // SAFETY: the caller upholds the `GlobalAlloc` contract.
             return unsafe { System.alloc(layout) };
         }
@@ -170,7 +197,7 @@ unsafe impl GlobalAlloc for CachingAllocator {
         if failed != 0 {
             return ptr::null_mut();
         }
-        if is_shard && layout.size() >= MAPPED_BYTES {
+        if is_shard && layout.size() >= MAPPED_BYTES && is_buffer(layout) {
             prefault(block, layout.size());
         }
         block.cast()
@@ -180,7 +207,7 @@ unsafe impl GlobalAlloc for CachingAllocator {
         if let Some(class) = small::class_of(layout.size(), layout.align()) {
             // SAFETY: the caller upholds the `GlobalAlloc` contract, and the size class follows from the layout.
             unsafe { small::dealloc(block, class) }
-        } else if !is_buffer(layout) {
+        } else if !is_cacheable(layout) {
             // SAFETY: the caller upholds the `GlobalAlloc` contract.
             unsafe { System.dealloc(block, layout) }
         } else if !with_cache(|cache| cache.put(block)) {
@@ -288,7 +315,10 @@ mod tests {
             free(*block, MIB);
         }
         let (count, bytes) = cache();
-        assert!(bytes <= CACHE_BYTES_MAX && count == 4, "{count} of {bytes}");
+        assert!(
+            bytes <= BUFFER_CACHE_BYTES_DEFAULT && count == 4,
+            "{count} of {bytes}"
+        );
         let again = new(MIB);
         assert!(blocks[2..].contains(&again));
         free(again, MIB);
@@ -298,9 +328,27 @@ mod tests {
         }
         let (count, bytes) = cache();
         assert!(
-            bytes <= CACHE_BYTES_MAX && count <= CACHE_COUNT_MAX,
+            bytes <= BUFFER_CACHE_BYTES_DEFAULT && count <= CACHE_COUNT_MAX,
             "{count} of {bytes}"
         );
+    }
+
+    #[test]
+    fn limit_decides_how_many_and_how_large_buffers_are_cached() {
+        let _keeps = enable_thread_cache();
+        free(new(8 * MIB), 8 * MIB);
+        assert_eq!(cache(), (0, 0), "above half of the default limit");
+        set_buffer_cache_limit(32 * MIB);
+        let sizes = [[8 * MIB].as_slice(), &[256 << 10; 64]].concat();
+        let blocks: Vec<_> = sizes.iter().map(|bytes| new(*bytes)).collect();
+        for (block, bytes) in blocks.iter().zip(&sizes) {
+            free(*block, *bytes);
+        }
+        assert_eq!(cache().0, sizes.len());
+        assert_eq!(new(8 * MIB), blocks[0]);
+        free(blocks[0], 8 * MIB);
+        set_buffer_cache_limit(MIB);
+        assert_eq!(cache(), (0, 0), "the newest buffer exceeds the limit");
     }
 
     #[test]

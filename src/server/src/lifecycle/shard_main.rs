@@ -16,7 +16,10 @@ use futures_util::future::{FutureExt, LocalBoxFuture, join, join_all, select};
 use tailwater_broker::{Broker, BrokerMesh};
 use tailwater_metadata::MetadataImage;
 use tailwater_shadow::Shadow;
-use tailwater_shards::{Accepted, Listener, Mesh, ShardId, spawn, timeout};
+use tailwater_shards::{
+    Accepted, BUFFER_CACHE_BYTES_DEFAULT, Listener, Mesh, ShardId, set_buffer_cache_limit, spawn,
+    timeout,
+};
 
 use crate::config::ConnectionLimits;
 use crate::constants::{DRAIN_BARRIER_MAX, DRAIN_MAX, STORAGE_SHUTDOWN_MAX};
@@ -220,6 +223,8 @@ impl ShardMain {
         if let Some(target) = self.context.config.latency_target {
             latency_target::start(target, booted.storage.clone());
         }
+        let freed_bytes = self.context.config.memory_plan().freed_buffers_bytes;
+        set_buffer_cache_limit(BUFFER_CACHE_BYTES_DEFAULT + freed_bytes as usize);
         let is_staged = booted.storage.is_staged();
         let mut running = RunningShard {
             booted,

@@ -3,7 +3,12 @@
 
 use std::fmt;
 
+use tailwater_shards::BUFFER_CACHE_BYTES_DEFAULT;
+
 const MIB: u64 = 1 << 20;
+
+/// The most that a shard adds to the allocator's default limit on freed buffers.
+const FREED_BUFFERS_BYTES_MAX: u64 = 64 * MIB;
 
 /// The memory budgets of each shard, in bytes. `Display` shows the totals over all shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -13,6 +18,8 @@ pub struct MemoryPlan {
     pub(crate) caches_bytes: u64,
     /// The part of `caches_bytes` that the group and transaction coordinators may borrow for their state.
     pub(crate) coordinators_bytes: u64,
+    /// Memory for freed buffers that the allocator keeps for reuse, in addition to its default limit.
+    pub(crate) freed_buffers_bytes: u64,
     /// Memory for request frames, held until their responses are ready. It is always large enough for one ordinary
     /// request.
     pub(crate) requests_bytes: u64,
@@ -50,9 +57,13 @@ impl MemoryPlan {
         let shards = shards.max(1) as u64;
         let each = total_bytes / shards;
         let shadow = if has_shadow { each / 16 } else { 0 };
+        let freed_buffers_bytes = (each / 16)
+            .saturating_sub(BUFFER_CACHE_BYTES_DEFAULT as u64)
+            .min(FREED_BUFFERS_BYTES_MAX);
         Self {
             shards,
-            caches_bytes: each * 3 / 8 - shadow,
+            caches_bytes: each * 3 / 8 - shadow - freed_buffers_bytes,
+            freed_buffers_bytes,
             working_bytes: each / 32,
             response_build_bytes: each / 16,
             coordinators_bytes: (each / 8).max(MIB),
@@ -86,7 +97,7 @@ impl fmt::Display for MemoryPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cluster = &self.cluster;
         let parts = [
-            self.caches_bytes,
+            self.caches_bytes + self.freed_buffers_bytes,
             self.requests_bytes + self.working_bytes,
             self.replies_bytes + self.response_build_bytes * 3 / 2,
             self.shadow_bytes,
