@@ -15,12 +15,16 @@ pub(crate) const READ_STEP_BYTES: usize = 16 * 1024;
 pub(crate) const READ_STEP_UNCHARGED_BYTES: usize = 4 * 1024;
 
 /// The initial size of a frame's buffer. For larger frames it grows by [`FRAME_GROWTH_FACTOR`] each time the client has
-/// filled it.
+/// filled it, until the frame is charged.
 pub(crate) const FRAME_FIRST_STEP_BYTES: usize = 4 * 1024;
 
-/// The growth factor of a frame's buffer. Beyond its initial size, the buffer never exceeds this multiple of the bytes
-/// received.
+/// The growth factor of an uncharged frame's buffer. Beyond its initial size, that buffer never exceeds this multiple of
+/// the bytes received.
 pub(crate) const FRAME_GROWTH_FACTOR: usize = 4;
+
+/// The most bytes of a frame that one poll reads. The connection then yields, so that a fast client with a very large
+/// frame does not stall the shard.
+pub(crate) const FRAME_POLL_BYTES_MAX: usize = 512 * 1024;
 
 /// The largest frame that is charged to request memory only once it is complete; until then it is unaccounted. A larger
 /// frame is charged in full before its buffer grows past this size. If memory is short, the frame waits unread, without

@@ -32,6 +32,19 @@ impl ByteSource for Chunks {
         }
         Poll::Ready(Ok(count))
     }
+
+    fn poll_append(
+        &self,
+        cx: &mut Context<'_>,
+        into: &mut Vec<u8>,
+        bytes_max: usize,
+    ) -> Poll<io::Result<usize>> {
+        let mut piece = vec![0; bytes_max];
+        self.poll_read(cx, &mut piece).map_ok(|count| {
+            into.extend(piece.iter().take(count));
+            count
+        })
+    }
 }
 
 /// Reads frames from non-empty `chunks`, and returns them with the error that ended the stream, if any. Asserts that

@@ -392,11 +392,13 @@ impl Tls {
         shown.first().cloned()
     }
 
+    /// Passes up to `bytes_max` decrypted bytes to `deliver`, and returns their number; zero means end of stream.
     pub(crate) fn poll_read(
         &self,
         stream: &Stream,
         cx: &mut Context<'_>,
-        into: &mut [u8],
+        bytes_max: usize,
+        deliver: impl FnOnce(&[u8]),
     ) -> Poll<io::Result<usize>> {
         let mut inner = self.inner.borrow_mut();
         let inner = &mut *inner;
@@ -408,9 +410,9 @@ impl Tls {
         }
         loop {
             if !inner.plain.is_empty() {
-                let count = inner.plain.len().min(into.len());
-                let (to, _) = into.split_at_mut(count);
-                inner.plain.copy_to_slice(to);
+                let count = inner.plain.len().min(bytes_max);
+                deliver(inner.plain.split_at(count).0);
+                inner.plain.advance(count);
                 return Poll::Ready(Ok(count));
             }
             if inner.records.has_ended {

@@ -1,13 +1,15 @@
 //! Splits a byte stream into length-prefixed frames and charges them to the shard's request memory. Does not interpret
 //! their contents.
 //!
-//! A frame is charged in full: a small one once it is complete, a larger one once its first [`SMALL_FRAME_BYTES_MAX`]
-//! bytes have arrived. Read-ahead bytes are charged too, except up to [`READ_STEP_UNCHARGED_BYTES`] or while the
-//! connection waits for memory. A connection holds no other uncharged input.
+//! A frame is charged in full: a small one once it is complete, a larger one once [`LARGE_FRAME_HEAD_BYTES`] have
+//! arrived. Read-ahead bytes are charged too, except up to [`READ_STEP_UNCHARGED_BYTES`] or while the connection waits
+//! for memory. A connection holds no other uncharged input.
 //!
-//! Invariants: no frame is returned, and no buffer grows past those sizes, before it is charged. A frame's buffer is
-//! never larger than the first step or [`FRAME_GROWTH_FACTOR`] times the bytes received, so a declared length alone
-//! allocates nothing.
+//! A charged frame gets a buffer of its full length, and the rest of it is received there without zeroing or copying.
+//!
+//! Invariants: no frame is returned, and no buffer grows past those sizes, before it is charged. An uncharged frame's
+//! buffer is never larger than the first step or [`FRAME_GROWTH_FACTOR`] times the bytes received, so a declared length
+//! alone allocates nothing.
 
 use std::cell::RefCell;
 use std::io;
@@ -16,14 +18,14 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use futures_util::future::{FutureExt, LocalBoxFuture};
-use tailwater_shards::{Counter, Instant, count, now, poll_began};
+use tailwater_shards::{Counter, Instant, count, now, poll_began, wake_after_io};
 use tailwater_wire::WireError;
 use tailwater_wire::frame::{LENGTH_BYTES, parse_length};
 
 use super::{ConnectionControl, Resources, Transport};
 use crate::constants::{
-    FRAME_FIRST_STEP_BYTES, FRAME_GROWTH_FACTOR, READ_STEP_BYTES, READ_STEP_UNCHARGED_BYTES,
-    SMALL_FRAME_BYTES_MAX,
+    FRAME_FIRST_STEP_BYTES, FRAME_GROWTH_FACTOR, FRAME_POLL_BYTES_MAX, READ_STEP_BYTES,
+    READ_STEP_UNCHARGED_BYTES, SMALL_FRAME_BYTES_MAX,
 };
 use crate::memory::request_memory::{Charge, RequestMemory};
 
@@ -32,10 +34,21 @@ const _: () = assert!(
     "one read must fit in a frame's first buffer"
 );
 
+/// The bytes of a large frame that must arrive before it is charged. One read that starts at its length prefix is enough.
+const LARGE_FRAME_HEAD_BYTES: usize = SMALL_FRAME_BYTES_MAX - LENGTH_BYTES;
+
 /// A readable byte stream.
 pub(crate) trait ByteSource {
     /// Reads some bytes; zero means end of stream.
     fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>>;
+
+    /// Appends up to `bytes_max` bytes to `into`, which has the capacity for them; zero means end of stream.
+    fn poll_append(
+        &self,
+        cx: &mut Context<'_>,
+        into: &mut Vec<u8>,
+        bytes_max: usize,
+    ) -> Poll<io::Result<usize>>;
 
     /// Takes the next bytes without copying, if the source has them in an owned buffer that is at least half full.
     fn poll_received(&self, _: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
@@ -46,6 +59,15 @@ pub(crate) trait ByteSource {
 impl ByteSource for Rc<Transport> {
     fn poll_read(&self, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
         Transport::poll_read(self, cx, into)
+    }
+
+    fn poll_append(
+        &self,
+        cx: &mut Context<'_>,
+        into: &mut Vec<u8>,
+        bytes_max: usize,
+    ) -> Poll<io::Result<usize>> {
+        Transport::poll_append(self, cx, into, bytes_max)
     }
 
     fn poll_received(&self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Vec<u8>>>> {
@@ -108,9 +130,8 @@ struct Ahead {
 /// A frame that is incomplete, or whose request memory is not yet reserved.
 struct Arriving {
     length: usize,
-    /// The frame's buffer, sized to the current growth step.
+    /// The bytes received so far.
     body: Vec<u8>,
-    arrived: usize,
     began: Instant,
     charge: Option<Charge>,
     /// The pending memory reservation, which keeps the frame's position in the queue.
@@ -276,47 +297,31 @@ impl<R: ByteSource> FrameReader<R> {
                 read: began,
             }));
         }
-        // Size the buffer from the bytes received, up to the size that a frame may reach before its memory is reserved.
-        let step = (received.len() * FRAME_GROWTH_FACTOR)
-            .clamp(FRAME_FIRST_STEP_BYTES, SMALL_FRAME_BYTES_MAX);
-        let mut body = vec![0; length.min(step)];
-        body[..received.len()].copy_from_slice(received);
-        self.arriving = Some(Arriving {
+        let mut frame = Arriving {
             length,
-            body,
-            arrived: received.len(),
+            body: Vec::new(),
             began,
             charge: None,
             charging: None,
-        });
+        };
+        frame.body.reserve_exact(frame.capacity_for(received.len()));
+        frame.body.extend_from_slice(received);
+        self.arriving = Some(frame);
         Ok(None)
     }
 
-    /// Reads the rest of a frame, growing its buffer as it arrives.
+    /// Reads the rest of a frame, and charges it on the way.
     fn poll_arriving(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, FrameError>> {
         let frame = self.arriving.as_mut().expect("a frame is in progress");
-        loop {
+        if frame.charge.is_none() {
             ready!(frame.poll_fill(cx, &self.source, &self.control))?;
-            if frame.charge.is_none() && frame.arrived >= frame.length.min(SMALL_FRAME_BYTES_MAX) {
-                // While this frame waits for memory, release the reservation for read-ahead bytes, because other
-                // connections may be waiting for that memory.
-                let charge = frame.poll_charge(cx, &self.resources.request_memory, &self.control);
-                self.ahead.charge.take_if(|_| charge.is_pending());
-                frame.charge = Some(ready!(charge));
-            }
-            if frame.arrived == frame.length {
-                break;
-            }
-            let most = frame
-                .charge
-                .as_ref()
-                .map_or(SMALL_FRAME_BYTES_MAX, |_| usize::MAX);
-            let grown = (frame.arrived * FRAME_GROWTH_FACTOR)
-                .min(frame.length)
-                .min(most);
-            frame.body.reserve_exact(grown - frame.arrived);
-            frame.body.resize(grown, 0);
+            // While this frame waits for memory, release the reservation for read-ahead bytes, because other
+            // connections may be waiting for that memory.
+            let charge = frame.poll_charge(cx, &self.resources.request_memory, &self.control);
+            self.ahead.charge.take_if(|_| charge.is_pending());
+            frame.charge = Some(ready!(charge));
         }
+        ready!(frame.poll_fill(cx, &self.source, &self.control))?;
         self.control.usage.reading.end();
         let frame = self.arriving.take().expect("a frame is in progress");
         Poll::Ready(Ok(Frame {
@@ -329,16 +334,47 @@ impl<R: ByteSource> FrameReader<R> {
 }
 
 impl Arriving {
-    /// Reads until the buffer's current growth step is full.
+    /// Returns how much of the frame may be read: all of it, unless it is large and not charged yet.
+    fn readable_bytes(&self) -> usize {
+        match self.charge.is_some() || self.length <= SMALL_FRAME_BYTES_MAX {
+            true => self.length,
+            false => LARGE_FRAME_HEAD_BYTES,
+        }
+    }
+
+    /// Returns the size of the buffer once `arrived` bytes have been received.
+    fn capacity_for(&self, arrived: usize) -> usize {
+        if self.charge.is_some() {
+            return self.length;
+        }
+        (arrived * FRAME_GROWTH_FACTOR)
+            .clamp(FRAME_FIRST_STEP_BYTES, SMALL_FRAME_BYTES_MAX)
+            .min(self.length)
+    }
+
+    /// Reads up to [`Self::readable_bytes`], growing the buffer when it is full or the frame has been charged.
     fn poll_fill(
         &mut self,
         cx: &mut Context<'_>,
         source: &impl ByteSource,
         control: &ConnectionControl,
     ) -> Poll<Result<(), FrameError>> {
-        while self.arrived < self.body.len() {
-            let arrived = self.arrived;
-            let Poll::Ready(count) = source.poll_read(cx, &mut self.body[arrived..])? else {
+        let (end, poll_end) = (
+            self.readable_bytes(),
+            self.body.len() + FRAME_POLL_BYTES_MAX,
+        );
+        while self.body.len() < end {
+            let arrived = self.body.len();
+            if arrived == poll_end {
+                wake_after_io(cx);
+                return Poll::Pending;
+            }
+            if self.charge.is_some() || arrived == self.body.capacity() {
+                self.body
+                    .reserve_exact(self.capacity_for(arrived) - arrived);
+            }
+            let bytes_max = end.min(poll_end).min(self.body.capacity()) - arrived;
+            let Poll::Ready(count) = source.poll_append(cx, &mut self.body, bytes_max)? else {
                 control.usage.reading.begin();
                 return Poll::Pending;
             };
@@ -347,7 +383,6 @@ impl Arriving {
             }
             control.record_received(count);
             control.usage.reading.passed(count);
-            self.arrived += count;
         }
         Poll::Ready(Ok(()))
     }

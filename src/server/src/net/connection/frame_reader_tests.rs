@@ -37,6 +37,23 @@ impl ByteSource for Chunks {
         }
         Poll::Ready(Ok(count))
     }
+
+    fn poll_append(
+        &self,
+        cx: &mut Context<'_>,
+        into: &mut Vec<u8>,
+        bytes_max: usize,
+    ) -> Poll<io::Result<usize>> {
+        assert!(bytes_max <= into.capacity() - into.len());
+        self.offered_max
+            .set(self.offered_max.get().max(into.capacity()));
+        let available = self.chunks.borrow().front().map_or(1, Vec::len);
+        let mut piece = vec![0; bytes_max.min(available)];
+        self.poll_read(cx, &mut piece).map_ok(|count| {
+            into.extend_from_slice(&piece[..count]);
+            count
+        })
+    }
 }
 
 const MEMORY: u64 = 64 << 20;
@@ -204,9 +221,9 @@ fn eof_inside_frame_is_an_error() {
 }
 
 #[test]
-fn declared_length_allocates_nothing_until_bytes_arrive() {
+fn declared_length_allocates_nothing_until_frame_is_charged() {
     Simulation::new(1).run(async move {
-        for arrived in [0, 10, 5_000, 100_000] {
+        for arrived in [0, 10, 5_000, LARGE_FRAME_HEAD_BYTES - 1] {
             let length = i32::try_from(FRAME_MAX).unwrap();
             let stream = [&length.to_be_bytes()[..], &body(arrived)].concat();
             let Fixture {
@@ -217,8 +234,9 @@ fn declared_length_allocates_nothing_until_bytes_arrive() {
             } = fixture(vec![stream], false);
             let pending = futures_util::poll!(Box::pin(frames.next()).as_mut());
             assert!(pending.is_pending());
-            let held = offered_max.get().max(READ_STEP_BYTES);
-            let bound = READ_STEP_BYTES.max(FRAME_GROWTH_FACTOR * arrived);
+            assert!(offered_max.get() <= SMALL_FRAME_BYTES_MAX);
+            let held = frames.arriving.as_ref().unwrap().body.capacity();
+            let bound = FRAME_FIRST_STEP_BYTES.max(FRAME_GROWTH_FACTOR * arrived);
             assert!(held <= bound, "{held} for {arrived}");
             frames.forget();
             assert_eq!(memory.available(), MEMORY, "memory is released");
@@ -231,8 +249,8 @@ fn frame_is_charged_in_full_and_small_frame_only_when_complete() {
     Simulation::new(1).run(async move {
         for (length, arrived, charged) in [
             (SMALL_FRAME_BYTES_MAX, SMALL_FRAME_BYTES_MAX - 1, 0),
-            (FRAME_MAX, SMALL_FRAME_BYTES_MAX - 1, 0),
-            (FRAME_MAX, SMALL_FRAME_BYTES_MAX, FRAME_MAX),
+            (FRAME_MAX, LARGE_FRAME_HEAD_BYTES - 1, 0),
+            (FRAME_MAX, LARGE_FRAME_HEAD_BYTES, FRAME_MAX),
             (FRAME_MAX, 100_000, FRAME_MAX),
         ] {
             let prefix = i32::try_from(length).unwrap().to_be_bytes();
@@ -245,6 +263,28 @@ fn frame_is_charged_in_full_and_small_frame_only_when_complete() {
             let held = MEMORY - memory.available();
             assert_eq!(held, charged as u64, "{arrived} of {length}");
         }
+    });
+}
+
+#[test]
+fn large_frame_is_received_in_place_and_in_bounded_steps() {
+    Simulation::new(1).run(async move {
+        let body = body(3 * FRAME_POLL_BYTES_MAX);
+        let mut frames = fixture(vec![framed(&body)], false).frames;
+        let mut addresses = Vec::new();
+        for step in 1..=2 {
+            assert!(futures_util::poll!(Box::pin(frames.next())).is_pending());
+            let received = &frames.arriving.as_ref().unwrap().body;
+            let expected = LARGE_FRAME_HEAD_BYTES + step * FRAME_POLL_BYTES_MAX;
+            assert_eq!(
+                (received.len(), received.capacity()),
+                (expected, body.len())
+            );
+            addresses.push(received.as_ptr());
+        }
+        let frame = frames.next().await.unwrap().unwrap();
+        assert_eq!(addresses, [frame.bytes.as_ptr(); 2]);
+        assert!(frame.bytes == body);
     });
 }
 

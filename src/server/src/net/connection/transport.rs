@@ -42,7 +42,25 @@ impl Transport {
     ) -> Poll<io::Result<usize>> {
         match &self.tls {
             None => self.stream.poll_read(cx, into),
-            Some(tls) => tls.poll_read(&self.stream, cx, into),
+            Some(tls) => tls.poll_read(&self.stream, cx, into.len(), |text| {
+                let (to, _) = into.split_at_mut(text.len());
+                to.copy_from_slice(text);
+            }),
+        }
+    }
+
+    /// See [`Stream::poll_append`].
+    pub(crate) fn poll_append(
+        &self,
+        cx: &mut Context<'_>,
+        into: &mut Vec<u8>,
+        bytes_max: usize,
+    ) -> Poll<io::Result<usize>> {
+        match &self.tls {
+            None => self.stream.poll_append(cx, into, bytes_max),
+            Some(tls) => tls.poll_read(&self.stream, cx, bytes_max, |text| {
+                into.extend_from_slice(text);
+            }),
         }
     }
 
