@@ -373,12 +373,23 @@ impl<S: Stream> Connection<S> {
                 [0x15, 0x03, ..] => {
                     "the listener requires TLS; use -X security.protocol=SSL or SASL_SSL".to_owned()
                 }
+                // Text from a server that is not a Kafka broker also looks like a large length.
+                _ if !self.served.is_empty() && i32::from_be_bytes(length) >= 4 => format!(
+                    "the response has {} bytes and the limit is {bytes_max}",
+                    i32::from_be_bytes(length)
+                ),
                 _ => format!(
                     "invalid frame length; the response begins with {:?}",
                     String::from_utf8_lossy(&length)
                 ),
             },
         })?;
+        if let Transport::Plain(stream) = &mut self.stream {
+            let received = stream.receive_owned(announced, at_most).await;
+            if let Some(frame) = received.map_err(|reason| self.broken(reason, at_most))? {
+                return Ok(frame);
+            }
+        }
         let spare = std::mem::take(&mut self.spare);
         if (LARGE_BYTES..=STEP_BYTES).contains(&announced) {
             // Reuse the buffer: fresh memory costs more than the receive itself, because the kernel zeroes each page.
@@ -392,8 +403,7 @@ impl<S: Stream> Connection<S> {
         let mut frame = BytesMut::new();
         while frame.len() < announced {
             let arrived = frame.len();
-            let grown = announced.min((arrived * 2).max(STEP_BYTES));
-            frame.resize(grown, 0);
+            frame.resize(grown_capacity(arrived, announced), 0);
             self.fill(&mut frame[arrived..], at_most).await?;
         }
         Ok(frame.freeze())
@@ -410,6 +420,11 @@ impl<S: Stream> Connection<S> {
         }
         Ok(())
     }
+}
+
+/// Returns the next size of the buffer for a response of `length` bytes, of which `arrived` have filled it.
+pub(crate) fn grown_capacity(arrived: usize, length: usize) -> usize {
+    length.min((arrived * 2).max(STEP_BYTES))
 }
 
 fn api_name(key: i16) -> String {

@@ -1,13 +1,17 @@
 //! A client runtime for real and simulated shards.
 
+use std::future::poll_fn;
 use std::io;
-
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::{Instant, now, resolve, sleep, spawn_blocking, timeout};
+use tailwater_shards::{Instant, now, resolve, sleep, spawn_blocking, timeout, yield_now};
 
+use crate::connection::grown_capacity;
 use crate::{Address, Runtime, Stream};
+
+/// The bytes of a response that are received between two yields to the shard's other tasks.
+const YIELD_BYTES: usize = 512 << 10;
 
 /// The runtime of the current shard.
 #[derive(Debug, Clone, Copy, Default)]
@@ -51,6 +55,30 @@ impl Stream for tailwater_shards::Stream {
 
     async fn receive(&mut self, into: &mut [u8], at_most: Duration) -> io::Result<usize> {
         within(at_most, self.read(into)).await
+    }
+
+    async fn receive_owned(
+        &mut self,
+        length: usize,
+        at_most: Duration,
+    ) -> io::Result<Option<Bytes>> {
+        let (mut frame, mut yield_at) = (Vec::new(), YIELD_BYTES);
+        while frame.len() < length {
+            let arrived = frame.len();
+            if arrived == yield_at {
+                yield_at += YIELD_BYTES;
+                yield_now().await;
+            }
+            if arrived == frame.capacity() {
+                frame.reserve_exact(grown_capacity(arrived, length) - arrived);
+            }
+            let bytes_max = length.min(yield_at).min(frame.capacity()) - arrived;
+            let append = poll_fn(|cx| self.poll_append(cx, &mut frame, bytes_max));
+            if within(at_most, append).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        Ok(Some(frame.into()))
     }
 
     async fn offload<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {

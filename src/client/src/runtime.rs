@@ -4,6 +4,8 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use crate::Address;
 
 /// A provider of connections and a clock.
@@ -36,6 +38,18 @@ pub trait Stream {
         into: &mut [u8],
         at_most: Duration,
     ) -> impl Future<Output = io::Result<usize>>;
+
+    /// Receives exactly `length` bytes into a buffer that the runtime allocates, if it can do so without zeroing it.
+    /// Otherwise returns `None` without reading, and the caller uses [`Stream::receive`]. `at_most` limits each read.
+    /// `length` comes from the peer, so a very large buffer must grow with the bytes received.
+    fn receive_owned(
+        &mut self,
+        length: usize,
+        at_most: Duration,
+    ) -> impl Future<Output = io::Result<Option<Bytes>>> {
+        _ = (length, at_most);
+        std::future::ready(Ok(None))
+    }
 
     /// Runs CPU-heavy work whose cost is set by the remote broker, such as SCRAM's key derivation. A runtime that
     /// shares its thread with other tasks runs the work on another thread.
