@@ -1,6 +1,6 @@
 //! Streaming access to the records of a batch with any codec.
 
-use crate::codec::{Decompressor, Limits, Origin};
+use crate::codec::{Codec, Decompressor, Limits, Origin};
 use crate::error::RecordError;
 use crate::header::{BatchHeader, HEADER_BYTES};
 use crate::record::{Body, ParseError, Record, SHORT, parse, varint_bytes};
@@ -52,7 +52,11 @@ impl<'a> RecordStream<'a> {
         Ok(RecordStream {
             bytes: Decompressor::over(header.codec(), payload, Origin::Log, limits, decoding)?,
             scratch,
-            record_bytes_max: limits.record_bytes_max,
+            record_bytes_max: match header.codec() {
+                // Uncompressed records are read in place.
+                Codec::None => usize::MAX,
+                _ => limits.record_bytes_max,
+            },
             record_count: u32::try_from(header.record_count).unwrap_or(0),
             index: 0,
         })
@@ -274,11 +278,11 @@ mod tests {
                     .next()
                     .map(|record| record.and_then(|record| record.value.map(<[u8]>::len)))
             };
-            let error = read(1 << 20).unwrap_err();
-            assert!(
-                matches!(error, RecordError::RecordTooLarge { index: 0, .. }),
-                "{codec}: {error}"
+            let is_rejected = matches!(
+                read(1 << 20),
+                Err(RecordError::RecordTooLarge { index: 0, .. })
             );
+            assert_eq!(is_rejected, codec != Codec::None, "{codec}");
             assert_eq!(read((1 << 20) + 100), Ok(Some(1 << 20)), "{codec}");
         }
     }

@@ -159,19 +159,20 @@ impl Compression {
 pub struct Limits {
     /// The maximum decompressed size of all records in a batch. Limits CPU time, and memory for snappy and zstd.
     pub decompressed_bytes_max: u64,
-    /// The maximum size of one record in [`crate::RecordStream`], which assembles each record in memory. Validation
-    /// does not buffer records, so this limit does not apply to it.
+    /// The maximum size of one compressed batch's record in [`crate::RecordStream`], which assembles it in memory.
+    /// Validation does not buffer records, so this limit does not apply to it.
     pub record_bytes_max: usize,
     /// The base-2 logarithm of the largest allowed zstd window. Window memory is only touched as output fills it.
     pub zstd_window_log_max: u32,
 }
 
 impl Default for Limits {
-    /// Returns limits of 128 MiB per batch, 64 MiB per record and a 128 MiB window, which zstd level 22 needs.
+    /// Returns limits of 128 MiB per batch and per record, so that every batch that passed validation can be read, and
+    /// a 128 MiB window, which zstd level 22 needs.
     fn default() -> Limits {
         Limits {
             decompressed_bytes_max: 128 << 20,
-            record_bytes_max: 64 << 20,
+            record_bytes_max: 128 << 20,
             zstd_window_log_max: 27,
         }
     }

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tailwater_record::{
-    BatchFilter, BatchHeader, Codec, Limits, Record, RecordStream, Workspace, emptied,
+    BatchFilter, BatchHeader, Limits, Record, RecordStream, Workspace, emptied,
 };
 use tailwater_shards::mutant::{self, Mutant};
 
@@ -126,8 +126,7 @@ impl Filter {
         if !counts || !self.is_readable(header, batch, yield_budget).await? {
             return Ok(None);
         }
-        let limits = self.limits_of(header);
-        let stream = RecordStream::new(batch, header, &limits, &mut self.workspace);
+        let stream = RecordStream::new(batch, header, &self.limits, &mut self.workspace);
         let Ok(mut stream) = stream else {
             return Ok(None);
         };
@@ -152,8 +151,8 @@ impl Filter {
         batch: &[u8],
         yield_budget: &mut YieldBudget<'_>,
     ) -> Result<bool, CleanerError> {
-        let limits = self.limits_of(header);
-        let Ok(mut stream) = RecordStream::new(batch, header, &limits, &mut self.workspace) else {
+        let Ok(mut stream) = RecordStream::new(batch, header, &self.limits, &mut self.workspace)
+        else {
             return Ok(false);
         };
         let mut next = 0;
@@ -253,15 +252,6 @@ impl Filter {
         Ok(rewritten.map_or(BatchRetention::Keep, BatchRetention::Rewritten))
     }
 
-    /// Returns the decoding limits for a batch. Uncompressed records are read in place, so the batch size already
-    /// bounds them.
-    fn limits_of(&self, header: &BatchHeader) -> Limits {
-        match header.attributes.codec() {
-            Codec::None => Limits::default(),
-            _ => self.limits,
-        }
-    }
-
     fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
         if mutant::is(Mutant::LastSequenceCleaned) {
             return false;
@@ -286,8 +276,7 @@ impl Filter {
         self.stays.clear();
         let horizon = header.attributes.has_delete_horizon();
         let expired = horizon && self.now_ms >= header.base_timestamp && !self.saw_unreadable_batch;
-        let limits = self.limits_of(header);
-        let mut stream = match RecordStream::new(batch, header, &limits, &mut self.workspace) {
+        let mut stream = match RecordStream::new(batch, header, &self.limits, &mut self.workspace) {
             Ok(stream) => stream,
             Err(_) => return Ok(None),
         };
@@ -333,13 +322,12 @@ impl Filter {
         yield_budget: &mut YieldBudget<'_>,
     ) -> Result<Option<BatchHeader>, CleanerError> {
         let retained = {
-            let limits = self.limits_of(header);
             let (workspace, out) = (&mut self.workspace, &mut self.out);
-            let mut retain = match BatchFilter::new(batch, header, horizon, &limits, workspace, out)
-            {
-                Ok(retain) => retain,
-                Err(_) => return Ok(None),
-            };
+            let mut retain =
+                match BatchFilter::new(batch, header, horizon, &self.limits, workspace, out) {
+                    Ok(retain) => retain,
+                    Err(_) => return Ok(None),
+                };
             for stays in &self.stays {
                 let Ok(bytes) = retain.next(*stays) else {
                     return Ok(None);

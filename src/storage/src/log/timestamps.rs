@@ -13,7 +13,7 @@ use crate::error::{Corrupt, ReadError};
 /// Bytes read in each step of a search.
 const STEP_BYTES: usize = 256 << 10;
 
-/// Maximum bytes of one batch that a search decompresses on the shard. Larger batches are decompressed on a worker
+/// Maximum bytes of one batch that a search decompresses on the shard. Larger batches are searched on a worker
 /// thread.
 const INLINE_DECOMPRESSED_BYTES_MAX: u64 = 2 << 20;
 
@@ -163,18 +163,20 @@ impl Log {
         timestamp: i64,
         offset_min: i64,
     ) -> Result<Option<TimestampHit>, ReadError> {
+        let is_large = batch.len() as u64 > INLINE_DECOMPRESSED_BYTES_MAX;
         let search = move |limits: Limits| {
             let workspace = &mut Workspace::default();
             first_at_or_after(&batch, &header, timestamp, offset_min, &limits, workspace)
         };
-        let found = match search(Limits {
+        let inline = Limits {
             decompressed_bytes_max: INLINE_DECOMPRESSED_BYTES_MAX,
             ..Limits::default()
-        }) {
-            Err(RecordError::DecompressedTooLarge { .. }) => {
+        };
+        let found = match (!is_large).then(|| search(inline)) {
+            None | Some(Err(RecordError::DecompressedTooLarge { .. })) => {
                 offload(move || search(Limits::default())).await
             }
-            found => found,
+            Some(found) => found,
         };
         match found {
             Ok(found) => Ok(found.map(|found| TimestampHit {
