@@ -5,6 +5,9 @@ use crc_fast::{CrcAlgorithm, Digest};
 
 use crate::header::{AT_ATTRIBUTES, BatchHeader};
 
+/// The bytes that [`crc_is_valid_in_steps`] checks between two pauses.
+const STEP_BYTES: usize = 1 << 20;
+
 /// Returns the CRC-32C of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
@@ -40,9 +43,49 @@ pub fn crc_is_valid(batch: &[u8]) -> bool {
     })
 }
 
+/// Like [`crc_is_valid`], but awaits `pause` between steps of 1 MiB, so that a very large batch does not block other tasks.
+pub async fn crc_is_valid_in_steps<F: Future<Output = ()>>(
+    batch: &[u8],
+    pause: impl Fn() -> F,
+) -> bool {
+    let (Ok(header), Some(covered)) = (BatchHeader::parse(batch), batch.get(AT_ATTRIBUTES..))
+    else {
+        return false;
+    };
+    let mut steps = covered.chunks(STEP_BYTES);
+    let mut crc = steps.next().map_or(0, crc32c);
+    for step in steps {
+        pause().await;
+        crc = crc32c_append(crc, step);
+    }
+    header.total_bytes() == batch.len() && crc == header.crc
+}
+
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+    use std::task::{Context, Poll, Waker};
+
     use super::*;
+    use crate::{BatchBuilder, NewRecord};
+
+    #[test]
+    fn stepwise_check_pauses_between_steps_and_covers_the_last() {
+        let value = vec![7; 2 * STEP_BYTES];
+        let record = NewRecord {
+            value: Some(&value),
+            ..NewRecord::default()
+        };
+        let mut batch = BatchBuilder::new().record(record).build().to_vec();
+        for is_valid in [true, false] {
+            let pauses = Cell::new(0);
+            let pause = || async { pauses.set(pauses.get() + 1) };
+            let polled = std::pin::pin!(crc_is_valid_in_steps(&batch, pause))
+                .poll(&mut Context::from_waker(Waker::noop()));
+            assert_eq!((polled, pauses.get()), (Poll::Ready(is_valid), 2));
+            *batch.last_mut().unwrap() ^= 1;
+        }
+    }
 
     #[test]
     fn checksums_match_the_standard_check_values() {

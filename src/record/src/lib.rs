@@ -37,7 +37,7 @@ mod workspace;
 pub use batches::{BatchRange, Batches, batches};
 pub use builder::{BatchBuilder, NewRecord};
 pub use codec::{Codec, Compression, Decompressor, LevelOutOfRange, Limits, Origin, compress};
-pub use crc::{computed_crc, crc_is_valid, crc32c, crc32c_append};
+pub use crc::{computed_crc, crc_is_valid, crc_is_valid_in_steps, crc32c, crc32c_append};
 pub use error::{
     ErrorKind, ProblemKind, RECORD_PROBLEMS_MAX, RecordError, RecordProblem, RecordProblems,
 };

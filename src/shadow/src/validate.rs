@@ -3,8 +3,9 @@
 //! Kafka's batch CRC does not cover the base offset or the leader epoch, so these are checked against the neighbouring
 //! batches, the high watermark and the current leader epoch.
 
-use tailwater_record::{BatchHeader, BatchRange, RecordError, batches, crc_is_valid};
+use tailwater_record::{BatchHeader, BatchRange, RecordError, batches, crc_is_valid_in_steps};
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::yield_now;
 
 use crate::error::ShadowError;
 use crate::fetch_state::{Position, SourceOffsets};
@@ -74,12 +75,12 @@ pub(crate) fn are_compacted(batches: &[BatchRange], from: i64) -> bool {
         .is_some_and(|last| records < last.header.next_offset() - from)
 }
 
-/// Rejects a batch with an invalid CRC.
-pub(crate) fn verify_crc(header: &BatchHeader, batch: &[u8]) -> Result<(), ShadowError> {
+/// Rejects a batch with an invalid CRC. Yields while it checks a large batch.
+pub(crate) async fn verify_crc(header: &BatchHeader, batch: &[u8]) -> Result<(), ShadowError> {
     if mutant::is(Mutant::CorruptBatchCopied) {
         return Ok(());
     }
-    match crc_is_valid(batch) {
+    match crc_is_valid_in_steps(batch, yield_now).await {
         true => Ok(()),
         false => Err(ShadowError::Corrupt {
             offset: header.base_offset,

@@ -123,7 +123,7 @@ impl Replica {
         let expiration_ms = broker.image().settings().producer_id_expiration_ms;
         for BatchRange { header, range } in batches {
             let batch = records.slice(range.clone());
-            verify_crc(header, &batch)?;
+            verify_crc(header, &batch).await?;
             if let Some(truncation) = self.truncation_before(header) {
                 Box::pin(self.truncate(truncation)).await?;
                 self.leader.set(Some(leader));

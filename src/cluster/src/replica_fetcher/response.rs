@@ -5,7 +5,8 @@
 use bytes::Bytes;
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_metadata::error_code;
-use tailwater_record::{BatchHeader, BatchRange, batches, crc_is_valid};
+use tailwater_record::{BatchHeader, BatchRange, batches, crc_is_valid_in_steps};
+use tailwater_shards::yield_now;
 
 use super::error::FetchError;
 use super::session::Position;
@@ -124,9 +125,9 @@ fn valid_batches(
     Ok(valid)
 }
 
-/// Rejects a batch with an invalid CRC.
-pub(super) fn verify_crc(header: &BatchHeader, batch: &[u8]) -> Result<(), FetchError> {
-    match crc_is_valid(batch) {
+/// Rejects a batch with an invalid CRC. Yields while it checks a large batch.
+pub(super) async fn verify_crc(header: &BatchHeader, batch: &[u8]) -> Result<(), FetchError> {
+    match crc_is_valid_in_steps(batch, yield_now).await {
         true => Ok(()),
         false => Err(FetchError::InvalidResponse(format!(
             "the batch at offset {} has an invalid CRC",

@@ -355,7 +355,7 @@ impl<'a> FetchedBatches<'a> {
         }
         for BatchRange { header, range } in &self.batches {
             let batch = self.records.slice(range.clone());
-            validate::verify_crc(header, &batch)?;
+            validate::verify_crc(header, &batch).await?;
             let holds_start = header.base_offset < replica.end();
             if holds_start {
                 let restart = Truncation::RestartAt(header.base_offset);

@@ -76,7 +76,8 @@ fn rejects_partial_and_corrupt_batches_and_negative_offsets() {
     let header = BatchHeader::parse(&whole).unwrap();
     let mut corrupt = whole.to_vec();
     *corrupt.last_mut().unwrap() ^= 1;
-    assert!(verify_crc(&header, &whole).is_ok() && verify_crc(&header, &corrupt).is_err());
+    let verify = |batch| futures_util::FutureExt::now_or_never(verify_crc(&header, batch)).unwrap();
+    assert!(verify(&whole[..]).is_ok() && verify(&corrupt[..]).is_err());
 }
 
 #[test]
