@@ -3,6 +3,8 @@
 use tailwater_shards as shards;
 
 const MEMORY_BYTES_MAX: u64 = 4 << 30;
+/// The memory with which a shard of a cluster node accepts a request of the default `socket.request.max.bytes`.
+const SHARD_MEMORY_BYTES: u64 = 640 << 20;
 const MEMORY_BYTES_UNKNOWN: u64 = 1 << 30;
 
 /// Returns the CPUs that this process may run on, or CPU 0 if they cannot be determined.
@@ -33,14 +35,15 @@ pub(crate) fn shards_default(spinning: bool) -> u16 {
     }
 }
 
-/// Returns the default memory budget: half of the host's or cgroup's memory, at most 4 GiB.
-pub(crate) fn memory_bytes_default() -> u64 {
+/// Returns the default memory budget: half of the host's or cgroup's memory, at most 4 GiB or 640 MiB per shard,
+/// whichever is more.
+pub(crate) fn memory_bytes_default(shards: usize) -> u64 {
     let least = [machine_memory_bytes(), cgroup_memory_bytes()]
         .into_iter()
         .flatten()
         .min();
     least.map_or(MEMORY_BYTES_UNKNOWN, |bytes| {
-        (bytes / 2).min(MEMORY_BYTES_MAX)
+        (bytes / 2).min(MEMORY_BYTES_MAX.max(SHARD_MEMORY_BYTES * shards as u64))
     })
 }
 

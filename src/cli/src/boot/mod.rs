@@ -146,6 +146,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
     } else {
         check_standalone(settings)?;
     }
+    let shards = cpus.len();
     Ok(ServerConfig {
         cluster,
         listeners,
@@ -171,7 +172,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         })?,
         memory_bytes: settings
             .parse("memory", |text| at_least(text, MEMORY_BYTES_MIN))?
-            .unwrap_or_else(machine::memory_bytes_default),
+            .unwrap_or_else(|| machine::memory_bytes_default(shards)),
         shadow: None,
         limits,
         series_limits: series_limits(settings)?,

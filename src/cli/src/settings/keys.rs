@@ -374,6 +374,6 @@ pub(crate) const KEYS: &[Key] = &[
         name: "memory",
         shape: "SIZE",
         default: None,
-        doc: "Total memory for buffers and caches across all shards. Default: half of the host's or cgroup's memory, at most 4 GiB.",
+        doc: "Total memory for buffers and caches across all shards. Default: half of the host's or cgroup's memory, at most 4 GiB or 640 MiB per shard, whichever is more.",
     },
 ];

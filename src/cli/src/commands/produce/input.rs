@@ -17,8 +17,8 @@ use crate::commands::escapes::unescape;
 use crate::commands::{Usage, json};
 use crate::progress::Progress;
 
-/// Maximum line length: 16 times a broker's default message size limit.
-const LINE_BYTES_MAX: usize = 16 << 20;
+/// Maximum line length: above the largest record that fits a broker's default `socket.request.max.bytes`.
+const LINE_BYTES_MAX: usize = 128 << 20;
 
 /// A source of records.
 pub(super) enum Input {
