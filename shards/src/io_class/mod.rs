@@ -3,8 +3,8 @@
 //! Every file operation names its class. The engines are unaware of classes.
 //!
 //! The limits apply to the device, so each shard gets an equal part of each, and at least 1. WAL writes are never
-//! delayed here; the WAL limits its own in-flight writes. While the WAL is active, cold reads run one at a time,
-//! between WAL writes (see cold_read_gate.rs).
+//! delayed here; the WAL limits its own in-flight writes. While the WAL is active, cold reads run between WAL
+//! writes, and only as many at a time as its latency allows (see cold_read_gate.rs).
 //!
 //! [`set_background_share`] can further limit the background classes to a fraction of the time (see duty_cycle.rs).
 
@@ -189,8 +189,10 @@ impl ClassBudget {
     pub(crate) async fn admit(&self, class: IoClass) -> Admitted<'_> {
         let permit = match &self.limits[class.index()] {
             None => None,
-            Some(limit) if class == IoClass::ColdRead && self.gate.has_recent_wal_writes() => {
-                Some(limit.acquire(limit.total()).await)
+            Some(limit) if class == IoClass::ColdRead => {
+                let depth_max = self.gate.depth_max();
+                let permits = depth_max.map_or(1, |depth| (limit.total() / depth).max(1));
+                Some(limit.acquire(permits).await)
             }
             Some(limit) => Some(limit.acquire(1).await),
         };
@@ -269,7 +271,7 @@ mod tests {
             assert!(first.is_some() && begins().is_none());
             drop(first);
             assert!(begins().is_some(), "the next read is admitted");
-            sleep(cold_read_gate::WAL_IDLE_PERIOD).await;
+            sleep(Duration::from_secs(1)).await;
             let both = (begins(), begins());
             assert!(both.0.is_some() && both.1.is_some());
         });
