@@ -2,7 +2,7 @@
 
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::{
-    AbortedTransaction, Read, ReadError, SnapshotReader, SnapshotWriter, Timeline,
+    AbortedTransaction, Prefetch, Read, ReadError, SnapshotReader, SnapshotWriter, Timeline,
 };
 
 use crate::{EpochEnd, Partition, PartitionError};
@@ -177,6 +177,21 @@ impl Partition {
             }
         };
         self.finish_read(range, result)
+    }
+
+    /// Returns whether reading `bytes_max` bytes of `range` may have to wait for a segment file.
+    pub fn needs_prefetch(&self, range: &ReadRange, bytes_max: usize) -> bool {
+        self.log().needs_prefetch(range.from, bytes_max)
+    }
+
+    /// Starts to load the first `bytes_max` bytes of `range` into the read cache, as far as it has room.
+    pub async fn prefetch(&self, range: &ReadRange, bytes_max: usize) -> Prefetch {
+        self.log().prefetch(range.from, bytes_max).await
+    }
+
+    /// Waits until the reads of a [prefetch](Self::prefetch) of this partition have completed.
+    pub async fn wait_prefetched(&self, prefetch: Prefetch) {
+        self.log().wait_prefetched(prefetch).await;
     }
 
     #[inline]

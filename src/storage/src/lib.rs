@@ -57,7 +57,7 @@ pub use dir_meta::{CLUSTER_DIR_NAME, SECURE_DIR_NAME, STAGING_DIR_NAME};
 pub use error::{Corrupt, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
-    AbortedTransaction, Appended, BatchSummary, Durability, Log, LogObserver, Read,
+    AbortedTransaction, Appended, BatchSummary, Durability, Log, LogObserver, Prefetch, Read,
     RecoveredProducers, TimestampHit,
 };
 pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};

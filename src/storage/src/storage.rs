@@ -19,7 +19,7 @@ use crate::config::{LogConfig, StorageConfig};
 use crate::disk_budget::DiskBudget;
 use crate::error::StorageError;
 use crate::ids::{Generation, Timeline, TopicPartition};
-use crate::log::{Log, RecoveredLog};
+use crate::log::{Log, ReadAhead, RecoveredLog};
 use crate::pacing::WriteStep;
 use crate::recovery::{OldFileInfo, RecoveredShard};
 use crate::replica::RootFile;
@@ -42,6 +42,7 @@ pub(crate) struct StorageShard {
     pub(crate) cluster_id: Uuid,
     pub(crate) wal: Rc<Wal>,
     pub(crate) cache: ReadCache,
+    pub(crate) read_ahead: ReadAhead,
     pub(crate) logs: RefCell<BTreeMap<TopicPartition, Log>>,
     /// Whether free disk space is below the reserve. Set with [`StorageShard::set_full`].
     full: Cell<bool>,
@@ -218,6 +219,7 @@ impl Storage {
             cluster_id,
             wal,
             cache: ReadCache::new(config.read_cache_bytes()),
+            read_ahead: ReadAhead::default(),
             logs: RefCell::default(),
             full: Cell::new(false),
             disk_budget: DiskBudget::new(recovered.handoff.shards()),

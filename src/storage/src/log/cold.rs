@@ -1,61 +1,120 @@
 //! Cold reads: reads from segment files, in chunks, through the read cache and with read-ahead. A batch is returned
 //! only after its offset, leader epoch and checksum have been validated.
 
-use std::cell::OnceCell;
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use tailwater_record::{BatchHeader, HEADER_BYTES, crc32c_append};
-use tailwater_shards::{IoClass, spawn};
+use futures_util::future::join_all;
+use tailwater_record::{BatchHeader, HEADER_BYTES, crc32c, crc32c_append};
+use tailwater_shards::IoClass;
 
 use super::read::{ReadLimits, SegmentSource};
+use super::read_ahead::SegmentRead;
 use super::shorten::TruncationPoint;
 use super::{Log, Read};
 use crate::error::{Corrupt, ReadError};
 use crate::ids::Timeline;
 use crate::segment::cache::{CHUNK_BYTES, Key};
 use crate::segment::index::{CHUNK_CRC_MISMATCH, IndexEntry, MemIndex};
-use crate::segment::{Lease, SegmentName, index_path, log_path};
+use crate::segment::{SegmentName, index_path, log_path};
 use crate::storage::StorageShard;
 
 /// Position in a record batch at which its CRC coverage starts.
-const CRC_FROM: usize = 21;
+const CRC_FROM: u64 = 21;
+
+/// The most chunks of one large batch that are requested at a time.
+const CONCURRENT_CHUNKS_MAX: u64 = 8;
+
+/// A batch boundary in a segment file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cursor {
+    pub(super) segment: SegmentName,
+    pub(super) position: u64,
+    /// The offset at which the next batch starts, unless there is a gap.
+    offset: i64,
+    /// The size of the next batch, or 0 if unknown.
+    pub(super) batch_bytes: usize,
+}
+
+impl Cursor {
+    pub(super) fn start_of(segment: SegmentName) -> Self {
+        Self {
+            segment,
+            position: 0,
+            offset: segment.base,
+            batch_bytes: 0,
+        }
+    }
+
+    fn skip(&mut self, header: &BatchHeader) {
+        self.position += header.total_bytes() as u64;
+        self.offset = header.next_offset();
+        self.batch_bytes = 0;
+    }
+}
+
+impl SegmentSource {
+    /// Returns the length of chunk `n`, cut off at the read limit.
+    pub(super) fn chunk_len(&self, n: u64) -> usize {
+        self.limit.saturating_sub(n * CHUNK_BYTES).min(CHUNK_BYTES) as usize
+    }
+}
 
 /// A read handle for one segment file.
-struct SegmentWindow {
-    log: Log,
+struct SegmentWindow<'a> {
+    log: &'a Log,
     shared: Rc<StorageShard>,
-    path: PathBuf,
-    name: SegmentName,
-    /// Prevents deletion of the file during the read.
-    _lease: Lease,
-    limit: u64,
+    source: &'a SegmentSource,
     /// The log's timeline when the read began.
     timeline: Timeline,
     /// The segment's index, once loaded. For a compacted segment it provides the chunk checksums.
-    index: OnceCell<Rc<MemIndex>>,
+    index: Option<Rc<MemIndex>>,
+    /// Consecutive chunks, from chunk `first_held` on. They are held so that the bytes that are returned are the ones
+    /// that were validated, whatever the cache evicts meanwhile.
+    held: VecDeque<Bytes>,
+    first_held: u64,
+    /// Whether a chunk was not in the cache.
+    has_waited: bool,
+    /// Whether no read needs the data yet, in which case corruption does not take the log offline.
+    is_speculative: bool,
 }
 
-impl SegmentWindow {
-    fn new(log: &Log, source: &SegmentSource) -> Result<Self, ReadError> {
-        let shared = log.shared().map_err(|_| ReadError::Dropped)?;
-        let path = log_path(&shared.config.data_dir, log.topic_partition(), source.name);
+impl<'a> SegmentWindow<'a> {
+    fn new(log: &'a Log, source: &'a SegmentSource) -> Result<Self, ReadError> {
         Ok(Self {
-            log: log.clone(),
-            shared,
-            path,
-            name: source.name,
-            _lease: source.lease.clone(),
-            limit: source.limit,
+            log,
+            shared: log.shared().map_err(|_| ReadError::Dropped)?,
+            source,
             timeline: log.timeline(),
-            index: OnceCell::new(),
+            index: None,
+            held: VecDeque::new(),
+            first_held: 0,
+            has_waited: false,
+            is_speculative: false,
         })
+    }
+
+    fn speculative(log: &'a Log, source: &'a SegmentSource) -> Option<Self> {
+        let mut window = Self::new(log, source).ok()?;
+        window.is_speculative = true;
+        Some(window)
+    }
+
+    fn path(&self) -> PathBuf {
+        let tp = self.log.topic_partition();
+        log_path(&self.shared.config.data_dir, tp, self.source.name)
+    }
+
+    fn key(&self, n: u64) -> Key {
+        Key::Chunk(self.log.topic_partition(), self.source.name, n)
     }
 
     fn io_error(&self, error: &std::io::Error) -> ReadError {
         ReadError::Io {
-            path: self.path.clone(),
+            path: self.path(),
             what: error.to_string(),
         }
     }
@@ -65,34 +124,34 @@ impl SegmentWindow {
             // Not corruption: the bytes may have been truncated.
             return ReadError::Truncated;
         }
-        if self.log.is_dropped() || !self.log.has_segment(self.name) {
+        if self.log.is_dropped() || !self.log.has_segment(self.source.name) {
             // Not corruption: the segment is being deleted, which truncates its file first.
             return ReadError::Io {
-                path: self.path.clone(),
+                path: self.path(),
                 what: "the segment was deleted".to_owned(),
             };
         }
         let corruption = Corrupt {
-            file: self.path.clone(),
+            file: self.path(),
             position,
             what: what.to_owned(),
         };
-        self.log.take_offline(corruption.clone());
+        if !self.is_speculative {
+            self.log.take_offline(corruption.clone());
+        }
         ReadError::Corrupt(corruption)
     }
 
     /// Returns chunk `n`, cut off at the read limit.
     async fn chunk(&self, n: u64) -> Result<Bytes, ReadError> {
         let begin = n * CHUNK_BYTES;
-        let len = self.limit.saturating_sub(begin).min(CHUNK_BYTES);
-        let len = usize::try_from(len).expect("chunk size fits in usize");
-        let tp = self.log.topic_partition();
-        let key = Key::Chunk(tp, self.name, n);
+        let (key, len) = (self.key(n), self.source.chunk_len(n));
         let _loading = match self.shared.cache.bytes_or_load(key, len).await {
             Ok(bytes) => return Ok(bytes.slice(..len)),
             Err(loading) => loading,
         };
-        let file = self.shared.cache.file(tp, self.name, &self.path).await;
+        let (tp, path) = (self.log.topic_partition(), self.path());
+        let file = self.shared.cache.file(tp, self.source.name, &path).await;
         let file = file.map_err(|error| self.io_error(&error))?;
         let whole = len.next_multiple_of(tailwater_shards::BLOCK_BYTES);
         let bytes = file.read(IoClass::ColdRead, begin, whole).await;
@@ -105,49 +164,79 @@ impl SegmentWindow {
         }
         // Do not cache bytes beyond the read limit, because that part of the file may still be being written.
         let bytes = bytes.slice(..len);
-        let index = self.index.get();
+        let index = self.index.as_ref();
         if let Some(at) = index.and_then(|index| index.changed_chunk(begin, &bytes)) {
             return Err(self.corrupted(at, CHUNK_CRC_MISMATCH));
         }
         Ok(self.shared.cache.keep_bytes(key, bytes))
     }
 
-    /// Returns the byte range `begin..end` as one slice per chunk.
-    async fn slices(&self, begin: u64, end: u64) -> Result<Vec<Bytes>, ReadError> {
-        let mut slices = Vec::new();
-        let mut at = begin;
-        while at < end {
-            let n = at / CHUNK_BYTES;
-            let chunk = self.chunk(n).await?;
-            let from = usize::try_from(at % CHUNK_BYTES).expect("value is below the chunk size");
-            let upto = (end - n * CHUNK_BYTES).min(chunk.len() as u64);
-            let upto = usize::try_from(upto).expect("value is below the chunk size");
-            if from >= upto {
-                return Err(self.corrupted(at, "segment file is shorter than expected"));
-            }
-            slices.push(chunk.slice(from..upto));
-            at = n * CHUNK_BYTES + upto as u64;
-        }
-        Ok(slices)
+    /// Releases the held chunks that end at or before `position`.
+    fn release_before(&mut self, position: u64) {
+        let first = position / CHUNK_BYTES;
+        let count = (first - self.first_held).min(self.held.len() as u64);
+        self.held.drain(..count as usize);
+        self.first_held = first;
     }
 
-    /// Reads and validates the batch header at `position`. The batch must end within the limit and start at `offset`,
-    /// or above it where offset gaps are possible.
-    async fn header(&self, position: u64, offset: Option<i64>) -> Result<BatchHeader, ReadError> {
+    /// Extends the held chunks up to position `end`, which must be within the read limit.
+    async fn hold_until(&mut self, end: u64) -> Result<(), ReadError> {
+        let chunks_end = end.div_ceil(CHUNK_BYTES);
+        loop {
+            let next = self.first_held + self.held.len() as u64;
+            if next >= chunks_end {
+                return Ok(());
+            }
+            let len = self.source.chunk_len(next);
+            if let Some(bytes) = self.shared.cache.bytes(self.key(next), len) {
+                self.held.push_back(bytes.slice(..len));
+                continue;
+            }
+            self.has_waited = true;
+            let chunks = next..chunks_end.min(next + CONCURRENT_CHUNKS_MAX);
+            let loaded = join_all(chunks.map(|n| self.chunk(n))).await;
+            for chunk in loaded {
+                self.held.push_back(chunk?);
+            }
+        }
+    }
+
+    /// Returns the held chunks that contain the file positions `range`, each with its part of the range.
+    fn parts(&self, range: Range<u64>) -> impl Iterator<Item = (&Bytes, Range<usize>)> {
+        (range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).map(move |n| {
+            let chunk = &self.held[(n - self.first_held) as usize];
+            let within = |at: u64| at.saturating_sub(n * CHUNK_BYTES).min(CHUNK_BYTES) as usize;
+            (chunk, within(range.start)..within(range.end))
+        })
+    }
+
+    /// Reads and validates the batch header at `cursor`. The batch must end within the limit and start at the cursor's
+    /// offset, or above it where offset gaps are possible.
+    async fn header(&mut self, cursor: Cursor) -> Result<BatchHeader, ReadError> {
+        let Cursor {
+            position, offset, ..
+        } = cursor;
         let end = position + HEADER_BYTES as u64;
-        if end > self.limit {
+        if end > self.source.limit {
             return Err(self.corrupted(position, "segment ends inside a record batch header"));
         }
-        let slices = self.slices(position, end).await?;
-        let header = match slices.as_slice() {
-            [one] => BatchHeader::parse(one),
-            many => BatchHeader::parse(&many.concat()),
-        };
+        self.hold_until(end).await?;
+        let (mut bytes, mut filled) = ([0; HEADER_BYTES], 0);
+        for (chunk, part) in self.parts(position..end) {
+            let len = part.len();
+            bytes[filled..filled + len].copy_from_slice(&chunk[part]);
+            filled += len;
+        }
+        let header = BatchHeader::parse(&bytes);
         let Ok(header) = header else {
             return Err(self.corrupted(position, "invalid record batch header"));
         };
         let gaps_upto = self.log.gaps_upto();
-        if offset.is_some_and(|offset| !self.name.follows(offset, header.base_offset, gaps_upto)) {
+        if !self
+            .source
+            .name
+            .follows(offset, header.base_offset, gaps_upto)
+        {
             return Err(self.corrupted(position, "record batch has an unexpected base offset"));
         }
         // The CRC does not cover the leader epoch, so compare it with the log's epoch history. Look the epoch up by the
@@ -159,7 +248,9 @@ impl SegmentWindow {
                 "record batch leader epoch does not match the log's epoch history",
             ));
         }
-        if header.last_offset_delta < 0 || position + header.total_bytes() as u64 > self.limit {
+        if header.last_offset_delta < 0
+            || position + header.total_bytes() as u64 > self.source.limit
+        {
             return Err(
                 self.corrupted(position, "record batch extends past the end of the segment")
             );
@@ -168,16 +259,13 @@ impl SegmentWindow {
     }
 
     /// Verifies the batch's CRC, and takes the log offline on a mismatch.
-    async fn check(&self, position: u64, header: &BatchHeader) -> Result<(), ReadError> {
-        let slices = self
-            .slices(position, position + header.total_bytes() as u64)
-            .await?;
-        let (mut computed, mut skip) = (0, CRC_FROM);
-        for slice in &slices {
-            let part = slice.get(skip.min(slice.len())..).unwrap_or_default();
-            computed = crc32c_append(computed, part);
-            skip = skip.saturating_sub(slice.len());
-        }
+    async fn check(&mut self, position: u64, header: &BatchHeader) -> Result<(), ReadError> {
+        let end = position + header.total_bytes() as u64;
+        self.hold_until(end).await?;
+        let parts = self.parts(position + CRC_FROM..end);
+        let mut parts = parts.map(|(chunk, part)| &chunk[part]);
+        let first = parts.next().map_or(0, crc32c);
+        let computed = parts.fold(first, crc32c_append);
         if computed != header.crc {
             return Err(self.corrupted(position, "record batch CRC mismatch"));
         }
@@ -186,14 +274,18 @@ impl SegmentWindow {
 
     /// Looks up an entry in the segment's index, using the in-memory index, the index file, or a rebuilt index.
     async fn find(
-        &self,
-        source: &SegmentSource,
+        &mut self,
         select: impl Fn(&MemIndex) -> Option<IndexEntry>,
-    ) -> Result<IndexEntry, ReadError> {
-        let start = IndexEntry {
-            relative: 0,
-            position: 0,
-            max_before: -1,
+    ) -> Result<Cursor, ReadError> {
+        let source = self.source;
+        let start = Cursor::start_of(source.name);
+        let cursor_of = |index: &MemIndex| {
+            let entry = select(index).filter(|entry| u64::from(entry.position) < source.limit)?;
+            Some(Cursor {
+                position: u64::from(entry.position),
+                offset: source.name.base + i64::from(entry.relative),
+                ..start
+            })
         };
         let in_memory = {
             let segments = self.log.inner.segments.borrow();
@@ -203,19 +295,18 @@ impl SegmentWindow {
         };
         if let Some(index) = in_memory {
             let index = index.borrow();
-            let found = select(&index);
-            if let Some(entry) = found.filter(|e| u64::from(e.position) < source.limit) {
-                return Ok(entry);
+            if let Some(cursor) = cursor_of(&index) {
+                return Ok(cursor);
             }
             if index.is_whole() {
                 return Ok(start);
             }
         }
         let tp = self.log.topic_partition();
-        let shared = &self.shared;
-        let index = match shared.cache.index(tp, source.name) {
-            Some(index) => index,
-            None => {
+        let shared = Rc::clone(&self.shared);
+        let index = match shared.cache.index_or_load(tp, source.name).await {
+            Ok(index) => index,
+            Err(_loading) => {
                 let loaded = match source.complete_len {
                     Some(len) => {
                         let path = index_path(&shared.config.data_dir, tp, source.name);
@@ -226,37 +317,79 @@ impl SegmentWindow {
                 };
                 let index = match loaded {
                     Some(index) => index,
-                    None => rebuild(self).await?,
+                    None => self.rebuild_index().await?,
                 };
                 let index = Rc::new(index);
                 shared.cache.keep_index(tp, source.name, Rc::clone(&index));
                 index
             }
         };
-        drop(self.index.set(Rc::clone(&index)));
-        Ok(select(&index)
-            .filter(|e| u64::from(e.position) < source.limit)
-            .unwrap_or(start))
+        let cursor = cursor_of(&index).unwrap_or(start);
+        self.index = Some(index);
+        Ok(cursor)
     }
 
-    fn read_ahead(self, position: u64) {
-        let window = Rc::new(self);
-        let cache = &window.shared.cache;
-        let next = position / CHUNK_BYTES + 1;
-        for n in next..next + cache.ahead() {
-            let key = Key::Chunk(window.log.topic_partition(), window.name, n);
-            if n * CHUNK_BYTES < window.limit && !cache.has(key) {
-                let window = Rc::clone(&window);
-                // Read-ahead ignores errors: the reader that needs the chunk will hit them again.
-                let reading = async move {
-                    // The reader may already have loaded this chunk.
-                    if !window.shared.cache.has(key) && window.chunk(n).await.is_ok() {
-                        window.shared.cache.note_ahead(key);
-                    }
-                };
-                spawn("read-ahead", reading).detach();
-            }
+    /// Loads the chunk checksums if the segment has any. This or [`Self::find`] must precede reading a chunk.
+    async fn load_checksums(&mut self) -> Result<(), ReadError> {
+        if self.source.name.version > 0 {
+            self.find(|_| None).await?;
         }
+        Ok(())
+    }
+
+    /// Rebuilds the index by scanning the whole segment.
+    async fn rebuild_index(&mut self) -> Result<MemIndex, ReadError> {
+        let (mut index, name) = (MemIndex::default(), self.source.name);
+        let mut cursor = Cursor::start_of(name);
+        while cursor.position < self.source.limit {
+            self.release_before(cursor.position);
+            let header = self.header(cursor).await?;
+            let relative = header.base_offset - name.base;
+            index.note(relative, cursor.position, header.max_timestamp);
+            cursor.skip(&header);
+        }
+        self.held.clear();
+        self.first_held = 0;
+        Ok(index)
+    }
+
+    /// Finds the first batch that ends after `offset`, or else the read limit.
+    async fn seek(&mut self, offset: i64) -> Result<Cursor, ReadError> {
+        let relative = offset - self.source.name.base;
+        let mut cursor = self.find(|index| index.at_offset(relative)).await?;
+        while cursor.position < self.source.limit {
+            self.release_before(cursor.position);
+            let header = self.header(cursor).await?;
+            if header.next_offset() > offset {
+                cursor.batch_bytes = header.total_bytes();
+                break;
+            }
+            cursor.skip(&header);
+        }
+        Ok(cursor)
+    }
+}
+
+/// Finds the batch with `offset` for a prefetch. Returns `None` on an error.
+pub(super) async fn locate(log: &Log, source: &SegmentSource, offset: i64) -> Option<Cursor> {
+    let mut window = SegmentWindow::speculative(log, source)?;
+    window.seek(offset).await.ok()
+}
+
+/// Loads chunks into the read cache concurrently. Ignores errors: the read that needs a chunk will hit them again.
+pub(super) async fn load_chunks(
+    log: &Log,
+    source: &SegmentSource,
+    chunks: impl IntoIterator<Item = u64>,
+) {
+    let Some(mut window) = SegmentWindow::speculative(log, source) else {
+        return;
+    };
+    if window.load_checksums().await.is_ok() {
+        let window = &window;
+        // Drop each chunk at once, so that only the cache holds it.
+        let load = |n| async move { drop(window.chunk(n).await) };
+        join_all(chunks.into_iter().map(load)).await;
     }
 }
 
@@ -268,50 +401,54 @@ pub(super) async fn read_segment(
     source: SegmentSource,
     limits: &ReadLimits,
 ) -> Result<bool, ReadError> {
-    let window = SegmentWindow::new(log, &source)?;
-    let base = source.name.base;
-    let entry = window
-        .find(&source, |index| index.at_offset(*at - base))
-        .await?;
-    let mut position = u64::from(entry.position);
-    let mut offset = base + i64::from(entry.relative);
+    let mut window = SegmentWindow::new(log, &source)?;
+    let from = *at;
+    let first = match window.shared.read_ahead.cursor(log, &source, from) {
+        Some(cursor) => window.load_checksums().await.map(|()| cursor)?,
+        None => window.seek(from).await?,
+    };
+    window.release_before(first.position);
     let mut taken = Read {
         bytes: read.bytes,
         ..Read::default()
     };
-    let mut range: Option<(u64, u64)> = None;
-    let mut more = true;
-    while position < source.limit {
-        let header = window.header(position, Some(offset)).await?;
-        let len = header.total_bytes();
-        if header.next_offset() > *at {
-            if !limits.admits(&taken, header.next_offset(), len) {
-                // Compaction may have removed every record up to the requested end offset.
-                if header.base_offset >= limits.upto {
-                    *at = limits.upto;
-                }
-                more = false;
-                break;
+    let (mut next, mut end_offset, mut more) = (first, from, true);
+    while next.position < source.limit {
+        let header = window.header(next).await?;
+        next.batch_bytes = header.total_bytes();
+        if !limits.admits(&taken, header.next_offset(), next.batch_bytes) {
+            // Compaction may have removed every record up to the requested end offset.
+            if header.base_offset >= limits.upto {
+                end_offset = limits.upto;
             }
-            window.check(position, &header).await?;
-            range = Some((range.map_or(position, |r| r.0), position + len as u64));
-            taken.bytes += len;
-            *at = header.next_offset();
+            more = false;
+            break;
         }
-        offset = header.next_offset();
-        position += len as u64;
+        window.check(next.position, &header).await?;
+        taken.bytes += next.batch_bytes;
+        next.skip(&header);
+        end_offset = next.offset;
     }
-    if let Some((begin, end)) = range {
-        for slice in window.slices(begin, end).await? {
-            read.push(slice);
+    if next.position > first.position {
+        for (chunk, part) in window.parts(first.position..next.position) {
+            read.push(chunk.slice(part));
         }
     }
-    if !more {
-        window.read_ahead(position);
-    } else if source.complete_len == Some(source.limit) {
+    if more && source.complete_len == Some(source.limit) {
         // Compaction may have removed the records at the end of the segment.
-        *at = source.next.map_or(*at, |next| next.max(*at));
+        end_offset = source.next.map_or(end_offset, |next| next.max(end_offset));
     }
+    *at = end_offset;
+    log.check_timeline(window.timeline)?;
+    let completed = SegmentRead {
+        offsets: from..end_offset,
+        first,
+        next,
+        bytes_max: limits.max_bytes,
+        has_waited: window.has_waited,
+    };
+    let shared = &window.shared;
+    shared.read_ahead.advance(log, &shared.cache, &completed);
     Ok(more)
 }
 
@@ -322,33 +459,31 @@ pub(super) async fn truncation_point(
     offset: i64,
 ) -> Result<TruncationPoint, ReadError> {
     let segment = source.name.base;
-    let mut point = TruncationPoint {
-        end: segment,
+    let point_at = |cursor: Cursor| TruncationPoint {
+        end: cursor.offset,
         segment,
-        position: 0,
+        position: cursor.position,
     };
     if offset == segment {
-        return Ok(point);
+        return Ok(point_at(Cursor::start_of(source.name)));
     }
-    let window = SegmentWindow::new(log, source)?;
+    let mut window = SegmentWindow::new(log, source)?;
     // Start one index entry earlier than a read would, because the batch at that entry may itself contain the offset.
     let before = |index: &MemIndex| {
         let entry = index.at_offset(offset - segment)?;
         index.at_offset(i64::from(entry.relative) - 1)
     };
-    let entry = window.find(source, before).await?;
-    point.position = u64::from(entry.position);
-    point.end += i64::from(entry.relative);
-    while point.position < source.limit {
-        let header = window.header(point.position, Some(point.end)).await?;
+    let mut cursor = window.find(before).await?;
+    while cursor.position < source.limit {
+        window.release_before(cursor.position);
+        let header = window.header(cursor).await?;
         if header.next_offset() > offset {
             break;
         }
-        window.check(point.position, &header).await?;
-        point.end = header.next_offset();
-        point.position += header.total_bytes() as u64;
+        window.check(cursor.position, &header).await?;
+        cursor.skip(&header);
     }
-    Ok(point)
+    Ok(point_at(cursor))
 }
 
 /// Returns the offset of a batch in the segment such that all earlier batches are older than `timestamp`.
@@ -364,7 +499,7 @@ pub(super) async fn offset_before_timestamp(
         };
         SegmentSource {
             name: segment.name(),
-            lease: segment.lease.clone(),
+            _lease: segment.lease.clone(),
             next: None,
             limit: segment.durable_len,
             complete_len: segment.is_complete().then_some(segment.len),
@@ -385,24 +520,7 @@ pub(super) async fn offset_before_timestamp(
         });
         return Ok(base + entry.map_or(0, |entry| i64::from(entry.relative)));
     }
-    let window = SegmentWindow::new(log, &source)?;
-    let entry = window
-        .find(&source, |index| index.before_timestamp(timestamp))
-        .await?;
-    Ok(base + i64::from(entry.relative))
-}
-
-/// Rebuilds the index by scanning the whole segment.
-async fn rebuild(window: &SegmentWindow) -> Result<MemIndex, ReadError> {
-    let mut index = MemIndex::default();
-    let mut position = 0;
-    let mut offset = window.name.base;
-    while position < window.limit {
-        let header = window.header(position, Some(offset)).await?;
-        let relative = header.base_offset - window.name.base;
-        index.note(relative, position, header.max_timestamp);
-        offset = header.next_offset();
-        position += header.total_bytes() as u64;
-    }
-    Ok(index)
+    let mut window = SegmentWindow::new(log, &source)?;
+    let cursor = window.find(|index| index.before_timestamp(timestamp));
+    Ok(cursor.await?.offset)
 }

@@ -19,7 +19,7 @@
 //! | [`ObserverSlot`] | the partition's callbacks, or the recovered producer state |
 //!
 //! [`Log`] coordinates them, in one module per activity: `append`, `listener` (WAL completions), `wait`, `read`,
-//! `timestamps`, `truncate`, `shorten` and `maintenance`.
+//! `read_ahead`, `timestamps`, `truncate`, `shorten` and `maintenance`.
 //!
 //! Invariant: every byte from the start of the first segment to the log end offset is in the durable part of a segment
 //! file, in the tail, or queued for a WAL batch.
@@ -36,6 +36,7 @@ mod maintenance;
 mod observer;
 mod offsets;
 mod read;
+mod read_ahead;
 mod recovered;
 mod retention;
 mod segments;
@@ -61,6 +62,8 @@ use self::health::Health;
 pub use self::observer::LogObserver;
 use self::observer::ObserverSlot;
 use self::offsets::LogOffsets;
+pub use self::read_ahead::Prefetch;
+pub(crate) use self::read_ahead::ReadAhead;
 pub(crate) use self::recovered::{RecoveredExtent, RecoveredLog};
 pub(crate) use self::segments::ObsoleteSegment;
 use self::segments::SegmentList;

@@ -1,7 +1,6 @@
 //! The read path: recent extents come from memory, evicted extents from the WAL, and older data from segment files.
 //!
-//! Reads return slices that together form whole batches. Nothing is copied, except a batch header that straddles two
-//! chunks of a cold read.
+//! Reads return slices that together form whole batches. No records are copied.
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -46,7 +45,7 @@ pub(super) enum ReadSource {
 pub(super) struct SegmentSource {
     pub(super) name: SegmentName,
     /// Prevents deletion of the file.
-    pub(super) lease: Lease,
+    pub(super) _lease: Lease,
     /// Base offset of the next segment, if compaction may have left a gap before it.
     pub(super) next: Option<i64>,
     /// Exclusive upper bound of the file positions to read.
@@ -287,7 +286,7 @@ impl Log {
             .min(segment.durable_len);
         ReadSource::Segment(SegmentSource {
             name: segment.name(),
-            lease: segment.lease.clone(),
+            _lease: segment.lease.clone(),
             next,
             limit,
             complete_len: segment.is_complete().then_some(segment.len),

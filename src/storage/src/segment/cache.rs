@@ -1,5 +1,5 @@
 //! Per-shard LRU cache for cold reads. Holds segment chunks, extents read from the WAL, indexes and open files. Data is
-//! limited by size and files by count.
+//! limited by size and files by count. Read-ahead pins entries, which are then evicted last.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,10 +16,6 @@ use crate::ids::{Timeline, TopicPartition};
 
 /// Size and alignment of cold reads.
 pub(crate) const CHUNK_BYTES: u64 = 256 << 10;
-/// Maximum read-ahead in chunks. The read-ahead window grows by a fraction of a chunk whenever a prefetched chunk is
-/// used, and resets to one chunk whenever a prefetched chunk is evicted unused.
-const AHEAD_MAX: u64 = 4;
-const AHEAD_PARTS: u64 = 4;
 const FILES_MAX: usize = 128;
 /// Memory overhead of a cache entry in bytes.
 const ENTRY_BYTES: usize = 256;
@@ -60,20 +56,64 @@ impl Value {
 #[derive(Default)]
 struct Entries {
     values: BTreeMap<Key, (u64, Value)>,
-    by_use: BTreeMap<u64, Key>,
-    /// Prefetched entries that have not been used yet.
-    unused: BTreeSet<Key>,
+    /// The keys in eviction order: by whether they are pinned, and then by their last use.
+    by_use: BTreeMap<(bool, u64), Key>,
+    /// The number of pins of each pinned key, which need not have a value yet.
+    pins: BTreeMap<Key, usize>,
+    pin_count: usize,
     bytes: usize,
     tick: u64,
     files: BTreeMap<(TopicPartition, SegmentName), (u64, File)>,
 }
 
+impl Entries {
+    /// Moves `key`, whose entry was last used at `before`, to the end of the eviction order.
+    fn touch(&mut self, key: Key, before: Option<u64>) {
+        let is_pinned = self.pins.contains_key(&key);
+        if let Some(before) = before {
+            self.by_use.remove(&(is_pinned, before));
+        }
+        self.by_use.insert((is_pinned, self.tick), key);
+    }
+
+    /// Updates the eviction order after `key` has been pinned or unpinned.
+    fn reorder(&mut self, key: Key, is_pinned: bool) {
+        if let Some((used, _)) = self.values.get(&key) {
+            self.by_use.remove(&(!is_pinned, *used));
+            self.by_use.insert((is_pinned, *used), key);
+        }
+    }
+}
+
+/// Guard that protects a key's entry from eviction while there are unpinned entries.
+pub(crate) struct Pinned {
+    state: Rc<RefCell<Entries>>,
+    key: Key,
+}
+
+impl Pinned {
+    pub(crate) fn key(&self) -> Key {
+        self.key
+    }
+}
+
+impl Drop for Pinned {
+    fn drop(&mut self) {
+        let mut state = self.state.borrow_mut();
+        state.pin_count -= 1;
+        let pins = state.pins.get_mut(&self.key).expect("the key is pinned");
+        *pins -= 1;
+        if *pins == 0 {
+            state.pins.remove(&self.key);
+            state.reorder(self.key, false);
+        }
+    }
+}
+
 /// The read cache of one shard.
 pub(crate) struct ReadCache {
-    state: RefCell<Entries>,
+    state: Rc<RefCell<Entries>>,
     bytes_max: Cell<usize>,
-    /// Current read-ahead window, in units of 1/[`AHEAD_PARTS`] of a chunk.
-    ahead: Cell<u64>,
     /// Keys that are being loaded, each by exactly one task.
     loading: RefCell<BTreeSet<Key>>,
     /// Notified when a load finishes.
@@ -96,9 +136,8 @@ impl Drop for Loading<'_> {
 impl ReadCache {
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
-            state: RefCell::default(),
+            state: Rc::default(),
             bytes_max: Cell::new(bytes_max),
-            ahead: Cell::new(AHEAD_PARTS),
             loading: RefCell::default(),
             loaded: Notify::new(),
         }
@@ -111,12 +150,7 @@ impl ReadCache {
         let (used, value) = state.values.get_mut(&key)?;
         let before = std::mem::replace(used, tick);
         let value = value.clone();
-        state.by_use.remove(&before);
-        state.by_use.insert(tick, key);
-        if state.unused.remove(&key) {
-            let more = self.ahead.get() + 1;
-            self.ahead.set(more.min(AHEAD_MAX * AHEAD_PARTS));
-        }
+        state.touch(key, Some(before));
         Some(value)
     }
 
@@ -125,11 +159,9 @@ impl ReadCache {
         state.tick += 1;
         let tick = state.tick;
         state.bytes += value.bytes();
-        if let Some((used, before)) = state.values.insert(key, (tick, value)) {
-            state.bytes -= before.bytes();
-            state.by_use.remove(&used);
-        }
-        state.by_use.insert(tick, key);
+        let before = state.values.insert(key, (tick, value));
+        state.bytes -= before.as_ref().map_or(0, |(_, value)| value.bytes());
+        state.touch(key, before.map(|(used, _)| used));
         drop(state);
         self.evict();
     }
@@ -142,9 +174,6 @@ impl ReadCache {
             };
             if let Some((_, value)) = state.values.remove(&oldest) {
                 state.bytes -= value.bytes();
-            }
-            if state.unused.remove(&oldest) {
-                self.ahead.set(AHEAD_PARTS);
             }
         }
     }
@@ -171,9 +200,31 @@ impl ReadCache {
 
     /// Returns at least `len` cached bytes for `key`, or else a guard with the exclusive right to load them.
     pub(crate) async fn bytes_or_load(&self, key: Key, len: usize) -> Result<Bytes, Loading<'_>> {
+        self.find_or_load(key, || self.bytes(key, len)).await
+    }
+
+    /// Returns a segment's cached index, or else a guard with the exclusive right to load it.
+    pub(crate) async fn index_or_load(
+        &self,
+        tp: TopicPartition,
+        name: SegmentName,
+    ) -> Result<Rc<MemIndex>, Loading<'_>> {
+        let key = Key::Index(tp, name);
+        let cached = || match self.find(key)? {
+            Value::Index(index) => Some(index),
+            Value::Bytes(_) => None,
+        };
+        self.find_or_load(key, cached).await
+    }
+
+    async fn find_or_load<T>(
+        &self,
+        key: Key,
+        cached: impl Fn() -> Option<T>,
+    ) -> Result<T, Loading<'_>> {
         loop {
-            if let Some(bytes) = self.bytes(key, len) {
-                return Ok(bytes);
+            if let Some(value) = cached() {
+                return Ok(value);
             }
             let loaded = self.loaded.notified();
             if self.loading.borrow_mut().insert(key) {
@@ -198,33 +249,34 @@ impl ReadCache {
         kept
     }
 
-    pub(crate) fn index(&self, tp: TopicPartition, name: SegmentName) -> Option<Rc<MemIndex>> {
-        match self.find(Key::Index(tp, name))? {
-            Value::Index(index) => Some(index),
-            Value::Bytes(_) => None,
-        }
-    }
-
     pub(crate) fn keep_index(&self, tp: TopicPartition, name: SegmentName, index: Rc<MemIndex>) {
         self.insert(Key::Index(tp, name), Value::Index(index));
     }
 
-    /// Returns the number of chunks to read ahead.
-    pub(crate) fn ahead(&self) -> u64 {
-        self.ahead.get() / AHEAD_PARTS
+    /// Returns the limit on pins: as many chunks as fill three quarters of the cache.
+    pub(crate) fn pins_max(&self) -> usize {
+        self.bytes_max.get() / 4 * 3 / (footprint(CHUNK_BYTES as usize) + ENTRY_BYTES)
     }
 
-    /// Marks the entry for `key` as prefetched.
-    pub(crate) fn note_ahead(&self, key: Key) {
+    /// Pins `key`, or returns `None` at the limit.
+    pub(crate) fn pin(&self, key: Key) -> Option<Pinned> {
         let mut state = self.state.borrow_mut();
-        if state.values.contains_key(&key) {
-            state.unused.insert(key);
+        if state.pin_count >= self.pins_max() {
+            return None;
         }
+        state.pin_count += 1;
+        *state.pins.entry(key).or_default() += 1;
+        state.reorder(key, true);
+        Some(Pinned {
+            state: Rc::clone(&self.state),
+            key,
+        })
     }
 
-    /// Returns whether `key` is cached or being loaded, so that prefetching it is unnecessary.
-    pub(crate) fn has(&self, key: Key) -> bool {
-        self.state.borrow().values.contains_key(&key) || self.loading.borrow().contains(&key)
+    /// Returns whether at least `len` bytes are cached for `key`. Does not count as a use.
+    pub(crate) fn has_bytes(&self, key: Key, len: usize) -> bool {
+        let state = self.state.borrow();
+        matches!(state.values.get(&key), Some((_, Value::Bytes(bytes))) if bytes.len() >= len)
     }
 
     /// Returns a read-only handle to the segment's file, opening it if necessary.
@@ -273,7 +325,12 @@ impl ReadCache {
     }
 
     pub(crate) fn clear(&self) {
-        *self.state.borrow_mut() = Entries::default();
+        let mut state = self.state.borrow_mut();
+        *state = Entries {
+            pins: std::mem::take(&mut state.pins),
+            pin_count: state.pin_count,
+            ..Entries::default()
+        };
     }
 }
 
@@ -294,31 +351,32 @@ mod tests {
     }
 
     #[test]
-    fn read_ahead_grows_on_hits_and_resets_on_eviction() {
+    fn pins_are_limited_and_pinned_entries_are_evicted_last() {
         Simulation::new(1).run(async {
-            let chunk = || DmaBuf::zeroed(COPIED_BYTES).freeze().bytes();
-            let cache = ReadCache::new(10 * footprint(COPIED_BYTES));
-            for base in 0..20 {
-                cache.keep_bytes(run(base), chunk());
-                cache.note_ahead(run(base));
-                assert!(cache.bytes(run(base), 1).is_some());
-                assert!(
-                    cache.bytes(run(base), 1).is_some(),
-                    "a repeated hit must not grow the window"
-                );
-                assert_eq!(cache.ahead(), ((base as u64 + 1) / 4 + 1).min(AHEAD_MAX));
-            }
-            cache.keep_bytes(run(20), chunk());
-            cache.note_ahead(run(20));
-            for base in 21..40 {
-                cache.keep_bytes(run(base), chunk());
-            }
+            let chunk = || DmaBuf::zeroed(CHUNK_BYTES as usize).freeze().bytes();
+            let cache = ReadCache::new(2 << 20);
+            let cached = |bases: std::ops::Range<i64>| {
+                bases.filter(|base| cache.has_bytes(run(*base), 1)).count()
+            };
+            let fill = |bases: std::ops::Range<i64>| {
+                bases.for_each(|base| drop(cache.keep_bytes(run(base), chunk())));
+            };
+            fill(0..2);
+            let pinned: Vec<_> = (0..20).map_while(|base| cache.pin(run(base))).collect();
+            assert_eq!(pinned.len(), 5);
+            fill(2..20);
+            assert_eq!((cached(0..5), cached(5..20)), (5, 2));
+            let lent = cache.lend(1 << 20);
             assert_eq!(
-                cache.ahead(),
-                1,
-                "evicting an unused chunk must reset the window"
+                (cached(0..5), cached(5..20)),
+                (3, 0),
+                "the size limit holds"
             );
-            assert!(cache.state.borrow().unused.is_empty());
+            cache.take_back(lent);
+            drop(pinned);
+            fill(20..30);
+            assert_eq!(cached(0..5), 0);
+            assert!(cache.pin(run(0)).is_some());
         });
     }
 

@@ -27,6 +27,7 @@ mod lifetimes;
 mod memory;
 mod metadata;
 mod mutants;
+mod read_ahead;
 mod reads;
 mod real_disk;
 mod replica_truncation;

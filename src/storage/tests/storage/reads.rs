@@ -193,7 +193,11 @@ fn sequential_cold_read_reads_each_chunk_once() {
         }
         let read = io_stats().class(IoClass::ColdRead).bytes_read - before;
         assert!(read > 3 << 20, "data must be read from disk");
-        assert!(read < came + (1 << 20), "{read} bytes read for {came}");
+        let read_ahead_max = 3 << 19;
+        assert!(
+            read <= came + read_ahead_max,
+            "{read} bytes read for {came}"
+        );
     });
 }
 

@@ -1,0 +1,343 @@
+//! Read-ahead for cold reads. See docs/decisions/read-ahead.md.
+//!
+//! A *reader* is a sequence of reads of one log, each of which starts where the previous one ended. Its *window* is the
+//! chunks from its position on, across segment boundaries. They are loaded in the background and pinned in the read
+//! cache, so that other readers cannot evict them before they are used. The window doubles whenever the reader has to
+//! wait for the disk, up to an equal share of what the cache lets be pinned.
+//!
+//! Invariant: nothing here validates batches or reports errors. The read that needs the data does both.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tailwater_record::HEADER_BYTES;
+use tailwater_shards::{Instant, now, spawn};
+
+use super::Log;
+use super::cold::{self, Cursor};
+use super::read::{ReadSource, SegmentSource};
+use crate::ids::{Timeline, TopicPartition};
+use crate::segment::cache::{CHUNK_BYTES, Key, Pinned, ReadCache};
+
+/// The largest window, in chunks.
+const WINDOW_MAX: usize = 32;
+/// The most readers that a shard tracks. Further ones get no read-ahead.
+const READERS_MAX: usize = 1024;
+/// The time without a read after which a reader is forgotten, and its chunks become evictable.
+const IDLE_MAX: Duration = Duration::from_secs(5);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A log, and the offset at which a reader's next read starts.
+type ReaderKey = (TopicPartition, Timeline, i64);
+
+struct Reader {
+    cursor: Cursor,
+    /// Where the last read started. A fetch repeats a read if it could not use the result.
+    previous: Option<(i64, Cursor)>,
+    /// The wanted window, in chunks.
+    window: usize,
+    /// Whether a prefetch for the next read found chunks missing.
+    has_waited: bool,
+    pinned: Vec<Pinned>,
+    used: Instant,
+}
+
+/// The sequential readers of one shard.
+#[derive(Default)]
+pub(crate) struct ReadAhead {
+    readers: RefCell<BTreeMap<ReaderKey, Reader>>,
+    next_expiry: Cell<Option<Instant>>,
+}
+
+/// A read of one segment that has just completed.
+pub(super) struct SegmentRead {
+    /// The offsets that were read.
+    pub(super) offsets: Range<i64>,
+    pub(super) first: Cursor,
+    pub(super) next: Cursor,
+    /// The byte limit of the whole read.
+    pub(super) bytes_max: usize,
+    pub(super) has_waited: bool,
+}
+
+/// Consecutive chunks of one segment.
+#[derive(Debug, Clone)]
+struct ChunkRun {
+    source: SegmentSource,
+    chunks: Range<u64>,
+}
+
+/// The disk reads that [`Log::prefetch`] has started.
+#[derive(Debug, Default)]
+pub struct Prefetch {
+    runs: Vec<ChunkRun>,
+    bytes: usize,
+}
+
+impl Prefetch {
+    /// Returns about how many bytes the read will find in segments.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+fn key_of(log: &Log, offset: i64) -> ReaderKey {
+    (log.topic_partition(), log.timeline(), offset)
+}
+
+/// Returns the reader that continues at `key` or whose last read started there, with its cursor for that offset.
+fn find(readers: &BTreeMap<ReaderKey, Reader>, key: ReaderKey) -> Option<(ReaderKey, Cursor)> {
+    let (tp, timeline, offset) = key;
+    let (found, reader) = readers.range(key..=(tp, timeline, i64::MAX)).next()?;
+    match reader.previous {
+        _ if *found == key => Some((key, reader.cursor)),
+        Some((start, cursor)) if start == offset => Some((*found, cursor)),
+        _ => None,
+    }
+}
+
+impl Reader {
+    fn new(cursor: Cursor) -> Self {
+        Self {
+            cursor,
+            previous: None,
+            // One read is not a sequence, so keep only the chunk in which it ended.
+            window: 1,
+            has_waited: false,
+            pinned: Vec::new(),
+            used: now(),
+        }
+    }
+
+    /// Pins the chunks of `runs` in order, as far as the cache allows, and starts to load those that are new. Shortens
+    /// `runs` to the pinned chunks.
+    fn pin(&mut self, log: &Log, cache: &ReadCache, runs: &mut Vec<ChunkRun>) {
+        let tp = log.topic_partition();
+        for run in runs.iter_mut() {
+            let mut missing = Vec::new();
+            for n in run.chunks.clone() {
+                let key = Key::Chunk(tp, run.source.name, n);
+                if self.pinned.iter().any(|pinned| pinned.key() == key) {
+                    continue;
+                }
+                let Some(pinned) = cache.pin(key) else {
+                    run.chunks.end = n;
+                    break;
+                };
+                self.pinned.push(pinned);
+                if !cache.has_bytes(key, run.source.chunk_len(n)) {
+                    missing.push(n);
+                }
+            }
+            if !missing.is_empty() {
+                let (log, source) = (log.clone(), run.source.clone());
+                let load = async move { cold::load_chunks(&log, &source, missing).await };
+                spawn("read-ahead", load).detach();
+            }
+        }
+        runs.retain(|run| !run.chunks.is_empty());
+    }
+
+    /// Unpins the chunks that are not in `runs`.
+    fn unpin_others(&mut self, runs: &[ChunkRun]) {
+        self.pinned.retain(|pinned| {
+            runs.iter().any(|run| {
+                matches!(pinned.key(), Key::Chunk(_, name, n) if name == run.source.name && run.chunks.contains(&n))
+            })
+        });
+    }
+}
+
+impl ReadAhead {
+    /// Returns the position of `offset` in `source` if a reader knows it, which saves a scan from the nearest index
+    /// entry.
+    pub(super) fn cursor(&self, log: &Log, source: &SegmentSource, offset: i64) -> Option<Cursor> {
+        let (_, cursor) = find(&self.readers.borrow(), key_of(log, offset))?;
+        if cursor.segment == source.name {
+            return (cursor.position <= source.limit).then_some(cursor);
+        }
+        (offset == source.name.base).then(|| Cursor::start_of(source.name))
+    }
+
+    /// Moves a reader and its window past a read, or starts to track a new reader.
+    pub(super) fn advance(&self, log: &Log, cache: &ReadCache, read: &SegmentRead) {
+        self.expire();
+        let mut readers = self.readers.borrow_mut();
+        let found = find(&readers, key_of(log, read.offsets.start));
+        let mut reader = match found.and_then(|(key, _)| readers.remove(&key)) {
+            Some(reader) => reader,
+            None if readers.len() < READERS_MAX => Reader::new(read.next),
+            None => return,
+        };
+        if !read.offsets.is_empty() {
+            let previous = reader.previous.replace((read.offsets.start, read.first));
+            let has_waited = std::mem::take(&mut reader.has_waited) || read.has_waited;
+            let continues = previous.is_some_and(|(start, _)| start < read.offsets.start);
+            if continues || reader.window > 1 {
+                let grown = reader.window * if has_waited { 2 } else { 1 };
+                let one_read = read.next.read_bytes(read.bytes_max) / CHUNK_BYTES as usize + 2;
+                reader.window = grown.max(one_read).min(WINDOW_MAX);
+            }
+        }
+        (reader.cursor, reader.used) = (read.next, now());
+        // Two readers that meet continue as one.
+        let key = key_of(log, read.offsets.end);
+        if let Some(other) = readers.remove(&key) {
+            reader.window = reader.window.max(other.window);
+        }
+        let ReadSource::Segment(source) = log.source(read.offsets.end) else {
+            return;
+        };
+        let position = match source.name == read.next.segment {
+            true => read.next.position,
+            false => 0,
+        };
+        let window = reader.window.min(cache.pins_max() / (readers.len() + 1));
+        let (mut runs, _) = chunks_from(log, source, position, usize::MAX, window);
+        reader.unpin_others(&runs);
+        reader.pin(log, cache, &mut runs);
+        readers.insert(key, reader);
+    }
+
+    /// Pins and starts to load `runs` for the read from `offset`, which is at `cursor`. Returns the part of `runs` for
+    /// which the cache has room.
+    fn prefetch(
+        &self,
+        log: &Log,
+        cache: &ReadCache,
+        (offset, cursor): (i64, Cursor),
+        mut runs: Vec<ChunkRun>,
+    ) -> Vec<ChunkRun> {
+        let mut readers = self.readers.borrow_mut();
+        let key = key_of(log, offset);
+        let key = match find(&readers, key) {
+            Some((found, _)) => found,
+            None if readers.len() < READERS_MAX => key,
+            None => return Vec::new(),
+        };
+        let reader = readers.entry(key).or_insert_with(|| Reader::new(cursor));
+        reader.used = now();
+        reader.has_waited |= !are_cached(log, cache, &runs);
+        reader.pin(log, cache, &mut runs);
+        runs
+    }
+
+    /// Forgets idle readers.
+    fn expire(&self) {
+        let now = now();
+        if self.next_expiry.get().is_none_or(|due| now >= due) {
+            self.next_expiry.set(Some(now + EXPIRY_INTERVAL));
+            let mut readers = self.readers.borrow_mut();
+            readers.retain(|_, reader| now - reader.used < IDLE_MAX);
+        }
+    }
+}
+
+/// Returns up to `chunks_max` chunks that hold the `bytes` bytes from `position` in `source` on, continuing in later
+/// segments. Also returns how many of the bytes these segments have.
+fn chunks_from(
+    log: &Log,
+    mut source: SegmentSource,
+    mut position: u64,
+    bytes: usize,
+    chunks_max: usize,
+) -> (Vec<ChunkRun>, usize) {
+    let (mut runs, mut bytes_left, mut chunks_left) = (Vec::new(), bytes as u64, chunks_max as u64);
+    while bytes_left > 0 && chunks_left > 0 {
+        let len = source.limit.saturating_sub(position).min(bytes_left);
+        let next = next_source(log, &source);
+        if len > 0 {
+            let first = position / CHUNK_BYTES;
+            let count = ((position + len).div_ceil(CHUNK_BYTES) - first).min(chunks_left);
+            let chunks = first..first + count;
+            runs.push(ChunkRun { source, chunks });
+            bytes_left -= len;
+            chunks_left -= count;
+        }
+        let Some(next) = next else { break };
+        (source, position) = (next, 0);
+    }
+    (runs, bytes - bytes_left as usize)
+}
+
+/// Returns the segment in which a read continues after the end of `source`, if it does.
+fn next_source(log: &Log, source: &SegmentSource) -> Option<SegmentSource> {
+    if source.complete_len != Some(source.limit) {
+        return None;
+    }
+    let (_, next_base) = log.inner.segments.borrow().floor(source.name.base);
+    match log.source(next_base?) {
+        ReadSource::Segment(next) if next.name.base > source.name.base => Some(next),
+        _ => None,
+    }
+}
+
+fn are_cached(log: &Log, cache: &ReadCache, runs: &[ChunkRun]) -> bool {
+    runs.iter().all(|ChunkRun { source, chunks }| {
+        let key = |n| Key::Chunk(log.topic_partition(), source.name, n);
+        let mut chunks = chunks.clone();
+        chunks.all(|n| cache.has_bytes(key(n), source.chunk_len(n)))
+    })
+}
+
+impl Cursor {
+    /// Returns how far a read of `bytes_max` bytes looks from here: at least one batch, and the header that follows.
+    fn read_bytes(&self, bytes_max: usize) -> usize {
+        bytes_max.max(self.batch_bytes).saturating_add(HEADER_BYTES)
+    }
+}
+
+impl Log {
+    /// Returns whether a read of `max_bytes` from `from` may have to wait for a segment file.
+    #[must_use]
+    pub fn needs_prefetch(&self, from: i64, max_bytes: usize) -> bool {
+        let (ReadSource::Segment(source), Ok(shared)) = (self.source(from), self.shared()) else {
+            return false;
+        };
+        let Some(cursor) = shared.read_ahead.cursor(self, &source, from) else {
+            return true;
+        };
+        let (bytes, chunks_max) = (cursor.read_bytes(max_bytes), shared.cache.pins_max());
+        let (runs, _) = chunks_from(self, source, cursor.position, bytes, chunks_max);
+        !are_cached(self, &shared.cache, &runs)
+    }
+
+    /// Starts to load what a read of `max_bytes` from `from` needs from segment files into the read cache, as far as the
+    /// cache has room to keep it until that read. Waits only to find the offset's position. Errors are left to the read.
+    pub async fn prefetch(&self, from: i64, max_bytes: usize) -> Prefetch {
+        self.try_prefetch(from, max_bytes).await.unwrap_or_default()
+    }
+
+    async fn try_prefetch(&self, from: i64, max_bytes: usize) -> Option<Prefetch> {
+        let (ReadSource::Segment(source), Ok(shared)) = (self.source(from), self.shared()) else {
+            return None;
+        };
+        let (cache, read_ahead, timeline) = (&shared.cache, &shared.read_ahead, self.timeline());
+        read_ahead.expire();
+        let cursor = match read_ahead.cursor(self, &source, from) {
+            Some(cursor) => cursor,
+            None => {
+                // The pin limits how many searches hold a chunk at a time.
+                let _index = cache.pin(Key::Index(self.topic_partition(), source.name))?;
+                cold::locate(self, &source, from).await?
+            }
+        };
+        self.check_timeline(timeline).ok()?;
+        let bytes = cursor.read_bytes(max_bytes);
+        let (runs, bytes) = chunks_from(self, source, cursor.position, bytes, cache.pins_max());
+        Some(Prefetch {
+            runs: read_ahead.prefetch(self, cache, (from, cursor), runs),
+            bytes: bytes.saturating_sub(HEADER_BYTES),
+        })
+    }
+
+    /// Waits until the reads of a [prefetch](Self::prefetch) of this log have completed.
+    pub async fn wait_prefetched(&self, prefetch: Prefetch) {
+        let runs = prefetch.runs.iter();
+        join_all(runs.map(|run| cold::load_chunks(self, &run.source, run.chunks.clone()))).await;
+    }
+}

@@ -1,0 +1,146 @@
+//! Read-ahead keeps sequential readers from waiting for the disk, within the read cache.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tailwater_shards::sim::Simulation;
+use tailwater_shards::{IoClass, io_stats, now, sleep};
+use tailwater_storage::{Log, LogConfig, ReadError, StorageConfig};
+
+use crate::harness::{DATA, small};
+use crate::single_shard::{Started, TOPIC, fill, solo};
+
+const BATCH_BYTES: usize = 50_000;
+const READ_BYTES: usize = 256 << 10;
+/// Long enough for all read-ahead to complete.
+const PAUSE: Duration = Duration::from_millis(100);
+
+fn with_read_cache(bytes: usize) -> StorageConfig {
+    StorageConfig {
+        memory_bytes: 4 * bytes,
+        wal_bytes: 16 << 20,
+        wal_file_bytes: 4 << 20,
+        ..small()
+    }
+}
+
+fn open(started: &Started) -> Log {
+    let config = LogConfig {
+        segment_bytes: 2 << 20,
+        retention_ms: -1,
+        ..LogConfig::default()
+    };
+    started.log_with(0, config)
+}
+
+/// Returns a simulation whose disk has a log with these batches in its segments.
+fn with_history(batches: usize, batch_bytes: usize) -> Simulation {
+    let mut sim = Simulation::new(1);
+    solo(
+        &mut sim,
+        &with_read_cache(4 << 20),
+        move |started| async move {
+            fill(&started, &open(&started), batches, batch_bytes).await;
+            started.storage.shutdown().await;
+        },
+    );
+    sim.run_until_idle();
+    sim
+}
+
+fn disk_bytes() -> u64 {
+    io_stats().class(IoClass::ColdRead).bytes_read
+}
+
+#[test]
+fn sequential_reader_does_not_wait_at_segment_boundaries() {
+    let mut sim = with_history(200, BATCH_BYTES);
+    solo(&mut sim, &with_read_cache(4 << 20), |started| async move {
+        let (log, mut next) = (open(&started), 0);
+        for round in 0..35 {
+            let (began, needs_prefetch) = (now(), log.needs_prefetch(next, READ_BYTES));
+            next = log.read(next, 200, READ_BYTES, true).await.unwrap().next;
+            assert_eq!(
+                (needs_prefetch, now() > began),
+                (round < 2, round < 2),
+                "{round}"
+            );
+            sleep(PAUSE).await;
+        }
+    });
+}
+
+#[test]
+fn window_grows_only_for_a_reader_that_waits() {
+    let mut sim = with_history(300, BATCH_BYTES);
+    let mut bytes_ahead = |pause| {
+        solo(
+            &mut sim,
+            &with_read_cache(8 << 20),
+            move |started| async move {
+                let (log, mut next, mut served) = (open(&started), 0, 0);
+                for _ in 0..20 {
+                    let read = log.read(next, 300, READ_BYTES, true).await.unwrap();
+                    (next, served) = (read.next, served + read.bytes as u64);
+                    sleep(pause).await;
+                }
+                sleep(PAUSE).await;
+                disk_bytes() - served
+            },
+        )
+    };
+    let (slow, fast) = (bytes_ahead(PAUSE), bytes_ahead(Duration::ZERO));
+    assert!(slow < 1 << 20, "{slow}");
+    assert!((1 << 20..=6 << 20).contains(&fast), "{fast}");
+}
+
+#[test]
+fn fast_reader_does_not_evict_the_windows_of_slow_readers() {
+    let mut sim = with_history(400, BATCH_BYTES);
+    solo(&mut sim, &with_read_cache(4 << 20), |started| async move {
+        let log = open(&started);
+        let (mut next, mut served) = ([0, 30, 60, 90, 120], 0);
+        for _ in 0..4 {
+            for reader in [0, 1, 2, 3].into_iter().chain([4; 13]) {
+                let read = log.read(next[reader], 400, READ_BYTES, true).await.unwrap();
+                (next[reader], served) = (read.next, served + read.bytes as u64);
+                assert!(started.storage.cached_bytes() <= 4 << 20);
+            }
+        }
+        // Besides what was served: the windows at the end, and each reader's first chunk and its first eviction.
+        let extra = disk_bytes() - served;
+        assert!(extra <= (3 << 20) + 5 * (256 << 10), "{extra}");
+    });
+}
+
+#[test]
+fn batch_larger_than_the_read_cache_is_read_once() {
+    let mut sim = with_history(3, 1_500_000);
+    solo(
+        &mut sim,
+        &with_read_cache(256 << 10),
+        |started| async move {
+            let read = open(&started).read(0, 1, 1, true).await.unwrap();
+            assert!(tailwater_record::crc_is_valid(&read.slices.concat()));
+            assert!(disk_bytes() < 1_600_000, "{}", disk_bytes());
+        },
+    );
+}
+
+#[test]
+fn prefetched_batches_are_validated_by_the_read() {
+    let mut sim = with_history(50, BATCH_BYTES);
+    let path = format!("{DATA}/{}/0/{:020}.log", TOPIC.as_hyphenated(), 0);
+    let path = PathBuf::from(path);
+    sim.faults().corrupt(&path, 1_000_000, 1).unwrap();
+    solo(&mut sim, &with_read_cache(4 << 20), |started| async move {
+        let log = open(&started);
+        let prefetch = log.prefetch(0, 1 << 20).await;
+        assert_eq!(prefetch.bytes(), 1 << 20);
+        log.wait_prefetched(prefetch).await;
+        assert!(!log.needs_prefetch(0, 1 << 20));
+        log.health().unwrap();
+        let read = log.read(0, 50, 1 << 20, true).await;
+        assert!(matches!(read, Err(ReadError::Corrupt(_))), "{read:?}");
+    });
+}
