@@ -59,6 +59,8 @@ counters! {
     Compactions => "compactions",
     /// Fetch requests that returned without waiting because the memory for delayed fetches was full.
     DelayedFetchesSkipped => "delayed_fetches_skipped",
+    /// Record bytes that fetches copied, because slices would have kept too much other memory alive.
+    FetchBytesCopied => "fetch_bytes_copied",
     /// Requests that waited for the shard's request memory.
     BackpressureRequestMemory => "backpressure_waits_request_memory",
     /// Times that a ready connection task waited more than 250 microseconds for the scheduler to run it.

@@ -3,8 +3,8 @@
 //! This module must not depend on connections. The sender of a response keeps its [`ResponseReservation`] until the last byte is
 //! written, and shrinks it after copying the remainder into an exactly sized buffer.
 //!
-//! A fetch reserves memory right before it reads and holds none while it waits. Retained records are charged by
-//! allocation, because a slice keeps its whole WAL batch or read chunk alive.
+//! A fetch reserves memory right before it reads and holds none while it waits for records or for a prefetch.
+//! Retained records are charged by allocation, because a slice keeps its whole WAL batch or read chunk alive.
 //!
 //! The budget has two FIFO halves: one for clients that keep up, and one for lagging clients, which have not read
 //! earlier responses yet. Clients that do not read thus cannot starve those that do. At the limit a fetch waits, which
@@ -18,11 +18,14 @@ use bytes::Bytes;
 use std::cell::Cell;
 use std::rc::Rc;
 use tailwater_shards::sync::{Budget, Permit, Semaphore};
-use tailwater_shards::{Counter, count};
+use tailwater_shards::{Counter, count, count_many};
 
-/// The memory that a response may keep alive beyond its own bytes: the rest of one WAL batch. Slices that would retain
-/// more are copied when read.
+/// The memory that a fetch reserves beyond its records: the rest of one WAL batch, or of the first and last chunk of a
+/// cold read.
 pub(crate) const SLACK_BYTES: usize = 512 << 10;
+
+/// The size from which a read is not copied while its buffers fit in the reservation.
+const LARGE_READ_BYTES: usize = 64 << 10;
 
 /// The minimum reservation of a fetch, so that a batch of the default `message.max.bytes` fits on the first attempt.
 pub(crate) const FETCH_BYTES_MIN: usize = 1 << 20;
@@ -188,44 +191,93 @@ impl ResponseReservation {
     }
 }
 
-/// Tracks the allocations that one read's slices keep alive, on the shard that owns the memory.
+/// Tracks the allocations that one shard's part of a response keeps alive, on the shard that owns the memory.
+///
+/// Invariant: they total at most `bytes_max + slack_max`, apart from a first batch that exceeds `bytes_max`.
 pub(crate) struct RetainedBuffers {
     allocations: Parts<(usize, usize)>,
+    bytes_max: usize,
+    slack_max: usize,
+    /// The unused bytes that small slices may still keep alive.
     slack_left: usize,
+    record_bytes: usize,
+    /// The size of the allocations, and of the records outside them.
+    retained_bytes: usize,
+    /// Whether reads are shortened to leave room for the buffers around them.
+    leaves_room: bool,
 }
 
 impl RetainedBuffers {
-    pub(crate) fn new(slack_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize, slack_max: usize) -> Self {
         Self {
             allocations: Parts::new(),
+            bytes_max,
+            slack_max,
             slack_left: slack_max,
+            record_bytes: 0,
+            retained_bytes: 0,
+            leaves_room: false,
         }
     }
 
-    /// Returns the slices, replacing a slice with a copy if keeping its whole allocation alive would exceed the
-    /// remaining allowance for unused bytes.
+    /// Returns the memory that the kept slices retain.
+    pub(crate) fn retained_bytes(&self) -> usize {
+        self.retained_bytes
+    }
+
+    /// Leaves room from now on as if a large read had been made, unless that would take most of the limit.
+    pub(crate) fn expect_large_read(&mut self) {
+        self.leaves_room |= self.bytes_max + self.slack_max >= 2 * SLACK_BYTES;
+    }
+
+    /// Returns the byte limit of the next read. After a large read it leaves room for the buffers around the next, so
+    /// that a response is shortened instead of copied.
+    pub(crate) fn bytes_left(&self) -> usize {
+        let left = self.bytes_max.saturating_sub(self.record_bytes);
+        if !self.leaves_room {
+            return left;
+        }
+        let room = (self.bytes_max + self.slack_max).saturating_sub(self.retained_bytes);
+        left.min(room.saturating_sub(SLACK_BYTES))
+    }
+
+    /// Returns the slices of one partition's read, replacing a slice with a copy if its whole allocation does not fit.
+    /// Large slices, and the ends of a large read, may use all of the reservation. Others share `slack_max`.
     pub(crate) fn keep(
         &mut self,
-        slices: Parts<Bytes>,
+        mut slices: Parts<Bytes>,
         allocation_of: impl Fn(&[u8]) -> Option<(usize, usize)>,
     ) -> Parts<Bytes> {
-        let keep = |slice: Bytes| {
-            let Some(allocation) = allocation_of(&slice) else {
-                return slice;
+        let bytes: usize = slices.iter().map(Bytes::len).sum();
+        self.record_bytes += bytes;
+        self.retained_bytes += bytes;
+        let retained_max = self.bytes_max.max(self.record_bytes) + self.slack_max;
+        let count = slices.len();
+        for (index, slice) in slices.iter_mut().enumerate() {
+            let Some(allocation) = allocation_of(slice) else {
+                continue;
             };
             if self.allocations.contains(&allocation) {
                 // An earlier slice of the same allocation was already charged for all of it.
-                return slice;
+                self.retained_bytes -= slice.len();
+                continue;
             }
+            let is_end = index == 0 || index + 1 == count;
+            let is_large = LARGE_READ_BYTES <= if is_end { bytes } else { slice.len() };
             let slack = allocation.1 - slice.len();
-            if slack > self.slack_left {
-                return Bytes::copy_from_slice(&slice);
+            if self.retained_bytes + slack > retained_max || !is_large && slack > self.slack_left {
+                count_many(Counter::FetchBytesCopied, slice.len() as u64);
+                *slice = Bytes::copy_from_slice(slice);
+                continue;
             }
-            self.slack_left -= slack;
+            match is_large {
+                true => self.leaves_room = true,
+                false => self.slack_left -= slack,
+            }
+            self.retained_bytes += slack;
             self.allocations.push(allocation);
-            slice
-        };
-        slices.into_iter().map(keep).collect()
+        }
+        slices
     }
 }
 
@@ -300,7 +352,7 @@ mod tests {
             let buffer = buffers.iter().find(of)?;
             Some((buffer.as_ptr().addr(), buffer.len()))
         };
-        let mut kept = RetainedBuffers::new(SLACK_BYTES);
+        let mut kept = RetainedBuffers::new(1 << 20, SLACK_BYTES);
         let of_one = (0..10)
             .map(|n| buffers[0].slice(n * 100..n * 100 + 50))
             .collect();
@@ -318,5 +370,20 @@ mod tests {
             allocation_of(&whole[0]).is_some(),
             "a slice of a whole buffer is not copied"
         );
+    }
+
+    #[test]
+    fn large_reads_shorten_the_response_instead_of_being_copied() {
+        const BUFFER_BYTES: usize = 256 << 10;
+        let (mut kept, mut buffers) = (RetainedBuffers::new(4 << 20, SLACK_BYTES), Vec::new());
+        while kept.bytes_left() >= LARGE_READ_BYTES {
+            let buffer = Bytes::from(vec![7; BUFFER_BYTES]);
+            let allocation = (buffer.as_ptr().addr(), BUFFER_BYTES);
+            let slices = [buffer.slice(..LARGE_READ_BYTES)].into();
+            let slices = kept.keep(slices, |_| Some(allocation));
+            assert_eq!(slices[0].as_ptr(), buffer.as_ptr());
+            buffers.push(buffer);
+        }
+        assert_eq!((buffers.len(), kept.retained_bytes()), (16, 4 << 20));
     }
 }

@@ -4,9 +4,12 @@
 //! waits, so it cannot miss an append that follows the read. There is no polling: a waiting fetch wakes when enough
 //! bytes were signalled, on an urgent signal (an error or a deletion), at its deadline, or at shutdown.
 //!
+//! A round that would wait for a segment file gives up, and the data is prefetched into the read cache. The next round
+//! reads from the disk only what the cache had no room for.
+//!
 //! Invariant: between read rounds, a fetch holds neither records nor response memory.
 
-use super::read::{ReadMode, ReadOutcome, ReadResults, read_partitions};
+use super::read::{ReadMode, ReadOutcome, ReadResults, prefetch_partitions, read_partitions};
 use super::replica::ReplicaParams;
 use super::session::{FetchPartitions, SlotIndexes};
 use super::{FetchParams, FetchedPartition};
@@ -34,6 +37,8 @@ enum FetchDecision {
     Respond,
     /// The first batch did not fit: reserve this much response memory and read again.
     Reserve(u64),
+    /// Load the read cache, and read again.
+    Prefetch,
     /// Wait for this many more bytes.
     Wait(u64),
 }
@@ -51,13 +56,15 @@ pub(super) async fn read_until_complete(
     // enough data immediately.
     let mut watch = params.in_session;
     let mut needed = None;
+    let mut mode = ReadMode::Prefetched;
     let mut results = ReadResults::default();
     loop {
-        let plan = ReadPlan::new(memory, params, needed.take(), lags()).await;
+        let plan = ReadPlan::new(memory, params, needed.take(), lags(), mode).await;
         let decision =
             match read_partitions(broker, partitions, params, plan.bytes_max, watch, plan.mode)
                 .await
             {
+                None if plan.mode == ReadMode::Prefetched => FetchDecision::Prefetch,
                 // The first batch is too large to read without a reservation, or is on disk.
                 None => FetchDecision::Reserve(memory.reservation(params.bytes_max)),
                 Some(found) => {
@@ -72,6 +79,13 @@ pub(super) async fn read_until_complete(
                 return (results, reservation);
             }
             FetchDecision::Reserve(bytes) => needed = Some(bytes),
+            FetchDecision::Prefetch => {
+                let bytes_max = plan.bytes_max;
+                needed = plan.reservation.as_ref().map(ResponseReservation::bytes);
+                drop(plan);
+                Box::pin(prefetch_partitions(broker, partitions, params, bytes_max)).await;
+                mode = ReadMode::Reserved;
+            }
             FetchDecision::Wait(_) if !watch => watch = true,
             FetchDecision::Wait(bytes) => {
                 mark_idle(partitions, params, &results);
@@ -79,6 +93,7 @@ pub(super) async fn read_until_complete(
                 results.forget_records();
                 drop(plan);
                 park(broker, partitions, params, bytes).await;
+                mode = ReadMode::Prefetched;
             }
         }
         results.forget_records();
@@ -89,12 +104,13 @@ impl ReadPlan {
     /// Plans a read round. Reserves the response memory that the previous round asked for (`needed`), or else the
     /// default amount. If the default amount is not available and the client has read its earlier responses, plans a
     /// small read without a reservation instead of waiting. A follower's first round never waits, because it records the
-    /// follower's acknowledgements.
+    /// follower's acknowledgements. `mode` applies if there is a reservation.
     async fn new(
         memory: &ResponseMemory,
         params: &FetchParams,
         needed: Option<u64>,
         lags: bool,
+        mode: ReadMode,
     ) -> Self {
         let bytes = needed.unwrap_or_else(|| memory.reservation(params.bytes_max));
         let reservation = match needed.is_some() || lags && params.replica.is_none() {
@@ -102,7 +118,7 @@ impl ReadPlan {
             false => memory.try_reserve(bytes, lags),
         };
         let (mode, record_bytes_max) = match &reservation {
-            Some(reservation) => (ReadMode::Reserved, reservation.record_bytes()),
+            Some(reservation) => (mode, reservation.record_bytes()),
             None => (ReadMode::SmallCached, FETCH_BYTES_FREE),
         };
         Self {
@@ -132,7 +148,7 @@ impl ReadPlan {
             return None;
         };
         let bytes = results.bytes();
-        reservation.shrink_to((bytes + SLACK_BYTES) as u64);
+        reservation.shrink_to(results.retained_bytes().max(bytes + SLACK_BYTES) as u64);
         (bytes > 0).then_some(reservation)
     }
 }

@@ -275,10 +275,8 @@ pub(crate) async fn fetch(
         && session_shard != broker.shard
         && routing.covers(broker.shard, session_shard)
     {
-        let mut outcome = forward(broker, session_shard, request).await;
-        // Copy the records, which are in the other shard's memory. The limit on forwarded fetches bounds the memory of
-        // these copies.
-        let bytes = copy_records(&mut outcome);
+        // The limit on forwarded fetches bounds the records that are being returned without a reservation.
+        let (outcome, bytes) = forward(broker, session_shard, request).await;
         let reservation = broker.fetches.memory().reserve(bytes, lags()).await;
         return (outcome, Some(reservation));
     }
@@ -308,41 +306,32 @@ pub(crate) async fn fetch(
     (outcome, reservation)
 }
 
+/// Runs a fetch on its session's shard. Returns the response and the memory that was reserved for it there.
 async fn forward(
     broker: &Rc<BrokerShard>,
     session_shard: ShardId,
     request: FetchRequest,
-) -> FetchOutcome {
+) -> (FetchOutcome, u64) {
     let Some(_permit) = broker.fetches.forwarded.try_acquire(1) else {
         let id = request.session_id;
-        return BrokerError::FetchSessionIdNotFound { id }.into();
+        return (BrokerError::FetchSessionIdNotFound { id }.into(), 0);
     };
     let sent = now();
     let timed_fetch = async move |broker: &Rc<BrokerShard>| {
         let started = now();
-        let (outcome, _) = fetch(broker, Routing::AnyShard, request, &|| false).await;
-        (outcome, now() - started)
+        let (outcome, reservation) = fetch(broker, Routing::AnyShard, request, &|| false).await;
+        let reserved = reservation.map_or(0, |reservation| reservation.bytes());
+        (outcome, reserved, now() - started)
     };
     let reply = broker
         .submit_to(session_shard, CallKind::Client, timed_fetch)
         .await;
     match reply.await {
         // Subtract the time spent on the other shard, so that only the round trip counts as cross-shard time.
-        Ok((outcome, elapsed)) => FetchOutcome {
-            cross_shard_time: (now() - sent).saturating_sub(elapsed) + outcome.cross_shard_time,
-            ..outcome
-        },
-        Err(stopped) => BrokerError::from(stopped).into(),
-    }
-}
-
-fn copy_records(outcome: &mut FetchOutcome) -> u64 {
-    let mut bytes = 0;
-    for fetched in &mut outcome.partitions {
-        for slice in &mut fetched.records {
-            bytes += slice.len() as u64;
-            *slice = Bytes::copy_from_slice(slice);
+        Ok((mut outcome, reserved, elapsed)) => {
+            outcome.cross_shard_time += (now() - sent).saturating_sub(elapsed);
+            (outcome, reserved)
         }
+        Err(stopped) => (BrokerError::from(stopped).into(), 0),
     }
-    bytes
 }

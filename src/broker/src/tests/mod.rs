@@ -1,6 +1,7 @@
 //! Broker tests in the deterministic simulator. Each tests one property, usually across two or more shards.
 
 mod cluster_node;
+mod cold_fetching;
 mod compacting;
 mod coordinator_failover;
 mod deleted_topics;

@@ -1,5 +1,6 @@
 //! The owning shard's side of a fetch: registers watches, and reads the partitions within the fetch's byte limit.
 
+use super::ReadMode;
 use super::reader::Reader;
 use crate::response_memory::RetainedBuffers;
 use crate::{BrokerError, Parts};
@@ -12,8 +13,11 @@ use tailwater_partition::{
     FetchPosition, FetchStart, Isolation, Partition, PartitionError, PartitionOffsets,
     PartitionTable, ReadRange, Records, TailRead, TailSnapshotCell,
 };
-use tailwater_shards::ReadyMarker;
+use tailwater_shards::{ReadyMarker, YieldBudget};
 use tailwater_storage::{AbortedTransaction, TopicPartition};
+
+/// The bytes whose validation counts as one unit of a [`YieldBudget`].
+const BYTES_PER_WORK_UNIT: usize = 8 << 10;
 
 /// The reads that a fetch requests from one shard.
 #[derive(Debug)]
@@ -23,8 +27,7 @@ pub(crate) struct ReadRequest {
     pub(crate) bytes_max: usize,
     /// Whether the first batch is returned regardless of its size.
     pub(crate) first_batch: bool,
-    /// Whether to read only cached data. A partition that needs the disk is reported as `starved`.
-    pub(crate) memory_only: bool,
+    pub(crate) mode: ReadMode,
     /// The memory that the records may keep alive beyond their own bytes.
     pub(crate) slack_max: usize,
     /// The watch set ID, which identifies the fetch that registers the watches.
@@ -69,6 +72,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) records: Parts<Bytes>,
     pub(crate) aborted: Vec<AbortedTransaction>,
     pub(crate) bytes: usize,
+    /// The memory that `records` keep alive, apart from buffers that an earlier partition's records share.
+    pub(crate) retained_bytes: usize,
     /// The offset after `records`. Meaningless if there are none.
     pub(crate) next_offset: i64,
     /// Whether the owning shard found no records that the client may read.
@@ -77,6 +82,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) starved: bool,
     /// Whether more data is available that did not fit in the fetch's overall byte limit.
     pub(crate) more: bool,
+    /// Whether nothing was read because [`ReadMode::Prefetched`] found data missing from the read cache.
+    pub(crate) needs_prefetch: bool,
     /// The partition's tail snapshot (a shared copy of its offsets and newest batches), for a fetch on another shard
     /// that has caught up. Later reads try the snapshot first.
     pub(crate) tail_snapshot: Option<Arc<TailSnapshotCell>>,
@@ -117,9 +124,11 @@ impl ReadOutcome {
             records: Parts::new(),
             aborted: Vec::new(),
             bytes: 0,
+            retained_bytes: 0,
             next_offset: offsets.high_watermark,
             starved: false,
             more: false,
+            needs_prefetch: false,
         }
     }
 }
@@ -129,6 +138,7 @@ impl From<TailRead> for ReadOutcome {
         let mut outcome = Self::empty(read.offsets);
         if let Some(records) = read.records {
             outcome.bytes = records.len();
+            outcome.retained_bytes = records.len();
             outcome.records.push(records);
         }
         outcome
@@ -152,13 +162,16 @@ struct Readable {
 /// The results so far and the byte budget for the remaining partitions.
 struct ReadProgress {
     outcomes: Parts<ReadOutcome>,
-    bytes_left: usize,
     /// Whether the next batch is returned regardless of its size, because it would be the response's first.
     at_least_one_batch: bool,
     retained: RetainedBuffers,
 }
 
 impl ReadProgress {
+    fn bytes_max(&self, part: &Readable) -> usize {
+        part.bytes_max.min(self.retained.bytes_left())
+    }
+
     /// Completes a partition's read from the cache. If the read needs the disk, returns it instead.
     fn read_cached(&mut self, part: Validated) -> Option<Readable> {
         let part = match part {
@@ -168,7 +181,7 @@ impl ReadProgress {
             }
             Validated::Readable(part) => part,
         };
-        let bytes_max = part.bytes_max.min(self.bytes_left);
+        let bytes_max = self.bytes_max(&part);
         let Some(result) = part
             .partition
             .try_read(&part.range, bytes_max, self.at_least_one_batch)
@@ -179,16 +192,41 @@ impl ReadProgress {
         None
     }
 
-    async fn read_from_disk(&mut self, part: Readable) {
-        let bytes_max = part.bytes_max.min(self.bytes_left);
-        let read = part
-            .partition
-            .read(&part.range, bytes_max, self.at_least_one_batch);
-        let result = read.await;
-        self.push(&part, result);
+    /// Reads `first`, which is not in the tail cache, and then the other partitions. With [`ReadMode::Prefetched`],
+    /// the disk reads end at the first partition that needs a prefetch.
+    async fn read_uncached(
+        mut self,
+        first: Readable,
+        rest: impl Iterator<Item = Validated>,
+        mode: ReadMode,
+    ) -> Parts<ReadOutcome> {
+        let (mut work, mut needs_prefetch) = (YieldBudget::default(), false);
+        self.retained.expect_large_read();
+        for part in [Validated::Readable(first)].into_iter().chain(rest) {
+            let Some(part) = self.read_cached(part) else {
+                continue;
+            };
+            let (partition, bytes_max) = (&part.partition, self.bytes_max(&part));
+            needs_prefetch = needs_prefetch
+                || mode == ReadMode::Prefetched && partition.needs_prefetch(&part.range, bytes_max);
+            if needs_prefetch {
+                self.outcomes.push(ReadOutcome {
+                    needs_prefetch,
+                    ..ReadOutcome::empty(partition.offsets())
+                });
+                continue;
+            }
+            let read = partition.read(&part.range, bytes_max, self.at_least_one_batch);
+            let result = read.await;
+            let bytes = result.as_ref().map_or(0, |records| records.read.bytes);
+            self.push(&part, result);
+            work.spend(bytes / BYTES_PER_WORK_UNIT).await;
+        }
+        self.outcomes
     }
 
     fn push(&mut self, part: &Readable, result: Result<Records, PartitionError>) {
+        let retained_before = self.retained.retained_bytes();
         let outcome = match result {
             // Data was available in the range, so an empty read means that no batch fit.
             Ok(Records {
@@ -197,18 +235,18 @@ impl ReadProgress {
                 has_more,
             }) => ReadOutcome {
                 starved: read.bytes == 0,
-                more: has_more && self.bytes_left < part.bytes_max,
+                more: has_more && self.retained.bytes_left() < part.bytes_max,
                 bytes: read.bytes,
                 next_offset: read.next,
                 records: self
                     .retained
                     .keep(read.slices, tailwater_shards::allocation_of),
+                retained_bytes: self.retained.retained_bytes() - retained_before,
                 aborted,
                 ..ReadOutcome::empty(part.partition.offsets())
             },
             Err(error) => ReadOutcome::failed(error.into()),
         };
-        self.bytes_left = self.bytes_left.saturating_sub(outcome.bytes);
         self.at_least_one_batch &= outcome.bytes == 0;
         self.outcomes.push(outcome);
     }
@@ -223,9 +261,8 @@ pub(crate) type PendingReads =
 pub(crate) fn read(partitions: &RefCell<PartitionTable>, request: ReadRequest) -> PendingReads {
     let mut progress = ReadProgress {
         outcomes: Parts::with_capacity(request.parts.len()),
-        bytes_left: request.bytes_max,
         at_least_one_batch: request.first_batch,
-        retained: RetainedBuffers::new(request.slack_max),
+        retained: RetainedBuffers::new(request.bytes_max, request.slack_max),
     };
     let mut parts = Parts::with_capacity(request.parts.len());
     for part in request.parts {
@@ -237,12 +274,15 @@ pub(crate) fn read(partitions: &RefCell<PartitionTable>, request: ReadRequest) -
             request.in_session,
         ));
     }
+    if request.mode == ReadMode::Prefetch {
+        return Either::Right(prefetch(parts, request.bytes_max).boxed_local());
+    }
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
         let Some(uncached) = progress.read_cached(part) else {
             continue;
         };
-        if request.memory_only {
+        if request.mode == ReadMode::SmallCached {
             progress.outcomes.push(ReadOutcome {
                 starved: true,
                 more: true,
@@ -251,18 +291,31 @@ pub(crate) fn read(partitions: &RefCell<PartitionTable>, request: ReadRequest) -
             continue;
         }
         // This partition and all later ones are read asynchronously.
-        let rest = async move {
-            progress.read_from_disk(uncached).await;
-            for part in parts {
-                if let Some(uncached) = progress.read_cached(part) {
-                    progress.read_from_disk(uncached).await;
-                }
-            }
-            progress.outcomes
-        };
+        let rest = progress.read_uncached(uncached, parts, request.mode);
         return Either::Right(rest.boxed_local());
     }
     Either::Left(ready(progress.outcomes))
+}
+
+/// Loads what a read of `bytes_left` bytes needs from segment files, for all partitions concurrently. Has no results.
+async fn prefetch(parts: Parts<Validated>, mut bytes_left: usize) -> Parts<ReadOutcome> {
+    let mut started = Vec::new();
+    for part in parts {
+        let Validated::Readable(part) = part else {
+            continue;
+        };
+        let bytes_max = part.bytes_max.min(bytes_left);
+        let prefetch = part.partition.prefetch(&part.range, bytes_max).await;
+        bytes_left -= prefetch.bytes().min(bytes_max);
+        started.push((part.partition, prefetch));
+        if bytes_left == 0 {
+            break;
+        }
+    }
+    for (partition, prefetch) in started {
+        partition.wait_prefetched(prefetch).await;
+    }
+    Parts::new()
 }
 
 fn watch_and_validate(

@@ -9,7 +9,7 @@ use super::FetchParams;
 use super::session::{FetchPartitions, Slot};
 use crate::broker::BrokerShard;
 use crate::cross_shard::{ShardReply, ShardRequest};
-use crate::response_memory::SLACK_BYTES;
+use crate::response_memory::{FETCH_BYTES_MIN, SLACK_BYTES};
 use crate::routing::{ByShard, items_of};
 use crate::{BrokerError, Parts};
 use futures_util::future::FutureExt;
@@ -27,9 +27,13 @@ pub(super) use results::ReadResults;
 
 /// The mode of a read pass, which decides how much it may return and whether it may read from disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadMode {
+pub(crate) enum ReadMode {
     /// Reads up to the reserved memory. The first partition with data returns one batch regardless of its size.
     Reserved,
+    /// Like [`Self::Reserved`], but gives up instead of waiting for a segment file.
+    Prefetched,
+    /// Only loads the read cache, without reserved memory, and returns nothing.
+    Prefetch,
     /// Reads a small amount from the cache, to be copied, without reserved memory. The disk is not read, because even a
     /// small disk read needs a large buffer and nothing would limit how many run at once.
     SmallCached,
@@ -40,7 +44,8 @@ type ReadsByShard = ByShard<(usize, ReadPart)>;
 
 /// Reads the ready partitions: local ones directly, and remote ones from their tail snapshots (shared copies of the
 /// newest batches) or with one message per shard. Returns `None` if [`ReadMode::SmallCached`] cannot serve the first
-/// partition that has data. That partition has waited longest and must not be starved by the others.
+/// partition that has data. That partition has waited longest and must not be starved by the others. Also returns
+/// `None` if [`ReadMode::Prefetched`] gives up.
 pub(super) async fn read_partitions(
     broker: &Rc<BrokerShard>,
     partitions: &RefCell<FetchPartitions>,
@@ -65,12 +70,12 @@ pub(super) async fn read_partitions(
     );
     let snapshot_bytes: usize = found.iter().map(|(_, outcome)| outcome.bytes).sum();
     let set = partitions.borrow().id;
-    let (first_batch, memory_only) = (mode == ReadMode::Reserved, mode == ReadMode::SmallCached);
+    let first_batch = mode != ReadMode::SmallCached;
     let request = |parts, bytes_max, first_batch, slack_max| ReadRequest {
         isolation: params.isolation,
         bytes_max,
         first_batch,
-        memory_only,
+        mode,
         slack_max,
         set,
         in_session: params.in_session,
@@ -93,7 +98,8 @@ pub(super) async fn read_partitions(
     if params.replica.is_some() {
         clear_acknowledgements(partitions, &results);
     }
-    if owners > 1 && mode == ReadMode::Reserved && results.values().any(|outcome| outcome.more) {
+    let is_limited = owners > 1 && first_batch && results.values().any(|outcome| outcome.more);
+    if is_limited && !results.needs_prefetch() {
         let request = |parts, bytes_max| request(parts, bytes_max, false, slack_max);
         Box::pin(refill::refill(
             broker,
@@ -105,6 +111,9 @@ pub(super) async fn read_partitions(
             &mut results,
         ))
         .await;
+    }
+    if results.needs_prefetch() {
+        return None;
     }
     let found = results.bytes();
     assert!(
@@ -133,6 +142,9 @@ pub(super) async fn read_partitions(
             }
         };
         let outcome = outcome.unwrap_or_else(|| ReadOutcome::failed(BrokerError::ShuttingDown));
+        if outcome.needs_prefetch {
+            return None;
+        }
         let starved = false;
         if let Some(before) = results.get_mut(slot_index) {
             *before = ReadOutcome { starved, ..outcome };
@@ -140,6 +152,31 @@ pub(super) async fn read_partitions(
     }
     keep_within(&ready, &mut results, bytes_max);
     Some(results)
+}
+
+/// Has the owning shards load what a read of `bytes_max` bytes needs from segment files, and waits for that.
+pub(super) async fn prefetch_partitions(
+    broker: &Rc<BrokerShard>,
+    partitions: &RefCell<FetchPartitions>,
+    params: &FetchParams,
+    bytes_max: usize,
+) {
+    let ready = partitions.borrow_mut().take_ready();
+    let ignored = &mut Parts::new();
+    let by_shard = group_by_shard(broker, partitions, params, &ready, false, 0, ignored);
+    let (set, owners) = (partitions.borrow().id, by_shard.len().max(1));
+    let request_of = |parts| ReadRequest {
+        isolation: params.isolation,
+        // A shard's even part may be too small, in which case the read is repeated with more.
+        bytes_max: (bytes_max / owners).max(bytes_max.min(FETCH_BYTES_MIN)),
+        first_batch: false,
+        mode: ReadMode::Prefetch,
+        slack_max: 0,
+        set,
+        in_session: params.in_session,
+        parts,
+    };
+    read_all(broker, params, by_shard, request_of, ignored).await;
 }
 
 /// Clears the acknowledgements that were recorded, so that each counts once.
@@ -348,15 +385,18 @@ fn missing_topic_error(image: &MetadataImage, slot: &Slot) -> BrokerError {
 
 /// Drops the records of partitions that no longer fit after an oversized first batch. A later fetch reads them.
 fn keep_within(ready: &[usize], results: &mut ReadResults, bytes_max: usize) {
-    let mut total = 0;
+    let (mut total, mut retained) = (0, 0);
     for slot_index in ready {
         let Some(outcome) = results.get_mut(*slot_index) else {
             continue;
         };
-        if total > 0 && total + outcome.bytes > bytes_max {
+        let fits = total + outcome.bytes <= bytes_max
+            && retained + outcome.retained_bytes <= bytes_max + SLACK_BYTES;
+        if total > 0 && !fits {
             outcome.records.clear();
-            outcome.bytes = 0;
+            (outcome.bytes, outcome.retained_bytes) = (0, 0);
         }
         total += outcome.bytes;
+        retained += outcome.retained_bytes;
     }
 }

@@ -9,6 +9,7 @@ use crate::Parts;
 use crate::broker::BrokerShard;
 use crate::fetch::FetchParams;
 use crate::fetch::session::FetchPartitions;
+use crate::response_memory::SLACK_BYTES;
 use crate::routing::{ByShard, items_of};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -36,13 +37,20 @@ pub(super) async fn refill(
             if let Some(outcome) = results.get_mut(*slot_index) {
                 total -= outcome.bytes;
                 outcome.records.clear();
+                outcome.retained_bytes = 0;
             }
         }
         let mut found = Parts::new();
         let reads = group_by_shard(broker, partitions, params, &slots, false, 0, &mut found);
         // The slots have several owners if a topic has been recreated meanwhile.
         let left = (bytes_max - total) / reads.len().max(1);
-        let request = |parts| request(parts, left);
+        let memory_left = (bytes_max + SLACK_BYTES).saturating_sub(results.retained_bytes());
+        let memory_left = memory_left / reads.len().max(1);
+        let request = |parts| {
+            let mut request = request(parts, left);
+            request.bytes_max = left.min(memory_left.saturating_sub(request.slack_max));
+            request
+        };
         read_all(broker, params, reads, request, &mut found).await;
         let is_limit_reached = found.iter().any(|(_, read)| read.more || read.starved);
         for (slot_index, outcome) in found {

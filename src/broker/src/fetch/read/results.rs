@@ -52,11 +52,22 @@ impl ReadResults {
         self.values().map(|outcome| outcome.bytes).sum()
     }
 
+    /// Returns the memory that the records keep alive.
+    pub(crate) fn retained_bytes(&self) -> usize {
+        self.values().map(|outcome| outcome.retained_bytes).sum()
+    }
+
+    /// Returns whether any partition was not read for lack of a prefetch.
+    pub(crate) fn needs_prefetch(&self) -> bool {
+        self.values().any(|outcome| outcome.needs_prefetch)
+    }
+
     /// Drops the records; the next read pass reads them again.
     pub(crate) fn forget_records(&mut self) {
         for outcome in self.values_mut() {
             outcome.records = Parts::new();
             outcome.bytes = 0;
+            outcome.retained_bytes = 0;
         }
     }
 

@@ -1,0 +1,84 @@
+//! Fetches that read segment files.
+
+use tailwater_shards::sim::{IoKind, Matching};
+
+use super::harness::*;
+use crate::fetch::{FetchOutcome, FetchRequest};
+
+const BATCHES: usize = 12;
+
+/// Returns a machine with two shards and a topic whose records are all in segments.
+fn with_history(partitions: i32) -> SimMachine {
+    let mut machine = SimMachine::new(1, 2);
+    machine.create("t", partitions, &[]);
+    let batch = batch(&[&"x".repeat(90_000)]);
+    for partition in (0..partitions).flat_map(|partition| [partition; BATCHES]) {
+        let produced = machine.produce(0, "t", partition, -1, batch.clone());
+        produced.unwrap();
+    }
+    machine.restart_cleanly(2);
+    machine
+}
+
+fn batch_count(outcome: &FetchOutcome) -> usize {
+    let partitions = outcome.partitions.iter();
+    partitions.map(|p| values_of(&p.records).len()).sum()
+}
+
+fn response_memory_held(machine: &mut SimMachine, shard: u16) -> u64 {
+    machine.on(shard, |broker| async move {
+        broker.inner.fetches.memory().held()
+    })
+}
+
+#[test]
+fn fetch_holds_no_response_memory_while_it_waits_for_a_segment() {
+    for shard in 0..2 {
+        let mut machine = with_history(1);
+        let reads = Matching::kind(IoKind::Read).on(".log");
+        machine.sim.faults().slow(reads, 100, SECOND);
+        let fetch = machine.begin_fetch(shard, fetch_request(&[("t", 0, 0)]));
+        let mut samples = 0;
+        machine.sim.run_for(SECOND / 10);
+        while !fetch.is_done() {
+            assert_eq!(response_memory_held(&mut machine, shard), 0);
+            machine.sim.run_for(SECOND * 3 / 10);
+            samples += 1;
+        }
+        assert!(samples > 3);
+        assert_eq!(batch_count(&machine.finish(fetch)), 11);
+    }
+}
+
+#[test]
+fn fetch_across_shards_returns_every_partition_of_history() {
+    let mut machine = with_history(8);
+    let partitions: Vec<_> = (0..8).map(|partition| ("t", partition, 2)).collect();
+    // This is more than the read caches can pin.
+    let request = FetchRequest {
+        max_bytes: 50 << 20,
+        ..fetch_request(&partitions)
+    };
+    assert_eq!(batch_count(&machine.fetch(0, request)), 8 * (BATCHES - 2));
+}
+
+#[test]
+fn forwarded_fetch_shares_the_buffers_of_the_read_cache() {
+    let mut machine = with_history(1);
+    let mut fetch = |shard, session_id, session_epoch| {
+        let request = FetchRequest {
+            session_id,
+            session_epoch,
+            ..fetch_request(&[("t", 0, 2)])
+        };
+        machine.fetch(shard, request)
+    };
+    let first = fetch(0, 0, 0);
+    let forwarded = fetch(1, first.session_id, 1);
+    let addresses = |outcome: &FetchOutcome| -> Vec<_> {
+        let slices = outcome.partitions[0].records.iter();
+        slices.map(|slice| slice.as_ptr()).collect()
+    };
+    assert_eq!(batch_count(&forwarded), BATCHES - 2);
+    assert_eq!(addresses(&first), addresses(&forwarded));
+}
