@@ -1,7 +1,7 @@
 //! TLS for one connection, between the frame layer and the socket.
 //!
-//! Records are decrypted in place. Responses are encrypted directly from their own buffers, which is their only copy.
-//! Handshake cryptography runs on worker threads, limited by [`TlsShared`].
+//! Records are decrypted in place. Responses are encrypted from their own buffers into one that the shard's connections
+//! share. Handshake cryptography runs on worker threads, limited by [`TlsShared`].
 //!
 //! Buffered between calls: an incomplete record (16 KiB), unread plaintext (as much), and ciphertext that the socket
 //! did not accept: [`SMALL_STEP_BYTES`], or [`LARGE_STEP_BYTES`] for up to [`LARGE_STEPS_MAX`] connections.
@@ -11,7 +11,7 @@ use std::io;
 use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use rustls::pki_types::CertificateDer;
@@ -28,12 +28,14 @@ const RECORD_BYTES: usize = 16 * 1024;
 const RECORD_OVERHEAD: usize = 128;
 /// The bytes encrypted per write, which may stay buffered when the socket is full.
 const SMALL_STEP_BYTES: usize = RECORD_BYTES;
+/// The most bytes that encryption adds to a small step, which may be split into several records.
+const SMALL_STEP_OVERHEAD: usize = (SMALL_STEP_BYTES / PIECE_BYTES_MIN + 1) * RECORD_OVERHEAD;
 /// The bytes encrypted per write while fewer than [`LARGE_STEPS_MAX`] of the shard's connections have a write of this
 /// size buffered.
-const LARGE_STEP_BYTES: usize = 4 * RECORD_BYTES;
+const LARGE_STEP_BYTES: usize = 16 * RECORD_BYTES;
 /// The maximum connections per shard that may buffer the ciphertext of a large write (`LARGE_STEP_BYTES`): 16 MiB in
 /// total.
-const LARGE_STEPS_MAX: usize = 256;
+const LARGE_STEPS_MAX: usize = 64;
 /// Response pieces shorter than this are combined into one record.
 const PIECE_BYTES_MIN: usize = 4 * 1024;
 /// The maximum concurrent handshake computations per shard. Other handshakes wait.
@@ -68,9 +70,10 @@ pub(crate) enum HandshakeError {
 #[derive(Debug)]
 pub(crate) struct TlsShared {
     handshake_permits: Semaphore,
-    /// Buffers for receiving records and for combining short pieces, borrowed for one poll at a time.
+    /// Buffers for receiving records, for combining short pieces and for ciphertext, borrowed for one poll at a time.
     scratch: RefCell<Vec<u8>>,
     gathered: RefCell<Vec<u8>>,
+    ciphertext: RefCell<Vec<u8>>,
     large_steps: Cell<usize>,
 }
 
@@ -80,6 +83,7 @@ impl Default for TlsShared {
             handshake_permits: Semaphore::new(HANDSHAKES_MAX),
             scratch: RefCell::default(),
             gathered: RefCell::default(),
+            ciphertext: RefCell::default(),
             large_steps: Cell::new(0),
         }
     }
@@ -97,7 +101,7 @@ struct Inner {
     plain: Bytes,
     /// Ciphertext that the socket has not accepted yet.
     unsent: Bytes,
-    /// The plaintext length of `unsent`, reported as written once the socket has accepted all of it.
+    /// The plaintext bytes that are encrypted but not yet reported as written.
     promised: usize,
     /// Whether `unsent` counts towards [`LARGE_STEPS_MAX`].
     has_large_step: bool,
@@ -229,24 +233,28 @@ impl Records {
         outcome
     }
 
-    /// Encrypts up to `step` bytes of `pieces`. Returns the plaintext length consumed and the bytes to send.
+    /// Encrypts up to `step` bytes of `pieces` to the start of `out`, which grows as needed. Returns the lengths of the
+    /// plaintext and of the bytes to send.
     fn encrypt(
         &mut self,
         pieces: &[impl Deref<Target = [u8]>],
         step: usize,
         gathered: &mut Vec<u8>,
         text: &mut Vec<u8>,
-    ) -> io::Result<(usize, Vec<u8>)> {
+        out: &mut Vec<u8>,
+    ) -> io::Result<(usize, usize)> {
         let total: usize = pieces.iter().map(|piece| piece.len()).sum();
         let total = total.min(step);
         let mut partial = std::mem::take(&mut self.partial);
         // Pending TLS protocol messages go first.
         let (used, ready) = self.take(&mut partial, text);
         partial.drain(..used);
-        let mut out = std::mem::take(&mut self.control);
-        let mut sealed = out.len();
+        let control = std::mem::take(&mut self.control);
+        let mut sealed = control.len();
         let records = total.div_ceil(PIECE_BYTES_MIN) + 1;
-        out.resize(sealed + total + records * RECORD_OVERHEAD, 0);
+        let capacity = sealed + total + records * RECORD_OVERHEAD;
+        out.resize(out.len().max(capacity), 0);
+        out.split_at_mut(sealed).0.copy_from_slice(&control);
         ready.map_err(|error| broken(&error))?;
         let status = self.connection.process_tls_records(&mut partial);
         let Ok(ConnectionState::WriteTraffic(mut traffic)) = status.state else {
@@ -286,9 +294,8 @@ impl Records {
         if !gathered.is_empty() {
             seal(gathered)?;
         }
-        out.truncate(sealed);
         self.partial = partial;
-        Ok((total, out))
+        Ok((total, sealed))
     }
 }
 
@@ -439,8 +446,8 @@ impl Tls {
         }
     }
 
-    /// Writes some of `pieces` and returns the number of their bytes that the socket accepted. After a pending result
-    /// the bytes are already encrypted, so the next call must pass the same ones.
+    /// Writes some of `pieces` and returns the number of their bytes that the socket accepted. Further bytes may already
+    /// be encrypted, so the next call must pass the rest.
     pub(crate) fn poll_write(
         &self,
         stream: &Stream,
@@ -449,14 +456,28 @@ impl Tls {
     ) -> Poll<io::Result<usize>> {
         let mut inner = self.inner.borrow_mut();
         let inner = &mut *inner;
-        match self.poll_flush(inner, stream, cx) {
-            Poll::Ready(Ok(())) => {}
-            Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
-            Poll::Pending => return Poll::Pending,
+        if inner.promised == 0 {
+            ready!(self.poll_flush(inner, stream, cx))?;
+            self.write_step(inner, stream, cx, pieces)?;
         }
-        if inner.promised > 0 {
-            return Poll::Ready(Ok(std::mem::take(&mut inner.promised)));
+        let flushed = self.poll_flush(inner, stream, cx)?;
+        // Ciphertext is longer than its plaintext, so this never reports more than the socket has accepted.
+        let written = inner.promised.saturating_sub(inner.unsent.len());
+        inner.promised -= written;
+        match written > 0 || flushed.is_ready() {
+            true => Poll::Ready(Ok(written)),
+            false => Poll::Pending,
         }
+    }
+
+    /// Encrypts the start of `pieces` and writes it. Only what the socket does not accept is copied, to `unsent`.
+    fn write_step(
+        &self,
+        inner: &mut Inner,
+        stream: &Stream,
+        cx: &mut Context<'_>,
+        pieces: &[impl Deref<Target = [u8]>],
+    ) -> io::Result<()> {
         let is_large = self.shared.large_steps.get() < LARGE_STEPS_MAX;
         let step = if is_large {
             LARGE_STEP_BYTES
@@ -464,21 +485,25 @@ impl Tls {
             SMALL_STEP_BYTES
         };
         let mut gathered = self.shared.gathered.borrow_mut();
+        let mut ciphertext = self.shared.ciphertext.borrow_mut();
         let mut text = Vec::new();
-        let (taken, sealed) = inner
-            .records
-            .encrypt(pieces, step, &mut gathered, &mut text)?;
+        let (taken, sealed) =
+            inner
+                .records
+                .encrypt(pieces, step, &mut gathered, &mut text, &mut ciphertext)?;
         if !text.is_empty() {
             let before = std::mem::take(&mut inner.plain);
             inner.plain = Bytes::from([&before[..], &text].concat());
         }
-        inner.unsent = Bytes::from(sealed);
+        let (sealed, _) = ciphertext.split_at(sealed);
+        let sent = match stream.poll_write_vectored(cx, &[sealed]) {
+            Poll::Ready(Ok(count)) => count,
+            // The flush of `unsent` hits an error again and reports it.
+            Poll::Ready(Err(_)) | Poll::Pending => 0,
+        };
+        inner.unsent = Bytes::copy_from_slice(sealed.split_at(sent).1);
         inner.promised = taken;
-        match self.poll_flush(inner, stream, cx) {
-            Poll::Ready(Ok(())) => Poll::Ready(Ok(std::mem::take(&mut inner.promised))),
-            Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
-            Poll::Pending => Poll::Pending,
-        }
+        Ok(())
     }
 
     fn poll_flush(
@@ -487,6 +512,8 @@ impl Tls {
         stream: &Stream,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
+        let was_large =
+            inner.has_large_step || inner.unsent.len() > SMALL_STEP_BYTES + SMALL_STEP_OVERHEAD;
         let polled = loop {
             if inner.unsent.is_empty() {
                 break Poll::Ready(Ok(()));
@@ -497,7 +524,8 @@ impl Tls {
                 Poll::Pending => break Poll::Pending,
             }
         };
-        let is_large = inner.unsent.len() > SMALL_STEP_BYTES + RECORD_OVERHEAD;
+        // A large buffer stays allocated until its last byte is sent.
+        let is_large = !inner.unsent.is_empty() && was_large;
         if is_large != inner.has_large_step {
             inner.has_large_step = is_large;
             let steps = &self.shared.large_steps;

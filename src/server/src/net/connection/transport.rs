@@ -77,8 +77,8 @@ impl Transport {
         self.stream.poll_flush(cx).map(drop)
     }
 
-    /// Writes at least one byte of `pieces`. After a pending result, the next call must pass the same bytes, though it
-    /// may split them differently.
+    /// Writes at least one byte of `pieces`. The next call must pass the bytes that were not written, though it may
+    /// split them differently.
     pub(crate) fn poll_write(
         &self,
         cx: &mut Context<'_>,
