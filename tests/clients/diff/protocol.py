@@ -251,12 +251,16 @@ class Connection:
 
     def call(self, key, version, value, corrupt=None):
         """Sends `value`, with its body modified by `corrupt` if given, and returns the decoded response."""
+        self.start(key, version, value, corrupt)
+        return self.decode(key, version, self.receive())
+
+    def start(self, key, version, value, corrupt=None):
+        """Like `call`, but does not wait for the response."""
         request = self.apis[key]["request"][version]
         body = encode(request, value)
         if corrupt:
             body = corrupt(body)
         self.send(self.frame(key, version, body, flexible(request)))
-        return self.decode(key, version, self.receive())
 
     def decode(self, key, version, data):
         response = self.apis[key]["response"][version]
