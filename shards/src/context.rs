@@ -51,7 +51,7 @@ impl ShardContext {
             id,
             shard_count,
             engine,
-            io: ClassBudget::new(shard_count),
+            io: ClassBudget::new(&metrics.io_busy_shards),
             caught_panics: Cell::new(0),
             metrics,
             tmpfs: OnceCell::new(),

@@ -8,6 +8,7 @@ use crate::boot::PollMode;
 use crate::busy_time::BusyTime;
 use crate::context;
 use crate::counters::Counters;
+use crate::io_class::BusyShardsByClass;
 use crate::latency::Latencies;
 use crate::slow_requests::SlowRequestLog;
 
@@ -24,6 +25,8 @@ pub struct ShardMetrics {
     pub busy_time: BusyTime,
     /// Durable acknowledgements counted against the latency target, if one is set.
     pub acknowledgements: AckLatencyStats,
+    /// The number of shards that are using each I/O class. Unlike the other values, all shards write to it.
+    pub(crate) io_busy_shards: BusyShardsByClass,
 }
 
 impl ShardMetrics {
@@ -35,6 +38,7 @@ impl ShardMetrics {
             slowest: SlowRequestLog::new(shards),
             busy_time: BusyTime::new(shards, poll),
             acknowledgements: AckLatencyStats::new(shards),
+            io_busy_shards: BusyShardsByClass::default(),
         }
     }
 }

@@ -2,22 +2,23 @@
 //!
 //! Every file operation names its class. The engines are unaware of classes.
 //!
-//! The limits apply to the device, so each shard gets an equal part of each, and at least 1. WAL writes are never
+//! The limits apply to the device, so the shards that are busy share each (see device_limit.rs). WAL writes are never
 //! delayed here; the WAL limits its own in-flight writes. While the WAL is active, cold reads run between WAL
 //! writes, and only as many at a time as its latency allows (see cold_read_gate.rs).
 //!
 //! [`set_background_share`] can further limit the background classes to a fraction of the time (see duty_cycle.rs).
 
 mod cold_read_gate;
+mod device_limit;
 mod duty_cycle;
 
 use std::cell::Cell;
 
 use cold_read_gate::{ColdReadGate, GateGuard};
+use device_limit::{BusyShards, DeviceLimit, DeviceSlot};
 use duty_cycle::{DutyCycle, DutyCycleGuard};
 
 use crate::context;
-use crate::sync::{Permit, Semaphore};
 
 /// The purpose of a file operation, which determines its limits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -156,12 +157,15 @@ pub fn io_stats() -> IoStats {
 pub(crate) struct Admitted<'a> {
     _paced: Option<DutyCycleGuard<'a>>,
     _gate_guard: Option<GateGuard<'a>>,
-    _permit: Option<Permit>,
+    _slot: Option<DeviceSlot<'a>>,
 }
+
+/// For each class, the number of shards in the process that are using it.
+pub(crate) type BusyShardsByClass = [BusyShards; IoClass::ALL.len()];
 
 /// A shard's part of the device's limits on in-flight operations, and its I/O counters.
 pub(crate) struct ClassBudget {
-    limits: [Option<Semaphore>; IoClass::ALL.len()],
+    limits: [Option<DeviceLimit>; IoClass::ALL.len()],
     duty_cycles: [DutyCycle; IoClass::ALL.len()],
     gate: ColdReadGate,
     /// The fraction of time in which background I/O may run, in thousandths.
@@ -171,11 +175,11 @@ pub(crate) struct ClassBudget {
 }
 
 impl ClassBudget {
-    pub(crate) fn new(shard_count: u16) -> ClassBudget {
+    pub(crate) fn new(busy_shards: &BusyShardsByClass) -> ClassBudget {
         ClassBudget {
             limits: IoClass::ALL.map(|class| {
                 let device = class.device_in_flight_max()?;
-                Some(Semaphore::new((device / u64::from(shard_count)).max(1)))
+                Some(DeviceLimit::new(device, busy_shards[class.index()].clone()))
             }),
             duty_cycles: Default::default(),
             gate: ColdReadGate::default(),
@@ -187,14 +191,13 @@ impl ClassBudget {
 
     /// Waits until the class may start another operation.
     pub(crate) async fn admit(&self, class: IoClass) -> Admitted<'_> {
-        let permit = match &self.limits[class.index()] {
+        let depth_max = match class {
+            IoClass::ColdRead => self.gate.depth_max(),
+            _ => None,
+        };
+        let slot = match &self.limits[class.index()] {
+            Some(limit) => Some(limit.acquire(depth_max).await),
             None => None,
-            Some(limit) if class == IoClass::ColdRead => {
-                let depth_max = self.gate.depth_max();
-                let permits = depth_max.map_or(1, |depth| (limit.total() / depth).max(1));
-                Some(limit.acquire(permits).await)
-            }
-            Some(limit) => Some(limit.acquire(1).await),
         };
         let duty_cycle = &self.duty_cycles[class.index()];
         let paced = duty_cycle.begin(|| self.share_of(class)).await;
@@ -206,7 +209,7 @@ impl ClassBudget {
         Admitted {
             _paced: paced,
             _gate_guard: gate_guard,
-            _permit: permit,
+            _slot: slot,
         }
     }
 
@@ -240,7 +243,10 @@ mod tests {
     #[test]
     fn cold_read_waits_for_wal_gap_up_to_previous_read_time() {
         Simulation::new(1).run(async {
-            let (budget, ms) = (ClassBudget::new(1), Duration::from_millis);
+            let (budget, ms) = (
+                ClassBudget::new(&BusyShardsByClass::default()),
+                Duration::from_millis,
+            );
             // Runs one operation and returns how long it waited for admission.
             let operation = async |class, takes| {
                 let requested = now();
@@ -261,7 +267,7 @@ mod tests {
     #[test]
     fn cold_reads_are_serialized_while_wal_is_active() {
         Simulation::new(1).run(async {
-            let budget = ClassBudget::new(1);
+            let budget = ClassBudget::new(&BusyShardsByClass::default());
             let begins = || budget.admit(IoClass::ColdRead).now_or_never();
             let both = (begins(), begins());
             assert!(both.0.is_some() && both.1.is_some());

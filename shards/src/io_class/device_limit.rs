@@ -1,0 +1,93 @@
+//! Divides a class's limit on in-flight operations among the shards that are using the class.
+//!
+//! Idle shards take no part of the limit, so a shard that is busy alone is as fast as in a process with one shard.
+//! Shards never wait for each other. The limit is therefore exceeded while more shards are busy than it allows
+//! operations, and briefly when a shard becomes busy.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::sync::{Permit, Semaphore};
+
+/// The number of shards that have operations of one class in flight or waiting. Clones share the count.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BusyShards(Arc<AtomicU64>);
+
+/// One shard's view of a class's limit.
+pub(super) struct DeviceLimit {
+    /// One permit per operation that the device allows. An operation takes more while fewer may run on this shard.
+    permits: Semaphore,
+    /// This shard's operations that are in flight or waiting.
+    operations: Cell<u32>,
+    busy_shards: BusyShards,
+}
+
+/// An operation's place within the limit, released on drop.
+pub(super) struct DeviceSlot<'a> {
+    limit: &'a DeviceLimit,
+    permit: Option<Permit>,
+}
+
+impl DeviceLimit {
+    pub(super) fn new(in_flight_max: u64, busy_shards: BusyShards) -> DeviceLimit {
+        DeviceLimit {
+            permits: Semaphore::new(in_flight_max),
+            operations: Cell::new(0),
+            busy_shards,
+        }
+    }
+
+    /// Waits in FIFO order until this shard has fewer operations in flight than its part of the limit, and than
+    /// `depth_max` if that is given. One operation is always allowed.
+    pub(super) async fn acquire(&self, depth_max: Option<u64>) -> DeviceSlot<'_> {
+        if self.operations.replace(self.operations.get() + 1) == 0 {
+            self.busy_shards.0.fetch_add(1, Ordering::Relaxed);
+        }
+        // Created before the wait, so that a cancelled wait is no longer counted.
+        let mut slot = DeviceSlot {
+            limit: self,
+            permit: None,
+        };
+        let total = self.permits.total();
+        let part = total / self.busy_shards.0.load(Ordering::Relaxed);
+        let depth = part.min(depth_max.unwrap_or(total)).max(1);
+        slot.permit = Some(self.permits.acquire(total / depth).await);
+        slot
+    }
+}
+
+impl Drop for DeviceSlot<'_> {
+    fn drop(&mut self) {
+        drop(self.permit.take());
+        let limit = self.limit;
+        if limit.operations.replace(limit.operations.get() - 1) == 1 {
+            limit.busy_shards.0.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// Starts operations until one would have to wait.
+    fn fill(limit: &DeviceLimit, depth_max: Option<u64>) -> Vec<DeviceSlot<'_>> {
+        std::iter::from_fn(|| limit.acquire(depth_max).now_or_never()).collect()
+    }
+
+    #[test]
+    fn only_busy_shards_divide_the_limit() {
+        let busy_shards = BusyShards::default();
+        let limit = |_| DeviceLimit::new(16, busy_shards.clone());
+        let shards: Vec<_> = (0..64).map(limit).collect();
+        for (others, depth) in [(0, 16), (1, 8), (3, 4), (63, 1), (0, 16)] {
+            let busy = shards[1..].iter().take(others);
+            let _held: Vec<_> = busy.map(|shard| fill(shard, None)).collect();
+            assert_eq!(fill(&shards[0], None).len(), depth, "{others} others");
+            assert_eq!(fill(&shards[0], Some(2)).len(), depth.min(2));
+        }
+    }
+}
