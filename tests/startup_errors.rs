@@ -436,6 +436,7 @@ fn rejects_invalid_values() {
         ("--wal-size", "much", "256MiB"),
         ("--wal-batch-size", "1KiB", "from 16KiB to 512KiB"),
         ("--wal-max-in-flight", "0", "from 1 to 4"),
+        ("--wal-bypass-size", "4KiB", "at least 8KiB"),
         ("--memory", "1KiB", "at least 32 MiB"),
         ("--disk-reserve", "-1", "size"),
         ("--node-id", "x", "whole number"),

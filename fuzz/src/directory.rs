@@ -63,6 +63,7 @@ fn config() -> StorageConfig {
         wal_first_file_bytes: 32 << 10,
         wal_file_bytes: 32 << 10,
         wal_batch_bytes_max: 8 << 10,
+        bypass_bytes_min: 5 << 10,
         pending_bytes_max: 16 << 10,
         disk_reserve_bytes: 0,
         memory_bytes: 256 << 10,

@@ -81,6 +81,16 @@ mutant! {
     /// Injected bug (recovery): a deleted topic's WAL entries are replayed into a live topic that has no WAL entries of
     /// its own.
     DeletedTopicReplayed,
+    /// Injected bug (WAL bypass): an external entry is logged although its records are not fsynced in their segment.
+    BypassNotSynced,
+    /// Injected bug (WAL bypass): a checkpoint is written before the queued appends that it describes reach the WAL.
+    CheckpointOvertakesBypass,
+    /// Injected bug (WAL bypass): a new log start offset or leader epoch is logged before the records below it.
+    MarkOvertakesBypass,
+    /// Injected bug (WAL bypass): a log is truncated while it has queued appends.
+    TruncationOvertakesBypass,
+    /// Injected bug (WAL bypass): a transaction relies on WAL order while its coordinator's records bypass the WAL.
+    WalOrderTrustedWithBypass,
     /// Injected bug (segments): the directories of a new file are not fsynced.
     SegmentDirectoryNotSynced,
     /// Injected bug (segments): a written chunk is treated as durable without an fsync.

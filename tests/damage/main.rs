@@ -184,6 +184,8 @@ fn produce(broker: &common::Broker, batches: i32) {
 fn options(data: &Path) -> Options {
     Options::new(data)
         .flag("--wal-size", "32MiB")
+        // A third of the batches are this large.
+        .flag("--wal-bypass-size", "30000")
         .flag("--shards", "1")
 }
 

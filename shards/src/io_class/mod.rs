@@ -25,6 +25,8 @@ use crate::context;
 pub enum IoClass {
     /// WAL writes, which acknowledgements wait for. This class has no concurrency limit.
     Wal,
+    /// Writes of large appends directly to their segments, which acknowledgements also wait for. Storage limits them.
+    Bypass,
     /// Reads near the end of a log, for consumers that are caught up.
     TailRead,
     /// Reads of old data.
@@ -37,8 +39,9 @@ pub enum IoClass {
 
 impl IoClass {
     /// All classes, in order.
-    pub const ALL: [IoClass; 5] = [
+    pub const ALL: [IoClass; 6] = [
         IoClass::Wal,
+        IoClass::Bypass,
         IoClass::TailRead,
         IoClass::ColdRead,
         IoClass::SegmentFlush,
@@ -49,6 +52,7 @@ impl IoClass {
     pub fn name(self) -> &'static str {
         match self {
             IoClass::Wal => "wal",
+            IoClass::Bypass => "bypass",
             IoClass::TailRead => "tail_read",
             IoClass::ColdRead => "cold_read",
             IoClass::SegmentFlush => "segment_flush",
@@ -62,7 +66,7 @@ impl IoClass {
     /// so the limits add up to 64.
     pub const fn device_in_flight_max(self) -> Option<u64> {
         match self {
-            IoClass::Wal => None,
+            IoClass::Wal | IoClass::Bypass => None,
             IoClass::TailRead => Some(32),
             IoClass::ColdRead => Some(16),
             IoClass::SegmentFlush => Some(8),
@@ -75,7 +79,7 @@ impl IoClass {
     /// behind.
     const fn share_min(self) -> u32 {
         match self {
-            IoClass::Wal => FULL_SHARE,
+            IoClass::Wal | IoClass::Bypass => FULL_SHARE,
             IoClass::TailRead => 250,
             IoClass::ColdRead => 31,
             IoClass::SegmentFlush | IoClass::Maintenance => 125,
@@ -86,7 +90,7 @@ impl IoClass {
     const fn frees_wal(self) -> bool {
         match self {
             IoClass::TailRead | IoClass::SegmentFlush | IoClass::Maintenance => true,
-            IoClass::Wal | IoClass::ColdRead => false,
+            IoClass::Wal | IoClass::Bypass | IoClass::ColdRead => false,
         }
     }
 
@@ -202,7 +206,7 @@ impl ClassBudget {
         let duty_cycle = &self.duty_cycles[class.index()];
         let paced = duty_cycle.begin(|| self.share_of(class)).await;
         let gate_guard = match class {
-            IoClass::Wal => Some(self.gate.begin_wal_write()),
+            IoClass::Wal | IoClass::Bypass => Some(self.gate.begin_wal_write()),
             IoClass::ColdRead => Some(self.gate.read().await),
             _ => None,
         };

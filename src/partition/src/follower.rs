@@ -37,6 +37,12 @@ impl Partition {
         self.log().appended_ms()
     }
 
+    /// Announces that a fetch has returned batches of `bytes` in total, which are about to be appended. Storage then
+    /// writes a large run of small batches only once.
+    pub fn expect_appends(&self, bytes: usize) {
+        self.log().expect_appends(bytes);
+    }
+
     /// Appends a batch of the leader unchanged. `producer_expiration_ms` is `producer.id.expiration.ms`.
     ///
     /// # Errors

@@ -300,10 +300,14 @@ impl Partition {
     /// Returns whether a record that is appended to `later` after one was appended here can be committed only if the
     /// earlier one is. That holds only on a standalone broker: a partition cannot leave its thread, so both are on this
     /// shard and share a WAL, which becomes durable in order. In a cluster, followers replicate each partition separately.
+    /// It also does not hold while this partition has large appends that have not reached the WAL, so call this after the
+    /// earlier append.
     pub fn commits_before(&self, later: &Self) -> bool {
         let is_sole_leader =
             |partition: &Self| matches!(*partition.role.borrow(), RoleState::SoleLeader);
-        is_sole_leader(self) && is_sole_leader(later)
+        let is_in_wal =
+            !self.log().is_bypassing_wal() || mutant::is(Mutant::WalOrderTrustedWithBypass);
+        is_sole_leader(self) && is_sole_leader(later) && is_in_wal
             || mutant::is(Mutant::WalOrderTrustedWithReplicas)
     }
 

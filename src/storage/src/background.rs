@@ -49,18 +49,22 @@ pub(crate) async fn retain(shared: Rc<StorageShard>) {
 }
 
 /// Monitors free disk space, rejecting appends before the disk is full and accepting them again once space is
-/// available.
+/// available. Also closes idle segment files, which may hold the space of deleted segments.
 pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
     let mut was_full = false;
     loop {
+        shared.segment_locks.close_unused();
+        // The sample may or may not include the appends that are in flight while it is taken.
+        let pending_before = shared.wal.pending_bytes();
         if let Some(free) = free_bytes(&shared.config).await {
             let reserve = shared.config.disk_reserve_bytes;
             // Without space for another WAL file, appends would block waiting for one instead of being rejected.
             let short = free < reserve + shared.wal.file_bytes();
-            let unflushed = shared.logs.borrow().values().map(Log::unflushed).sum();
+            let pending = pending_before.max(shared.wal.pending_bytes()) as u64;
+            let unflushed: u64 = shared.logs.borrow().values().map(Log::unflushed).sum();
             shared
                 .disk_budget
-                .refresh(free.saturating_sub(reserve), unflushed);
+                .refresh(free.saturating_sub(reserve), unflushed + pending);
             let stays = shared.is_full() && shared.disk_budget.left() < RESUME_BYTES_MIN;
             let full = free < reserve || (short && shared.wal.is_starved()) || stays;
             if full != was_full {

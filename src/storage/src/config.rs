@@ -14,6 +14,9 @@ pub(crate) fn blocks(len: usize) -> usize {
     len.next_multiple_of(BLOCK_BYTES)
 }
 
+/// Maximum size of a record batch, which is written with a single system call.
+pub(crate) const BATCH_BYTES_MAX: usize = 1 << 30;
+
 /// Minimum number of regular-size files that must fit in a shard's WAL, in addition to the first file.
 pub(crate) const WAL_FILES_MIN: u64 = 7;
 
@@ -42,7 +45,10 @@ pub struct StorageConfig {
     pub wal_batch_bytes_max: usize,
     /// Maximum number of concurrent WAL writes.
     pub wal_in_flight_max: usize,
-    /// Limit on appended bytes that are not yet in a WAL batch. At the limit, `Storage::wait_for_capacity` waits.
+    /// Size from which an append is written directly to its segment instead of to the WAL. It is raised to just over one
+    /// block, and lowered to the largest batch that fits in a WAL file.
+    pub bypass_bytes_min: usize,
+    /// Limit on appended bytes that are not yet in a WAL batch, or that bypass the WAL and are not yet durable. At the limit, `Storage::wait_for_capacity` waits.
     pub pending_bytes_max: usize,
     /// Free disk space below which appends are rejected with [`crate::StorageError::DiskFull`].
     pub disk_reserve_bytes: u64,
@@ -81,6 +87,7 @@ impl StorageConfig {
             wal_file_bytes: 64 << 20,
             wal_batch_bytes_max: 512 << 10,
             wal_in_flight_max: 2,
+            bypass_bytes_min: 96 << 10,
             pending_bytes_max: 8 << 20,
             disk_reserve_bytes: 256 << 20,
             in_memory_bytes: None,
@@ -101,10 +108,15 @@ impl StorageConfig {
         wal_path(&self.data_dir, self.wal_dir.as_deref())
     }
 
-    /// Returns the size of the largest record batch that can be appended: it must fit in one WAL file together with its
-    /// headers. A larger batch is rejected with [`crate::StorageError::BatchTooLarge`].
+    /// Returns the size of the largest record batch that can be appended. A larger batch is rejected with
+    /// [`crate::StorageError::BatchTooLarge`].
     #[must_use]
     pub fn batch_bytes_max(&self) -> usize {
+        BATCH_BYTES_MAX
+    }
+
+    /// Returns the size of the largest entry body that fits in one WAL file together with its headers.
+    pub(crate) fn wal_body_bytes_max(&self) -> usize {
         usize::try_from(self.wal_ring_file_bytes() - 4 * BLOCK).unwrap_or(usize::MAX)
     }
 

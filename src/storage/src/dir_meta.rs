@@ -256,7 +256,7 @@ pub(crate) async fn store_wal_dir_id(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden::assert_golden;
+    use crate::golden::{assert_golden, golden};
 
     #[test]
     fn root_file_format_is_stable() {
@@ -274,6 +274,9 @@ mod tests {
                 owner: 7,
             }),
         };
-        assert_golden("root", &meta.to_header(Path::new("/data")).encode());
+        let header = meta.to_header(Path::new("/data"));
+        assert_golden("root-with-external-entries", &header.encode());
+        let earlier = FileHeader::decode(header.kind, Path::new("root"), &golden("root"));
+        assert_eq!(earlier.unwrap(), header);
     }
 }

@@ -30,8 +30,8 @@ impl DiskBudget {
         }
     }
 
-    /// Recomputes the budget from `spare`, the free bytes above the reserve. Subtracts the shard's unflushed WAL bytes,
-    /// which will need space a second time in their segments.
+    /// Recomputes the budget from `spare`, the free bytes above the reserve. Subtracts the shard's accepted bytes that
+    /// still need space in their segments.
     pub(crate) fn refresh(&self, spare: u64, unflushed: u64) {
         let left = (spare / self.shards).saturating_sub(unflushed);
         self.left.set(left);

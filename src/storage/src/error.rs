@@ -70,10 +70,8 @@ pub enum StorageError {
         /// The size limit of the data directory.
         limit_bytes: u64,
     },
-    /// The record batch does not fit in a WAL file.
-    #[error(
-        "record batch of {bytes} bytes exceeds the limit of {limit} bytes that fit in a WAL file"
-    )]
+    /// The record batch is larger than storage supports.
+    #[error("record batch of {bytes} bytes exceeds the limit of {limit} bytes")]
     BatchTooLarge {
         /// Size of the batch in bytes.
         bytes: usize,

@@ -25,6 +25,9 @@ const STAGING_RINGS: u32 = 1;
 /// Root file feature bit: the directory belongs to a cluster node. A broker version that ignored this would find no
 /// metadata and delete every log.
 const CLUSTER_NODE: u32 = 2;
+/// Root file feature bit: the WALs may have external entries. A broker version that ignored this would take the first
+/// one for a torn write, and lose it and everything after it.
+const EXTERNAL_ENTRIES: u32 = 4;
 const CRC_AT: usize = BLOCK_BYTES - 4;
 
 /// File kinds, identified by their magic.
@@ -60,8 +63,8 @@ impl FileKind {
     fn incompatible(self) -> u32 {
         match self {
             FileKind::Checkpoint => CLEANED_SEGMENTS,
-            FileKind::DataDirMeta => STAGING_RINGS,
-            FileKind::ClusterDirMeta => STAGING_RINGS | CLUSTER_NODE,
+            FileKind::DataDirMeta => STAGING_RINGS | EXTERNAL_ENTRIES,
+            FileKind::ClusterDirMeta => STAGING_RINGS | EXTERNAL_ENTRIES | CLUSTER_NODE,
             FileKind::WalDir
             | FileKind::Wal
             | FileKind::EndMarkerFile

@@ -13,6 +13,7 @@
 //! - **WAL batch**: one WAL write that holds many appends (group commit).
 //! - **LSN**: a byte position in a shard's WAL stream.
 //! - **Extent**: consecutive record batches of one log within one WAL batch.
+//! - **Bypass**: writing a large append directly to its segment. Its extent is *external*: the WAL only describes it.
 //! - **Written**: survives a process crash. **Durable**: fsynced, so it also survives power loss.
 //! - **Segment flush**: copying durable data from the WAL to segment files. Until then the data is *unflushed*.
 //! - **Relocation**: copying a small unflushed extent to the head of the WAL so that an old WAL file can be freed.
@@ -24,6 +25,7 @@
 //! - No request is served before the WALs of previous generations are sealed.
 
 mod background;
+mod bypass;
 mod checkpoint;
 mod compaction;
 mod config;

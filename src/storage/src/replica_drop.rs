@@ -100,6 +100,7 @@ async fn run(shared: Rc<StorageShard>) {
 }
 
 async fn complete(shared: &Rc<StorageShard>, round: &[TopicPartition]) -> Result<(), StorageError> {
+    // This also waits for the bypass, which then writes to no dropped log again.
     checkpoint_with_retry(shared).await?;
     drop(shared.lock_all_flushes().await);
     drop(shared.cleaner.writing.acquire(1).await);

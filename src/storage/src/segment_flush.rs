@@ -20,7 +20,7 @@ use crate::checkpoint::checkpointer::{checkpoint, covers_metadata};
 use crate::error::StorageError;
 use crate::ids::TopicPartition;
 use crate::log::{Log, WalExtent};
-use crate::segment::writer::{extent_bytes, flush_segments, remove_segment};
+use crate::segment::writer::{entry_body, flush_segments, remove_segment};
 use crate::storage::StorageShard;
 use crate::wal::file::WalFile;
 use crate::wal::format::ENTRY_HEADER_BYTES;
@@ -38,7 +38,7 @@ const RELOCATION_ROUND_BYTES: u64 = 4 << 20;
 pub(crate) const WRITERS: usize = 4;
 
 /// Delay before retrying after the disk was full.
-const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
+pub(crate) const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
 
 /// Runs the segment flush task until shutdown. On a full disk it waits for space: the data stays in the WAL, no WAL
 /// file is freed, and appends are rejected.
@@ -250,10 +250,7 @@ async fn clear(
             write_log(shared, log).await?;
         }
         for extents in log.extents_only_in(&is_old, RELOCATION_BYTES_MAX) {
-            let bytes = extents
-                .iter()
-                .map(|extent| u64::from(extent.len))
-                .sum::<u64>();
+            let bytes = extents.iter().map(WalExtent::wal_bytes).sum::<u64>();
             let bytes = bytes + ENTRY_HEADER_BYTES as u64;
             relocated += bytes;
             round.bytes += bytes;
@@ -293,7 +290,7 @@ async fn build_relocation(
 ) -> Result<Option<Relocation>, StorageError> {
     let mut pieces = Vec::with_capacity(extents.len());
     for extent in extents {
-        let Some(bytes) = extent_bytes(log, extent).await? else {
+        let Some(bytes) = entry_body(log, extent).await? else {
             return Ok(None);
         };
         pieces.push(bytes);
@@ -314,6 +311,7 @@ async fn build_relocation(
     Ok(Some(Relocation {
         log: log.wal_listener(),
         span,
+        is_external: first.is_external(),
         pieces,
         group: Rc::clone(group),
     }))

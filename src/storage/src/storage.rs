@@ -12,6 +12,7 @@ use tailwater_shards::sync::{Notify, Permit, Semaphore};
 use tailwater_shards::{Task, dir, now, spawn, timeout};
 use uuid::Uuid;
 
+use crate::bypass::Bypass;
 use crate::checkpoint::checkpointer::Checkpointer;
 use crate::checkpoint::writer::CheckpointWriter;
 use crate::compaction::Cleaner;
@@ -25,6 +26,7 @@ use crate::recovery::{OldFileInfo, RecoveredShard};
 use crate::replica::RootFile;
 use crate::replica_drop::{ReplicaDrops, drop_replica};
 use crate::segment::cache::ReadCache;
+use crate::segment::locks::SegmentLocks;
 use crate::segment_flush::{PreviousGenerations, WRITERS};
 use crate::wal::file::WalFile;
 use crate::wal::ring::URGENT_FROM_PERCENT;
@@ -41,6 +43,8 @@ pub(crate) struct StorageShard {
     pub(crate) generation: Generation,
     pub(crate) cluster_id: Uuid,
     pub(crate) wal: Rc<Wal>,
+    pub(crate) bypass: Bypass,
+    pub(crate) segment_locks: SegmentLocks,
     pub(crate) cache: ReadCache,
     pub(crate) read_ahead: ReadAhead,
     pub(crate) logs: RefCell<BTreeMap<TopicPartition, Log>>,
@@ -217,6 +221,8 @@ impl Storage {
             config: config.clone(),
             generation,
             cluster_id,
+            bypass: Bypass::new(config, &wal.limits),
+            segment_locks: SegmentLocks::default(),
             wal,
             cache: ReadCache::new(config.read_cache_bytes()),
             read_ahead: ReadAhead::default(),
@@ -330,6 +336,7 @@ impl Storage {
             .borrow_mut()
             .push((tp, Timeline::FIRST));
         log.observe();
+        let _discarded = log.drain_bypass().await;
         let writing = self.shared.lock_all_flushes().await;
         drop(writing);
         let cleaning = self.shared.cleaner.writing.acquire(1).await;
@@ -389,10 +396,10 @@ impl Storage {
         self.shared.wal.backpressure_waits()
     }
 
-    /// Returns how long the oldest WAL write or fsync in flight has been running; zero if there is none.
+    /// Returns how long the oldest write or fsync that an acknowledgement needs has been running; zero if there is none.
     #[must_use]
     pub fn wal_stall(&self) -> Duration {
-        self.shared.wal.stall()
+        self.shared.wal.stall().max(self.shared.bypass.stall())
     }
 
     /// Returns whether free disk space is below the reserve. Appends are then rejected, but reads and deletions
@@ -405,8 +412,9 @@ impl Storage {
     /// Waits until everything appended so far is durable, including write-cached records.
     ///
     /// # Errors
-    /// Fails if the shard shuts down.
+    /// Fails if the shard shuts down, or if a large append is waiting for disk space.
     pub async fn sync(&self) -> Result<(), StorageError> {
+        self.shared.bypass.drain().await?;
         self.shared.wal.drain().await
     }
 
@@ -438,6 +446,7 @@ impl Storage {
             // A task that does not finish in time is cancelled, which leaves no inconsistent state.
             drop(timeout(SHUTDOWN_STEP, task).await);
         }
+        drop(timeout(SHUTDOWN_STEP, shared.bypass.drain()).await);
         drop(timeout(SHUTDOWN_STEP, shared.wal.drain()).await);
         let _ = timeout(SHUTDOWN_TAILS, self.write_tails()).await;
         let checkpoint = crate::checkpoint::checkpointer::checkpoint(shared, None, false);
@@ -445,6 +454,7 @@ impl Storage {
             tracing::warn!(%error, "shutdown checkpoint failed; the next startup will replay more of the WAL");
         }
         let _ = timeout(SHUTDOWN_STEP, shared.wal.shutdown()).await;
+        shared.segment_locks.close_all().await;
         shared.cache.clear();
     }
 
@@ -481,13 +491,15 @@ impl Storage {
     }
 
     /// Returns the upper bound of [`Self::cached_bytes`]: the shard's memory budget plus the WAL batches not yet
-    /// written.
+    /// written, and the records of external entries among them.
     #[must_use]
     pub fn cached_bytes_max(&self) -> usize {
-        self.shared.config.memory_bytes + self.shared.wal.unwritten_bytes_max()
+        self.shared.config.memory_bytes
+            + self.shared.wal.unwritten_bytes_max()
+            + self.shared.bypass.uncommitted_bytes.get()
     }
 
-    /// Returns the appended bytes that are not yet in a WAL batch.
+    /// Returns the appended bytes that are not yet in a WAL batch, or that bypass the WAL and are not yet durable.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         self.shared.wal.pending_bytes()

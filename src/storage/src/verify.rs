@@ -196,6 +196,8 @@ struct Window<'a> {
     durable_len: u64,
     /// Index with chunk checksums, if the segment is compacted.
     index: Option<MemIndex>,
+    /// The bytes after `durable_len`, if they complete a batch that bypassed the WAL and has no other copy.
+    last_block: Option<&'a [u8]>,
 }
 
 impl<'a> Window<'a> {
@@ -207,6 +209,7 @@ impl<'a> Window<'a> {
             taken: 0,
             read_upto: 0,
             durable_len,
+            last_block: None,
         }
     }
 
@@ -239,6 +242,10 @@ impl<'a> Window<'a> {
             }
             self.bytes.extend_from_slice(durable);
             self.read_upto += durable.len() as u64;
+        }
+        if self.bytes().len() < need {
+            let last_block = self.last_block.take();
+            self.bytes.extend(last_block.unwrap_or_default());
         }
         Ok(())
     }
@@ -276,6 +283,10 @@ async fn verify_segment(
     );
     let (mut position, mut offset) = (0, segment.base);
     let complete = segment.closed && segment.durable_len == segment.len;
+    let last_block = log.last_blocks.get(&segment.base);
+    let last_block = last_block.filter(|(at, _)| !complete && *at == segment.durable_len);
+    window.last_block = last_block.map(|(_, bytes)| &bytes[..]);
+    let is_whole = complete || last_block.is_some();
     while position < segment.durable_len {
         let unread = |(at, what): (u64, String)| corrupted(at, &what);
         window.fill(HEADER_BYTES).await.map_err(unread)?;
@@ -287,7 +298,7 @@ async fn verify_segment(
             |header: BatchHeader| Some((window.bytes().get(..header.total_bytes())?, header));
         let Some((batch, header)) = header.as_ref().ok().copied().and_then(whole) else {
             // The last batch of an incomplete segment may be only partly flushed.
-            if complete || window.bytes().len() >= HEADER_BYTES && header.is_err() {
+            if is_whole || window.bytes().len() >= HEADER_BYTES && header.is_err() {
                 return Err(corrupted(position, "invalid or incomplete record batch"));
             }
             break;

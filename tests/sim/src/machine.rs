@@ -52,6 +52,7 @@ fn storage_config(staging: Option<&str>, wal_in_flight_max: usize) -> StorageCon
         // Keep all in-flight WAL batches within about one file, because recovery does not scan past a file without
         // batches.
         wal_batch_bytes_max: (32 << 10) / wal_in_flight_max.max(2),
+        bypass_bytes_min: 5 << 10,
         pending_bytes_max: 32 << 10,
         disk_reserve_bytes: RESERVE_BYTES,
         memory_bytes: 64 << 10,

@@ -66,6 +66,10 @@ impl Flags {
                 "--wal-size",
                 rng.pick(&["32MiB", "48MiB", "128MiB"]).to_string(),
             ),
+            (
+                "--wal-bypass-size",
+                rng.pick(&["8KiB", "8KiB", "32KiB", "96KiB"]).to_string(),
+            ),
             ("--poll", poll.to_string()),
             ("--engine", engine.to_owned()),
             (

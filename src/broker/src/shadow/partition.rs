@@ -95,15 +95,22 @@ impl ShadowPartition {
         self.partition.truncation_for(epoch, end, source_compacts)
     }
 
-    /// Appends a batch unchanged, after queueing for WAL space behind earlier appends.
+    /// Appends a batch unchanged, after queueing for WAL space behind earlier appends. `remaining_bytes` is the size of
+    /// this batch and the fetched ones after it.
     ///
     /// # Errors
     /// Fails if the disk is full, the batch is too large or out of order, or its epoch has not been raised yet.
-    pub async fn append(&self, batch: Bytes, header: &BatchHeader) -> Result<(), BrokerError> {
+    pub async fn append(
+        &self,
+        batch: Bytes,
+        header: &BatchHeader,
+        remaining_bytes: usize,
+    ) -> Result<(), BrokerError> {
         let broker = &self.broker.inner;
         let _turn = broker.append_gate.acquire(1).await;
         broker.storage.wait_for_capacity().await;
         let expiration_ms = broker.image.borrow().settings().producer_id_expiration_ms;
+        self.partition.expect_appends(remaining_bytes);
         Ok(self
             .partition
             .append_as_follower(batch, header, expiration_ms)?)

@@ -72,10 +72,10 @@ impl SimMachine {
         Self::with_settings(seed, shards, BrokerSettings::from_pairs(&pairs).unwrap())
     }
 
-    /// Starts a broker with batch size limits clamped to what the WAL can hold, as the server does.
+    /// Starts a broker with batch size limits clamped to 420 KiB, as the server clamps them to what storage can hold.
     pub(super) fn bounded(seed: u64, shards: u16) -> Self {
         let settings = BrokerSettings::from_pairs(&BTreeMap::new()).unwrap();
-        let bounded = settings.with_batches_up_to(storage_config().batch_bytes_max());
+        let bounded = settings.with_batches_up_to(420 << 10);
         Self::with_settings(seed, shards, bounded)
     }
 
@@ -449,6 +449,7 @@ fn storage_config() -> StorageConfig {
         wal_file_bytes: 1 << 20,
         disk_reserve_bytes: DISK_RESERVE_BYTES,
         memory_bytes: 8 << 20,
+        bypass_bytes_min: 24 << 10,
         ..StorageConfig::new("/data")
     }
 }

@@ -91,7 +91,7 @@ fn replicate(machine: &mut SimMachine, topic: &'static str, index: i32, end_offs
     });
 }
 
-fn log_ends(machine: &mut SimMachine) -> Vec<i64> {
+pub(super) fn log_ends(machine: &mut SimMachine) -> Vec<i64> {
     let log_end = |index| with_partition(machine, "t", index, |partition| partition.log_end());
     (0..PARTITIONS).map(log_end).collect()
 }

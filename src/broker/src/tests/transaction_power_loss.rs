@@ -6,6 +6,8 @@ use std::time::Duration;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sim::{IoKind, Matching};
 
+use super::harness::SimMachine;
+use super::high_watermark::log_ends;
 use super::transactions::{Producer, committed, machine};
 
 /// Cuts the power at a delay of `after` from sending EndTxn, and checks that the transaction ends atomically after the
@@ -91,4 +93,42 @@ fn end_txn_takes_one_write_and_is_visible_within_two() {
         [(false, 0), (true, 2), (true, 4)],
         "two partitions share the coordinator's shard"
     );
+}
+
+/// Returns how many records of a transaction, and how many of its markers, are appended while the coordinator's record
+/// that they depend on is still being written to its segment.
+fn appends_before_bypassing_coordinator() -> (i64, i64) {
+    let mut machine = machine(2);
+    // The coordinator's records contain the ID, so they are large enough to bypass the WAL.
+    let mut producer = Producer::new(&mut machine, &"a".repeat(30_000));
+    let delay_next_record = |machine: &SimMachine| {
+        let segment_write = Matching::kind(IoKind::Write).on(".log");
+        let faults = machine.sim.faults();
+        faults.slow(segment_write, 1, Duration::from_secs(1));
+    };
+    let appended = |machine: &mut SimMachine| -> i64 {
+        machine.sim.run_for(Duration::from_millis(500));
+        log_ends(machine).iter().sum()
+    };
+    let mut early_records = 0;
+    for partition in 0..4 {
+        delay_next_record(&machine);
+        let producing = producer.begin_produce(&mut machine, partition, "x");
+        early_records += appended(&mut machine) - i64::from(partition);
+        machine.finish(producing).unwrap();
+    }
+    delay_next_record(&machine);
+    let ending = producer.begin_end(&mut machine, true);
+    let early_markers = appended(&mut machine) - 4;
+    machine.finish(ending).unwrap();
+    (early_records, early_markers)
+}
+
+#[test]
+fn nothing_overtakes_a_coordinator_record_that_bypasses_the_wal() {
+    assert_eq!(appends_before_bypassing_coordinator(), (0, 0));
+    mutant::set(Some(Mutant::WalOrderTrustedWithBypass));
+    let (records, markers) = appends_before_bypassing_coordinator();
+    mutant::set(None);
+    assert!(records + markers > 0, "the mutant must be detected");
 }

@@ -107,6 +107,9 @@ const WAL_BYTES_MIN: u64 = 32 << 20;
 /// of the smallest WAL, so that no WAL batch has to wait for the previous file. A single Kafka record batch may exceed
 /// the bound, and then does wait.
 const WAL_BATCH_BYTES: RangeInclusive<u64> = 16 << 10..=512 << 10;
+
+/// The smallest `--wal-bypass-size`. The WAL still gets up to one block of every append that bypasses it.
+const WAL_BYPASS_BYTES_MIN: u64 = 8 << 10;
 const WAL_IN_FLIGHT_MAX: usize = 4;
 const MEMORY_BYTES_MIN: u64 = 32 << 20;
 const SHARDS_MAX: u16 = 256;
@@ -159,6 +162,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         wal_in_flight_max: required(settings, "wal-max-in-flight", |text| {
             number(text, 1, WAL_IN_FLIGHT_MAX)
         })?,
+        wal_bypass_bytes_min: required(settings, "wal-bypass-size", wal_bypass_size)?,
         disk_reserve_bytes: required(settings, "disk-reserve", size)?,
         in_memory_bytes: in_memory::size_limit(settings, wal_bytes, cpus.len())?,
         node_id: required(settings, "node-id", |text| number(text, 0, i32::MAX))?,
@@ -331,6 +335,13 @@ fn wal_batch_size(text: &str) -> Result<usize, String> {
         Ok(bytes as usize)
     } else {
         Err("expected a size from 16KiB to 512KiB".to_owned())
+    }
+}
+
+fn wal_bypass_size(text: &str) -> Result<usize, String> {
+    match size(text)? {
+        bytes @ WAL_BYPASS_BYTES_MIN.. => Ok(usize::try_from(bytes).unwrap_or(usize::MAX)),
+        _ => Err("expected a size of at least 8KiB".to_owned()),
     }
 }
 

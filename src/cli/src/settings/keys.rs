@@ -251,6 +251,12 @@ pub(crate) const KEYS: &[Key] = &[
         doc: "Maximum concurrent WAL writes per shard, from 1 to 4. Higher values reduce queueing but make each write smaller.",
     },
     Key {
+        name: "wal-bypass-size",
+        shape: "SIZE",
+        default: Some("96KiB"),
+        doc: "Record batches of at least this size are written once, directly to their segment, instead of to the WAL first. That halves the bytes written, but their acknowledgement takes two fsyncs, also with acks=1. Raise it if --wal-dir is much faster than the data directory. A batch that does not fit in a WAL file always bypasses the WAL.",
+    },
+    Key {
         name: "staging-dir",
         shape: "data-dir|DIR|none",
         default: Some("data-dir"),

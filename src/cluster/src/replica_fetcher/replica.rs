@@ -130,6 +130,7 @@ impl Replica {
             }
             broker.wait_for_wal_capacity().await;
             self.check_current()?;
+            self.partition.expect_appends(records.len() - range.start);
             self.partition
                 .append_as_follower(batch, header, expiration_ms)?;
             count_many(Counter::ReplicationBytesIn, range.len() as u64);

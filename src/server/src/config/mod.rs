@@ -141,6 +141,8 @@ pub struct ServerConfig {
     pub wal_batch_bytes_max: usize,
     /// The maximum number of concurrent WAL writes per shard.
     pub wal_in_flight_max: usize,
+    /// The size in bytes from which an append is written directly to its segment instead of to the WAL.
+    pub wal_bypass_bytes_min: usize,
     /// Appends are rejected while free disk space is below this many bytes.
     pub disk_reserve_bytes: u64,
     /// The size limit of the data directory, including the WALs, if it is on tmpfs. `None` on a disk.
@@ -269,6 +271,7 @@ pub(crate) mod tests {
             wal_bytes: 0,
             wal_batch_bytes_max: 512 << 10,
             wal_in_flight_max: 2,
+            wal_bypass_bytes_min: 96 << 10,
             disk_reserve_bytes: 0,
             in_memory_bytes: None,
             node_id: 1,

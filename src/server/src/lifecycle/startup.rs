@@ -130,6 +130,7 @@ pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -
         wal_file_bytes: defaults.wal_file_bytes.min(config.wal_bytes / 4),
         wal_batch_bytes_max: config.wal_batch_bytes_max,
         wal_in_flight_max: config.wal_in_flight_max,
+        bypass_bytes_min: config.wal_bypass_bytes_min,
         disk_reserve_bytes: config.disk_reserve_bytes,
         in_memory_bytes: config.in_memory_bytes,
         memory_bytes: usize::try_from(memory).unwrap_or(usize::MAX),

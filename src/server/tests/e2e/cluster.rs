@@ -33,6 +33,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         wal_bytes: 64 << 20,
         wal_batch_bytes_max: 512 << 10,
         wal_in_flight_max: 2,
+        wal_bypass_bytes_min: 96 << 10,
         disk_reserve_bytes: 1 << 20,
         in_memory_bytes: None,
         node_id: 1,

@@ -361,7 +361,8 @@ impl<'a> FetchedBatches<'a> {
                 let restart = Truncation::RestartAt(header.base_offset);
                 Box::pin(divergence::truncate(self.fetch, restart)).await?;
             }
-            replica.append(batch, header).await?;
+            let remaining_bytes = self.records.len() - range.start;
+            replica.append(batch, header, remaining_bytes).await?;
             if holds_start {
                 replica.advance_log_start(self.source.log_start)?;
             }

@@ -13,6 +13,7 @@ use tailwater_shards::sync::Semaphore;
 use super::format::{CheckpointRecord, Seal};
 use super::writer::CheckpointWriter;
 use crate::background::pause;
+use crate::bypass::Drained;
 use crate::error::StorageError;
 use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::log::{Log, LogCheckpoint};
@@ -151,15 +152,13 @@ async fn write_checkpoint(
         return Ok(false);
     }
     let full = writer.needs_full();
-    shared.checkpoints.begun.update(|begun| begun + 1);
-    let changed = std::mem::take(&mut *shared.checkpoints.changed.borrow_mut());
-    let dropped = std::mem::take(&mut *shared.checkpoints.dropped.borrow_mut());
-    let mut checkpoint_record = CheckpointRecord {
-        partitions: log_entries(shared, &changed, &dropped, full),
-        ..CheckpointRecord::default()
-    };
-    let metadata_upto = take_metadata(shared, &mut checkpoint_record, full);
     // Everything that the checkpoint and its snapshots refer to must be durable before the checkpoint is written.
+    let Contents {
+        mut checkpoint_record,
+        changed,
+        dropped,
+        metadata_upto,
+    } = collect_contents(shared, full).await?;
     let durable = match replay_lsn {
         Some(_) => shared.wal.drain().await.map(|()| true)?,
         None => shared.wal.durable_unless_starved().await?,
@@ -205,6 +204,43 @@ async fn write_checkpoint(
         shared.checkpoints.metadata.borrow_mut().covered = Some(upto);
     }
     Ok(true)
+}
+
+/// The contents of a checkpoint, and the changes that it covers.
+struct Contents {
+    checkpoint_record: CheckpointRecord,
+    changed: Vec<TopicPartition>,
+    dropped: Vec<(TopicPartition, Timeline)>,
+    metadata_upto: Option<u64>,
+}
+
+/// Takes the changes since the last checkpoint, and waits until all appends that they describe have reached the WAL.
+async fn collect_contents(shared: &StorageShard, full: bool) -> Result<Contents, StorageError> {
+    loop {
+        shared.checkpoints.begun.update(|begun| begun + 1);
+        let changed = std::mem::take(&mut *shared.checkpoints.changed.borrow_mut());
+        let dropped = std::mem::take(&mut *shared.checkpoints.dropped.borrow_mut());
+        let mut checkpoint_record = CheckpointRecord {
+            partitions: log_entries(shared, &changed, &dropped, full),
+            ..CheckpointRecord::default()
+        };
+        let metadata_upto = take_metadata(shared, &mut checkpoint_record, full);
+        let drained = match mutant::is(Mutant::CheckpointOvertakesBypass) {
+            true => Ok(Drained::Completely),
+            false => shared.bypass.drain().await,
+        };
+        if matches!(drained, Ok(Drained::Completely)) {
+            return Ok(Contents {
+                checkpoint_record,
+                changed,
+                dropped,
+                metadata_upto,
+            });
+        }
+        // An entry may describe appends that were discarded. Its log is dropped or offline now, so start again.
+        restore_changed(shared, &changed, dropped);
+        drained?;
+    }
 }
 
 /// Returns the entries of the dropped and changed logs or, with `full`, of all logs and tombstones.

@@ -109,7 +109,7 @@ impl CleanerError {
 impl From<StorageError> for CleanerError {
     fn from(error: StorageError) -> Self {
         match error {
-            StorageError::ShuttingDown => CleanerError::Stopped,
+            StorageError::ShuttingDown | StorageError::Dropped => CleanerError::Stopped,
             StorageError::Offline(corruption) => CleanerError::Corrupt(corruption),
             error if error.is_no_space() => CleanerError::NoSpace,
             error => CleanerError::Failed(error),
@@ -312,7 +312,8 @@ async fn sweep(shared: &StorageShard, log: &Log) -> Result<(), CleanerError> {
         // its file is created. Until a truncation without a sweep of its own is durable, recovery needs the segments
         // that it removed.
         let may_be_needed = log.is_dropped() || (log.is_truncating() && log.is_replicated());
-        if !log.has_segment(name) && !may_be_needed {
+        // The removal of an orphan could also race with the creation of a segment of the same name.
+        if !log.has_segment(name) && !may_be_needed && !log.may_create(name) {
             drop(dir::remove_file(&directory.join(&entry.name)).await);
         }
     }

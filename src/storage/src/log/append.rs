@@ -6,19 +6,21 @@ use bytes::Bytes;
 use tailwater_record::BatchHeader;
 
 use super::{AbortedTransaction, Appended, Durability, Log};
+use crate::bypass::queue::{Queued, QueuedBatch};
+use crate::config::BATCH_BYTES_MAX;
 use crate::error::StorageError;
 use crate::segment::Segment;
 use crate::wal::WalWait;
-use crate::wal::write_queue::{BatchStamp, LogSpan, Mark, PendingEntry};
+use crate::wal::write_queue::{BatchStamp, LogSpan, Mark};
 
 impl Log {
     /// Appends a validated record batch, assigning its offsets and WAL order.
     ///
-    /// `batch` is retained until it is copied into a WAL batch, at which point its base offset and leader epoch are
-    /// patched. `now_ms` is the append time in Unix milliseconds.
+    /// `batch` is retained until it is copied for its write, to the WAL or, if it is large, directly to its segment. Its
+    /// base offset and leader epoch are patched in that copy. `now_ms` is the append time in Unix milliseconds.
     ///
     /// # Errors
-    /// Fails if the disk is full, the log is dropped or offline, or the batch does not fit in a WAL file.
+    /// Fails if the disk is full, the log is dropped or offline, or the batch is larger than 1 GiB.
     ///
     /// # Panics
     /// Panics if `header` does not match `batch` or declares no records.
@@ -89,9 +91,12 @@ impl Log {
         })?;
         self.inner.epochs.begin(epoch, offset);
         self.mark_changed();
-        let (log, mark) = (self.wal_listener(), Mark::EpochStart(epoch));
-        let entry = PendingEntry::Mark { log, mark, offset };
-        Ok(shared.wal.durable(shared.wal.push(entry, None)))
+        Ok(
+            match self.queue_mark(&shared, Mark::EpochStart(epoch), offset) {
+                Some(wal_seq) => shared.wal.durable(wal_seq),
+                None => self.wait_for_queued_marks(&shared),
+            },
+        )
     }
 
     /// Records that the remote leader has reached this epoch. The epoch's first batch will determine its start offset.
@@ -150,7 +155,7 @@ impl Log {
         if shared.wal.is_stopping() {
             return Err(StorageError::ShuttingDown);
         }
-        let limit = shared.wal.limits.body_bytes_max;
+        let limit = BATCH_BYTES_MAX;
         if batch.len() > limit {
             return Err(StorageError::BatchTooLarge {
                 bytes: batch.len(),
@@ -163,24 +168,19 @@ impl Log {
             return Err(disk_full(shared.config.in_memory_bytes));
         }
         let span = self.assign_position(header, stamp, len, now_ms);
-        let cached = match sync {
-            Durability::Durable => None,
-            Durability::Cached => Some(
-                self.inner
-                    .flush
-                    .add_cached(len, &self.inner.config.borrow()),
-            ),
+        let queued = QueuedBatch {
+            body: batch,
+            span,
+            stamp,
+            is_cached: sync == Durability::Cached,
         };
-        let wal_seq = shared.wal.push(
-            PendingEntry::Batch {
-                log: self.wal_listener(),
-                body: batch,
-                span,
-                stamp,
-            },
-            cached,
-        );
-        self.inner.flush.add_pending(span.end, wal_seq);
+        if queued.body.len() >= shared.bypass.bytes_min || self.is_bypassing_wal() {
+            self.queue_batch(&shared, queued);
+        } else {
+            let (flush, config) = (&self.inner.flush, &self.inner.config);
+            let cached = (queued.is_cached).then(|| flush.add_cached(len, &config.borrow()));
+            self.push_to_wal(&shared, self.wal_entry(Queued::Batch(queued)), cached);
+        }
         if span.position == 0 && self.inner.is_replica.get() {
             self.record_stable_end(span.segment);
         }

@@ -54,9 +54,9 @@ impl CleanSource {
 pub(super) struct CleanerState {
     cleaned_upto: Cell<i64>,
     has_gaps: Cell<bool>,
-    /// Whether compaction is known to have been enabled, in this broker run or an earlier one. If so, it may have left
-    /// orphan files.
-    was_compacted: Cell<bool>,
+    /// Whether compaction or the WAL bypass is known to have been used, in this broker run or an earlier one. If so, it may
+    /// have left orphan files.
+    may_have_orphans: Cell<bool>,
     /// Whether the sweep for orphan files has run.
     swept: Cell<bool>,
     /// Whether compaction skips this log because a segment is corrupt.
@@ -70,7 +70,7 @@ impl CleanerState {
         Self {
             cleaned_upto: Cell::new(cleaned_upto),
             has_gaps: Cell::new(has_gaps),
-            was_compacted: Cell::new(false),
+            may_have_orphans: Cell::new(false),
             swept: Cell::new(false),
             uncleanable: Cell::new(false),
             future_warning_segment: Cell::new(-1),
@@ -127,14 +127,19 @@ impl CleanerState {
     /// Records that the configuration `previous` was replaced, so that a sweep still runs if it enabled compaction.
     pub(super) fn config_replaced(&self, previous: &LogConfig) {
         let compacted = self.has_gaps() || previous.compact.is_some();
-        self.was_compacted.update(|before| before || compacted);
+        self.may_have_orphans.update(|before| before || compacted);
     }
 
-    /// Returns whether a compaction or truncation may have left orphan files that no sweep has removed yet.
+    /// Returns whether a compaction, truncation or large append may have left orphan files that no sweep has removed yet.
     pub(super) fn needs_sweep(&self, config: &LogConfig, timeline: Timeline) -> bool {
-        (config.compact.is_some() || self.was_compacted.get() || timeline > Timeline::FIRST)
+        (config.compact.is_some() || self.may_have_orphans.get() || timeline > Timeline::FIRST)
             && !self.swept.get()
             && !self.is_uncleanable()
+    }
+
+    /// Requests a sweep, because an earlier process may have left a segment file whose records were never committed.
+    pub(super) fn expect_orphans(&self) {
+        self.may_have_orphans.set(true);
     }
 
     /// Marks the log as swept. Returns `true` on the first call only.

@@ -25,7 +25,8 @@ pub(crate) struct FlushRange {
 
 /// A log's backlog: the appends that wait for a WAL fsync, and the durable bytes that wait for a segment flush.
 ///
-/// Invariant: the pending appends cover exactly the offsets from the durable offset to the log end offset, and both
+/// Invariant: the pending appends cover exactly the offsets from the durable offset to the bypass queue or else the log end
+/// offset, and both
 /// their end offsets and their WAL sequence numbers are strictly increasing.
 pub(super) struct FlushState {
     /// End offset and WAL sequence number of the appends that are not yet durable, one pair per WAL batch.
@@ -106,8 +107,8 @@ impl FlushState {
             .update(|before| before.saturating_sub(bytes));
     }
 
-    /// Asserts the invariant, given the log's durable offset and end offset.
-    pub(super) fn check_invariants(&self, durable: i64, log_end: i64) {
+    /// Asserts the invariant, given the log's durable offset and the end of its appends that have reached the WAL.
+    pub(super) fn check_invariants(&self, durable: i64, in_wal: i64) {
         let pending = self.pending.borrow();
         assert!(
             pending.iter().is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1),
@@ -119,7 +120,7 @@ impl FlushState {
         );
         assert_eq!(
             pending.back().map_or(durable, |(end, _)| *end),
-            log_end,
+            in_wal,
             "every append that is not durable must be pending"
         );
     }

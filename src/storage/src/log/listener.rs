@@ -38,8 +38,12 @@ impl WalListener for LogInner {
     fn durable(&self, end: i64, bytes: u64, wal_seq: WalSeq) {
         self.offsets.advance_durable(end);
         self.flush.mark_durable(wal_seq, bytes);
-        if let Some(shared) = self.shared.upgrade()
-            && self.flush.unflushed_bytes() >= shared.config.segment_flush_bytes
+        let Some(shared) = self.shared.upgrade() else {
+            return;
+        };
+        let is_external = self.commit_external(&shared, end);
+        if self.flush.unflushed_bytes() >= shared.config.segment_flush_bytes
+            || (is_external && self.has_bypassed_closed_segment())
         {
             shared.needs_segment_flush.borrow_mut().insert(self.tp);
             shared.wal.signals.needs_segment_flush.notify_one();

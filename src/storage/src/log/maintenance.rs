@@ -30,6 +30,7 @@ impl Log {
     pub(crate) fn needs_flush(&self) -> bool {
         let shared = self.inner.shared.upgrade();
         shared.is_some_and(|shared| self.unflushed() >= shared.config.segment_flush_bytes)
+            || self.inner.has_bypassed_closed_segment()
     }
 
     /// Returns the next range to flush from the oldest incompletely flushed segment, if there is at least one whole
@@ -100,8 +101,7 @@ impl Log {
         {
             return;
         }
-        let bytes = inner.tail.borrow_mut().mark_flushed(base, range.upto);
-        inner.flush.release(bytes);
+        inner.release_flushed();
         self.mark_changed();
     }
 
@@ -283,6 +283,13 @@ impl Log {
 
     pub(crate) fn has_segment(&self, name: SegmentName) -> bool {
         self.inner.segments.borrow().by_name(name).is_some()
+    }
+
+    /// Returns whether a segment that is created later could have this name.
+    pub(crate) fn may_create(&self, name: SegmentName) -> bool {
+        name.version == 0
+            && name.timeline == self.timeline()
+            && name.base >= self.inner.offsets.end()
     }
 
     /// Returns the compaction backlog, or `None` if there is nothing to compact.

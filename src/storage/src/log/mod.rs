@@ -13,18 +13,20 @@
 //! | [`SegmentList`] | the segments |
 //! | [`Tail`] | the location of recent batches in the WAL and in memory |
 //! | [`FlushState`] | the appends that wait for an fsync, and the bytes that wait for a segment flush |
+//! | [`BypassQueue`] | the large appends, and the changes after them, that have not reached the WAL |
 //! | [`TxnIndex`] | the aborted transactions |
 //! | [`CleanerState`] | the progress of compaction |
 //! | [`Health`] | whether the log is dropped, being truncated or offline |
 //! | [`ObserverSlot`] | the partition's callbacks, or the recovered producer state |
 //!
-//! [`Log`] coordinates them, in one module per activity: `append`, `listener` (WAL completions), `wait`, `read`,
-//! `read_ahead`, `timestamps`, `truncate`, `shorten` and `maintenance`.
+//! [`Log`] coordinates them, in one module per activity: `append`, `bypass`, `listener` (WAL completions), `wait`,
+//! `read`, `read_ahead`, `timestamps`, `truncate`, `shorten` and `maintenance`.
 //!
 //! Invariant: every byte from the start of the first segment to the log end offset is in the durable part of a segment
-//! file, in the tail, or queued for a WAL batch.
+//! file, in the tail, or queued for a WAL batch or the bypass.
 
 mod append;
+mod bypass;
 mod checkpoint;
 mod cleaner;
 mod cold;
@@ -48,7 +50,7 @@ mod txn_index;
 mod types;
 mod wait;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::{Rc, Weak};
 
 pub(crate) use self::checkpoint::{LogCheckpoint, SegmentMetadata};
@@ -64,7 +66,7 @@ use self::observer::ObserverSlot;
 use self::offsets::LogOffsets;
 pub use self::read_ahead::Prefetch;
 pub(crate) use self::read_ahead::ReadAhead;
-pub(crate) use self::recovered::{RecoveredExtent, RecoveredLog};
+pub(crate) use self::recovered::{RecoveredExtent, RecoveredExternal, RecoveredLog};
 pub(crate) use self::segments::ObsoleteSegment;
 use self::segments::SegmentList;
 pub(crate) use self::shorten::whole_batches_below;
@@ -73,6 +75,7 @@ pub use self::txn_index::AbortedTransaction;
 use self::txn_index::TxnIndex;
 pub(crate) use self::txn_index::{Aborted, read as read_aborted};
 pub use self::types::{Appended, BatchSummary, Durability, Read, RecoveredProducers, TimestampHit};
+use crate::bypass::queue::BypassQueue;
 use crate::config::LogConfig;
 use crate::error::{Corrupt, StorageError};
 use crate::ids::TopicPartition;
@@ -82,7 +85,7 @@ use crate::wal::WalSeq;
 use crate::wal::file::WalFile;
 pub(crate) use crate::wal::listener::WalExtent;
 use crate::wal::listener::WalListener;
-use crate::wal::write_queue::{Mark, PendingEntry};
+use crate::wal::write_queue::Mark;
 
 /// A partition's log. Clones are handles to the same log.
 #[derive(Clone)]
@@ -100,6 +103,8 @@ struct LogInner {
     segments: RefCell<SegmentList>,
     tail: RefCell<Tail>,
     flush: FlushState,
+    /// Created by the first append that bypasses the WAL.
+    bypass: OnceCell<Rc<BypassQueue>>,
     txn_index: TxnIndex,
     cleaner: CleanerState,
     health: Health,
@@ -123,6 +128,19 @@ impl LogInner {
             false => written,
         }
     }
+
+    /// Marks the oldest unflushed extents as flushed, as far as their segment files are durable.
+    fn release_flushed(&self) {
+        let (segments, mut tail) = (self.segments.borrow(), self.tail.borrow_mut());
+        let mut previous = None;
+        while let Some(base) = tail.first_unflushed_segment()
+            && previous.replace(base) != Some(base)
+            && let Some((segment, _)) = segments.by_base(base)
+        {
+            let released = tail.mark_flushed(base, segment.durable_len, self.offsets.durable());
+            self.flush.release(released);
+        }
+    }
 }
 
 impl Log {
@@ -137,9 +155,13 @@ impl Log {
     ) -> Self {
         let mut tail = Tail::default();
         let mut unflushed = 0;
+        let cleaner = CleanerState::new(recovered.cleaned_upto, recovered.has_gaps);
         for extent in recovered.extents {
             let extent = extent.into_extent(old);
-            unflushed += u64::from(extent.len);
+            if extent.is_external() {
+                cleaner.expect_orphans();
+            }
+            unflushed += extent.wal_bytes();
             extent.location.file.note(tp);
             tail.push(extent);
         }
@@ -151,7 +173,7 @@ impl Log {
             recovered.timeline,
         );
         offsets.record_high_watermark(recovered.high_watermark);
-        Self {
+        let log = Self {
             inner: Rc::new(LogInner {
                 tp,
                 shared,
@@ -161,15 +183,18 @@ impl Log {
                 segments: RefCell::new(segments.collect()),
                 tail: RefCell::new(tail),
                 flush: FlushState::new(unflushed),
+                bypass: OnceCell::new(),
                 txn_index: TxnIndex::new(recovered.aborted),
-                cleaner: CleanerState::new(recovered.cleaned_upto, recovered.has_gaps),
+                cleaner,
                 health: Health::new(recovered.corruption),
                 observer: ObserverSlot::new(recovered.producers),
                 entry_in_plan: Cell::new(usize::MAX),
                 changed: Cell::new(false),
                 is_replica: Cell::new(false),
             }),
-        }
+        };
+        log.inner.release_flushed();
+        log
     }
 
     /// Returns the log's partition.
@@ -354,6 +379,11 @@ impl Log {
         self.observe();
     }
 
+    /// Returns whether the log is neither dropped nor offline.
+    pub(crate) fn is_available(&self) -> bool {
+        self.inner.health.is_available()
+    }
+
     pub(crate) fn is_dropped(&self) -> bool {
         self.inner.health.is_dropped()
     }
@@ -383,14 +413,7 @@ impl Log {
         if offset <= log_start {
             return Ok(());
         }
-        shared.wal.push(
-            PendingEntry::Mark {
-                log: self.wal_listener(),
-                mark: Mark::LogStart,
-                offset,
-            },
-            None,
-        );
+        self.queue_mark(&shared, Mark::LogStart, offset);
         self.inner.offsets.advance_start(offset);
         self.inner.epochs.trim_start(offset);
         self.mark_changed();
@@ -406,7 +429,9 @@ impl Log {
         inner.epochs.check_invariants();
         inner.segments.borrow().check_invariants();
         inner.tail.borrow().check_invariants();
-        inner.flush.check_invariants(durable, end);
+        let queued_from = inner.bypass.get().and_then(|queue| queue.first_offset());
+        let in_wal = queued_from.unwrap_or(end);
+        inner.flush.check_invariants(durable, in_wal);
         inner.txn_index.check_invariants();
         // Recovery may end a corrupt log below records that were already compacted.
         if inner.health.is_available() {
@@ -425,6 +450,6 @@ mod tests {
     #[test]
     fn minimal_log_fits_memory_limit() {
         let bytes = size_of::<LogInner>() + size_of::<Segment>() + size_of::<WalExtent>();
-        assert!(bytes <= 648, "{bytes} bytes");
+        assert!(bytes <= 656, "{bytes} bytes");
     }
 }

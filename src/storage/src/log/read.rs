@@ -13,6 +13,8 @@ use super::{AbortedTransaction, Log, Read, WalExtent, cold};
 use crate::error::{Corrupt, ReadError};
 use crate::segment::cache::Key;
 use crate::segment::{Lease, SegmentName, aborted_path};
+use crate::wal::file::usize_of;
+use crate::wal::listener::WalPosition;
 
 /// Offset and size limits of a read.
 pub(super) struct ReadLimits {
@@ -284,6 +286,9 @@ impl Log {
         let limit = front
             .map_or(segment.len, |extent| extent.span.position)
             .min(segment.durable_len);
+        let bypass = self.inner.bypass.get();
+        let uncommitted = bypass.and_then(|queue| queue.uncommitted_position(segment.base));
+        let limit = uncommitted.map_or(limit, |position| position.min(limit));
         ReadSource::Segment(SegmentSource {
             name: segment.name(),
             _lease: segment.lease.clone(),
@@ -337,7 +342,7 @@ impl Log {
         Ok(more)
     }
 
-    fn corrupt_extent(&self, extent: &WalExtent, what: &str) -> ReadError {
+    pub(super) fn corrupt_extent(&self, extent: &WalExtent, what: &str) -> ReadError {
         let corruption = Corrupt {
             file: extent.location.file.path.clone(),
             position: extent.location.position,
@@ -358,27 +363,12 @@ impl Log {
         {
             return Ok(Some(bytes));
         }
-        let result = extent
-            .location
-            .file
-            .read(IoClass::TailRead, extent.location.position, len)
-            .await;
-        // A WAL file is reused only after all its record batches have moved elsewhere. If this extent's location is
-        // unchanged, the file was not reused and the bytes just read are valid.
-        let is_unmoved = {
-            let tail = self.inner.tail.borrow();
-            tail.at(extent.span.base)
-                .is_some_and(|now| now.location.same(&extent.location) && now.span == extent.span)
+        let read = match extent.is_external() {
+            true => Box::pin(self.read_external(&shared, extent)).await?,
+            false => self.read_from_wal(extent).await?,
         };
-        if !is_unmoved {
-            self.check_range(self.inner.offsets.start())?;
-            return Ok(None);
-        }
-        let bytes = result.map_err(|error| ReadError::Io {
-            path: extent.location.file.path.clone(),
-            what: error.to_string(),
-        })?;
-        if !extent_is_valid(&bytes, extent, self) {
+        let Some(bytes) = read else { return Ok(None) };
+        if !extent.is_external() && !extent_is_valid(&bytes, extent, self) {
             return Err(self.corrupt_extent(
                 extent,
                 "WAL extent does not contain the expected record batches",
@@ -386,11 +376,46 @@ impl Log {
         }
         Ok(Some(shared.cache.keep_bytes(key, bytes)))
     }
+
+    /// Reads the bytes at an extent's location, without validating them. Returns `None` if the extent has moved meanwhile.
+    pub(super) async fn read_from_wal(
+        &self,
+        extent: &WalExtent,
+    ) -> Result<Option<Bytes>, ReadError> {
+        let WalPosition { file, position } = &extent.location;
+        let len = usize_of(extent.wal_bytes());
+        let result = file.read(IoClass::TailRead, *position, len).await;
+        // A WAL file is reused only after all its record batches have moved elsewhere. If this extent's location is
+        // unchanged, the file was not reused and the bytes just read are valid.
+        if self.has_moved(extent)? {
+            return Ok(None);
+        }
+        result.map(Some).map_err(|error| ReadError::Io {
+            path: file.path.clone(),
+            what: error.to_string(),
+        })
+    }
+
+    /// Returns whether an extent was flushed, relocated, truncated or deleted. Fails if so and the log is unavailable.
+    pub(super) fn has_moved(&self, extent: &WalExtent) -> Result<bool, ReadError> {
+        let is_same =
+            |now: &WalExtent| now.location.same(&extent.location) && now.span == extent.span;
+        let has_moved = !self
+            .inner
+            .tail
+            .borrow()
+            .at(extent.span.base)
+            .is_some_and(is_same);
+        if has_moved {
+            self.inner.health.check_readable()?;
+        }
+        Ok(has_moved)
+    }
 }
 
 /// Returns whether `bytes` are the extent's batches, with valid CRCs and the expected leader epochs, which the CRC does
 /// not cover.
-fn extent_is_valid(bytes: &Bytes, extent: &WalExtent, log: &Log) -> bool {
+pub(super) fn extent_is_valid(bytes: &Bytes, extent: &WalExtent, log: &Log) -> bool {
     let mut next = extent.span.base;
     for batch in batches(bytes) {
         let Ok(batch) = batch else { return false };

@@ -1,6 +1,10 @@
 //! The recovered state of a log, as plain data that can be sent to the owning shard.
 
+use std::collections::BTreeMap;
+use std::num::NonZeroU16;
 use std::rc::Rc;
+
+use bytes::Bytes;
 
 use super::{Aborted, Epochs, RecoveredProducers, SegmentMetadata, WalExtent};
 use crate::error::Corrupt;
@@ -14,12 +18,28 @@ use crate::wal::write_queue::LogSpan;
 pub(crate) struct RecoveredExtent {
     pub(crate) span: LogSpan,
     pub(crate) len: u32,
+    /// Set if the batches bypassed the WAL.
+    pub(crate) external: Option<RecoveredExternal>,
     /// Index into the list of previous generations' WAL files. `position` is the byte position in that file.
     pub(crate) file: usize,
     pub(crate) position: u64,
 }
 
+/// What an external entry says beyond its header.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RecoveredExternal {
+    pub(crate) body_len: NonZeroU16,
+    /// The segment file is durable up to this position.
+    pub(crate) durable_len: u64,
+}
+
 impl RecoveredExtent {
+    /// Returns the bytes that the extent takes in the WAL.
+    pub(crate) fn wal_bytes(&self) -> u64 {
+        let external = self.external.map(|external| external.body_len.get().into());
+        u64::from(external.unwrap_or(self.len))
+    }
+
     /// Resolves the file index against `old`, the WAL files of previous generations.
     pub(super) fn into_extent(self, old: &[Rc<WalFile>]) -> WalExtent {
         WalExtent {
@@ -29,6 +49,7 @@ impl RecoveredExtent {
                 file: Rc::clone(&old[self.file]),
                 position: self.position,
             },
+            external_body_len: self.external.map(|external| external.body_len),
             lsn: u64::MAX,
             mem: None,
             in_segment: false,
@@ -44,6 +65,8 @@ pub(crate) struct RecoveredLog {
     pub(crate) high_watermark: i64,
     pub(crate) segments: Vec<SegmentMetadata>,
     pub(crate) extents: Vec<RecoveredExtent>,
+    /// The last block of the last external entry of each segment, with its position, by the segment's base offset.
+    pub(crate) last_blocks: BTreeMap<i64, (u64, Bytes)>,
     pub(crate) epochs: Epochs,
     pub(crate) producers: RecoveredProducers,
     pub(crate) aborted: Aborted,

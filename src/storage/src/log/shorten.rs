@@ -45,7 +45,7 @@ impl Log {
         shared: &Rc<StorageShard>,
         target: Target,
     ) -> Result<Leftovers, CleanerError> {
-        shared.wal.durable(shared.wal.last_wal_seq()).await?;
+        self.sync_all(shared).await?;
         let at = match target {
             Target::EmptyAt(at) => at,
             Target::Below(offset) => match self.truncation_point(offset).await? {
@@ -97,15 +97,12 @@ impl Log {
         let obsolete = segments.shorten(point.segment, point.position);
         inner.flush.release(tail.truncate(point));
         let last = segments.by_base(point.segment).map(|(segment, _)| segment);
-        if let Some(last) = last {
-            inner
-                .flush
-                .release(tail.mark_flushed(last.base, last.durable_len));
-        }
         let shortened = last.filter(|last| last.is_complete());
         let shortened = shortened.map(|last| (last.name(), last.len));
         inner.txn_index.truncate(point.segment, aborted);
         self.end_at(point.end);
+        drop((segments, tail));
+        inner.release_flushed();
         Leftovers {
             obsolete,
             shortened,

@@ -113,7 +113,8 @@ impl Tail {
     }
 
     /// Returns the unflushed extents below the offset `durable` in WAL files that match `is_old`. Each group is
-    /// contiguous within one segment and timeline, and is either at most `bytes_max` long or a single extent.
+    /// contiguous within one segment and timeline, and is either at most `bytes_max` long or a single extent. An
+    /// external extent is always alone.
     pub(crate) fn relocation_groups(
         &self,
         is_old: impl Fn(&WalFile) -> bool,
@@ -129,18 +130,19 @@ impl Tail {
             if !is_old(&extent.location.file) {
                 continue;
             }
-            bytes += u64::from(extent.len);
+            bytes += extent.wal_bytes();
             let group = groups.last_mut().filter(|group| {
                 let is_contiguous = group.last().is_some_and(|last| {
                     (last.span.end, last.span.segment, last.span.timeline)
                         == (extent.span.base, extent.span.segment, extent.span.timeline)
+                        && !last.is_external()
                 });
-                is_contiguous && bytes <= bytes_max
+                is_contiguous && !extent.is_external() && bytes <= bytes_max
             });
             match group {
                 Some(group) => group.push(extent.clone()),
                 None => {
-                    bytes = u64::from(extent.len);
+                    bytes = extent.wal_bytes();
                     groups.push(vec![extent.clone()]);
                 }
             }
@@ -148,9 +150,9 @@ impl Tail {
         groups
     }
 
-    /// Records that the first `upto` bytes of the segment file are durable. Returns the number of bytes that no longer
-    /// depend on the WAL.
-    pub(crate) fn mark_flushed(&mut self, segment: i64, upto: u64) -> u64 {
+    /// Records that the first `upto` bytes of the segment file are durable, for the extents below the offset
+    /// `durable`. Returns the WAL bytes that are no longer needed.
+    pub(crate) fn mark_flushed(&mut self, segment: i64, upto: u64, durable: i64) -> u64 {
         let mut bytes = 0;
         let begin = self.extents.partition_point(|extent| extent.in_segment);
         for index in begin..self.extents.len() {
@@ -160,11 +162,11 @@ impl Tail {
                 extent.end_position(),
                 |_| extent.span.position,
             );
-            if extent.span.segment != segment || end_position > upto {
+            if extent.span.segment != segment || end_position > upto || extent.span.end > durable {
                 break;
             }
             extent.in_segment = true;
-            bytes += u64::from(extent.len);
+            bytes += extent.wal_bytes();
         }
         self.drop_evicted(begin);
         bytes
@@ -224,6 +226,11 @@ impl Tail {
         if !whole {
             return false;
         }
+        if self.extents[begin].is_external() {
+            // Only the entry was copied. The records stay in the memory that they have, if any.
+            self.extents[begin].location = location;
+            return true;
+        }
         let len = u32::try_from(mem.len()).expect("an extent fits in its WAL batch");
         let in_segment = self
             .extents
@@ -233,6 +240,7 @@ impl Tail {
             span: *span,
             len,
             location,
+            external_body_len: None,
             lsn,
             mem: Some(mem),
             in_segment,
@@ -250,7 +258,7 @@ impl Tail {
             .pop_front_if(|extent| extent.span.segment < segment_base)
         {
             if !extent.in_segment {
-                bytes += u64::from(extent.len);
+                bytes += extent.wal_bytes();
             }
         }
         bytes
@@ -269,14 +277,15 @@ impl Tail {
                 }
                 false => 0,
             };
+            let before = last.wal_bytes();
+            (last.span.end, last.len) = (point.end, kept);
             if !last.in_segment {
-                bytes += u64::from(last.len - kept);
+                bytes += before - if kept == 0 { 0 } else { last.wal_bytes() };
             }
             if kept == 0 {
                 self.extents.drop_last();
                 continue;
             }
-            (last.span.end, last.len) = (point.end, kept);
             if let Some(mem) = &mut last.mem {
                 mem.truncate(kept as usize);
             }

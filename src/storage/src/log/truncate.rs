@@ -225,6 +225,14 @@ impl Log {
         })
     }
 
+    /// Waits until none of the log's changes is queued or in flight.
+    pub(super) async fn sync_all(&self, shared: &StorageShard) -> Result<(), StorageError> {
+        if !mutant::is(Mutant::TruncationOvertakesBypass) {
+            self.drain_bypass().await?;
+        }
+        shared.wal.durable(shared.wal.last_wal_seq()).await
+    }
+
     /// Fails if the log went offline or was dropped. The next timeline may then belong to a new log of the partition.
     pub(super) fn check_still_available(&self) -> Result<(), CleanerError> {
         Ok(self.inner.health.check_readable()?)
@@ -248,7 +256,7 @@ impl Log {
         shared: &Rc<StorageShard>,
         target: Target,
     ) -> Result<Remainder, CleanerError> {
-        shared.wal.durable(shared.wal.last_wal_seq()).await?;
+        self.sync_all(shared).await?;
         self.complete_segments(shared).await?;
         compaction::sweep_once(shared, self).await?;
         let offset = match target {

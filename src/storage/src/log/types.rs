@@ -90,7 +90,11 @@ impl BatchSummary {
     /// batch emptied by compaction neither opens nor ends a transaction.
     #[must_use]
     pub fn of(header: &BatchHeader, batch: &[u8]) -> Option<Self> {
-        let marker = EndTxnMarker::of_batch(header, batch);
+        Self::with_marker(header, EndTxnMarker::of_batch(header, batch))
+    }
+
+    /// Summarizes a batch whose marker, if it is one, has already been parsed.
+    pub(crate) fn with_marker(header: &BatchHeader, marker: Option<EndTxnMarker>) -> Option<Self> {
         let counts =
             header.has_producer_id() && (marker.is_some() || !header.attributes.is_control());
         counts.then(|| Self {

@@ -7,13 +7,17 @@ impl Log {
     /// Waits until the records below `end_offset` survive a process crash, as acks=1 requires.
     ///
     /// # Errors
-    /// The wait fails only if the shard shuts down.
+    /// The wait fails if the shard shuts down. While the data is in the bypass queue, it also fails if the log is dropped
+    /// or goes offline.
     ///
     /// # Panics
     /// Panics if `end_offset` is above the log end offset.
     pub fn wait_written(&self, end_offset: i64) -> WalWait {
         match self.shared() {
-            Ok(shared) => shared.wal.written(self.wal_seq_below(end_offset)),
+            Ok(shared) => match self.queued_below(end_offset) {
+                None => shared.wal.written(self.wal_seq_below(end_offset)),
+                Some(count) => self.wait_behind_bypass(&shared, count, false),
+            },
             Err(_) => WalWait::stopped(),
         }
     }
@@ -22,13 +26,17 @@ impl Log {
     /// fsync of write-cached data.
     ///
     /// # Errors
-    /// The wait fails only if the shard shuts down.
+    /// The wait fails if the shard shuts down. While the data is in the bypass queue, it also fails if the log is dropped
+    /// or goes offline.
     ///
     /// # Panics
     /// Panics if `end_offset` is above the log end offset.
     pub fn wait_durable(&self, end_offset: i64) -> WalWait {
         match self.shared() {
-            Ok(shared) => shared.wal.durable(self.wal_seq_below(end_offset)),
+            Ok(shared) => match self.queued_below(end_offset) {
+                None => shared.wal.durable(self.wal_seq_below(end_offset)),
+                Some(count) => self.wait_behind_bypass(&shared, count, true),
+            },
             Err(_) => WalWait::stopped(),
         }
     }
@@ -37,9 +45,11 @@ impl Log {
     /// does not block this wait.
     ///
     /// # Errors
-    /// The wait fails only if the shard shuts down.
+    /// The wait fails if the shard shuts down. While the data is in the bypass queue, it also fails if the log is dropped
+    /// or goes offline.
     pub fn wait_log_start_durable(&self, offset: i64) -> WalWait {
         match self.shared() {
+            Ok(shared) if self.has_queued_log_start(offset) => self.wait_for_queued_marks(&shared),
             Ok(shared) => {
                 let wal_seq = self.wal_seq_of_log_start(offset);
                 shared.wal.durable(wal_seq.unwrap_or(WalSeq::NONE))
@@ -48,12 +58,24 @@ impl Log {
         }
     }
 
-    /// Returns the WAL batch that completes the records below `end_offset`.
-    fn wal_seq_below(&self, end_offset: i64) -> WalSeq {
+    /// Returns whether the change of the log start offset to `offset` may be in the bypass queue.
+    fn has_queued_log_start(&self, offset: i64) -> bool {
+        self.inner.offsets.durable_start() < offset
+            && self.open_queue().is_some_and(|queue| queue.has_log_start())
+    }
+
+    /// Returns the count of items to wait for, if records below `end_offset` are in the bypass queue.
+    #[inline]
+    fn queued_below(&self, end_offset: i64) -> Option<u64> {
         assert!(
             end_offset <= self.log_end_offset().0,
             "cannot wait for records that were not appended"
         );
+        self.open_queue()?.count_for(end_offset)
+    }
+
+    /// Returns the WAL batch that completes the records below `end_offset`.
+    fn wal_seq_below(&self, end_offset: i64) -> WalSeq {
         if end_offset <= self.durable_offset().0 {
             return WalSeq::NONE;
         }

@@ -42,7 +42,7 @@ use crate::config::StorageConfig;
 use crate::dir_meta::{DataDirMeta, LOCK_NAME, Mode};
 use crate::error::{Corrupt, StorageError};
 use crate::ids::{Generation, Timeline, TopicPartition, owner};
-use crate::log::RecoveredLog;
+use crate::log::{RecoveredExtent, RecoveredLog};
 use crate::wal::StreamStart;
 use crate::wal::staging::StagingLocation;
 
@@ -395,7 +395,7 @@ fn assemble(
         report.replayed_bytes += log
             .extents
             .iter()
-            .map(|extent| u64::from(extent.len))
+            .map(RecoveredExtent::wal_bytes)
             .sum::<u64>();
         report
             .corruption

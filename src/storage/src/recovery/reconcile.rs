@@ -42,12 +42,14 @@ pub(super) fn fits_segments(log: &RecoveredLog, extent: &RecoveredExtent) -> boo
 pub(super) fn extend_segments(log: &mut RecoveredLog, extent: &RecoveredExtent, now_ms: i64) {
     let appended_ms = extent.span.appended_or(now_ms);
     let end = extent.span.position + u64::from(extent.len);
+    let durable_len = extent.external.map_or(0, |external| external.durable_len);
     let found = log
         .segments
         .iter_mut()
         .find(|segment| segment.base == extent.span.segment);
     if let Some(segment) = found {
         segment.len = segment.len.max(end);
+        segment.durable_len = segment.durable_len.max(durable_len);
         segment.max_timestamp = segment.max_timestamp.max(extent.span.max_timestamp);
         segment.modified_ms = Some(appended_ms);
         return;
@@ -57,7 +59,7 @@ pub(super) fn extend_segments(log: &mut RecoveredLog, extent: &RecoveredExtent, 
     }
     log.segments.push(SegmentMetadata {
         base: extent.span.segment,
-        durable_len: 0,
+        durable_len,
         len: end,
         max_timestamp: extent.span.max_timestamp,
         created_ms: appended_ms,

@@ -5,13 +5,13 @@
 //! Relocation, which copies an extent to a newer WAL file, leaves duplicates; these are detected by offset and dropped.
 #![deny(clippy::indexing_slicing)]
 
+mod extents;
 mod timelines;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use tailwater_record::batches;
 
 use super::reconcile::{extend_segments, fits_segments, length_fits};
 use super::scan::{LostRange, ScanSink};
@@ -20,7 +20,6 @@ use crate::ids::{Timeline, TopicPartition};
 use crate::log::{BatchSummary, Epochs, LogCheckpoint, RecoveredExtent, RecoveredLog};
 use crate::wal::end_marker::{LogEndEntry, WalEndMarker};
 use crate::wal::format::{EntryHeader, EntryKind};
-use crate::wal::write_queue::LogSpan;
 
 /// The checkpoint entry and WAL entries collected for one partition.
 #[derive(Default)]
@@ -29,6 +28,8 @@ pub(crate) struct Partition {
     /// The timeline whose WAL entries belong to the log.
     timeline: Timeline,
     extents: Vec<RecoveredExtent>,
+    /// See [`RecoveredLog::last_blocks`].
+    last_blocks: BTreeMap<i64, (u64, Bytes)>,
     /// Leader epochs that start inside extents, with their start offsets.
     epochs: Vec<(i32, i64)>,
     summaries: Vec<BatchSummary>,
@@ -128,7 +129,7 @@ impl ScanSink for Replay {
             return;
         }
         match header.kind {
-            EntryKind::WalExtent | EntryKind::Relocated => {
+            EntryKind::WalExtent | EntryKind::Relocated | EntryKind::External => {
                 self.partitions
                     .entry(header.tp)
                     .or_default()
@@ -164,7 +165,7 @@ impl ScanSink for Replay {
             return;
         }
         match header.kind {
-            EntryKind::WalExtent | EntryKind::Relocated => {
+            EntryKind::WalExtent | EntryKind::Relocated | EntryKind::External => {
                 let partition = self.partitions.entry(header.tp).or_default();
                 partition
                     .lost
@@ -203,52 +204,6 @@ impl ScanSink for Replay {
 }
 
 impl Partition {
-    fn add(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
-        let below = self.record.as_ref().map_or(0, |record| record.tail_offset);
-        if header.end <= below {
-            return;
-        }
-        let mut last_epoch = None;
-        let mut next = header.base;
-        for batch in batches(body) {
-            let Ok(found) = batch else { break };
-            let batch = found.header;
-            if batch.base_offset < next || batch.last_offset_delta < 0 {
-                break;
-            }
-            if batch.base_offset > next {
-                self.gaps_upto = self.gaps_upto.max(batch.base_offset);
-            }
-            next = batch.next_offset();
-            if last_epoch != Some(batch.partition_leader_epoch) {
-                last_epoch = Some(batch.partition_leader_epoch);
-                self.epochs
-                    .push((batch.partition_leader_epoch, batch.base_offset));
-            }
-            let bytes = body.get(found.range).unwrap_or_default();
-            self.summaries.extend(BatchSummary::of(&batch, bytes));
-        }
-        // The checksum matches but the body does not contain the declared batches, so the broker cannot have written
-        // this entry.
-        if next != header.end || header.base < 0 || header.segment > header.base {
-            let what = "WAL extent does not contain the record batches that its header declares"
-                .to_owned();
-            let corruption = Corrupt {
-                file: format!("WAL file {file}").into(),
-                position,
-                what,
-            };
-            self.lost.push((header.base, header.end, corruption));
-            return;
-        }
-        self.extents.push(RecoveredExtent {
-            span: LogSpan::of(header),
-            len: header.body_len,
-            file,
-            position,
-        });
-    }
-
     /// Applies this log's row from the WAL end marker, which gives a lower bound of the log end offset. `lost` is the
     /// unreadable WAL range that may have held the log's last records.
     fn ended(&mut self, row: &LogEndEntry, lost: Option<&Corrupt>) {
@@ -268,6 +223,7 @@ impl Partition {
         let record = self.record.take();
         let mut log = RecoveredLog {
             timeline: self.timeline,
+            last_blocks: std::mem::take(&mut self.last_blocks),
             ..RecoveredLog::default()
         };
         let mut expected_end = 0;

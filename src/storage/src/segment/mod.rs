@@ -3,6 +3,7 @@
 
 pub(crate) mod cache;
 pub(crate) mod index;
+pub(crate) mod locks;
 pub(crate) mod writer;
 
 use std::path::{Path, PathBuf};

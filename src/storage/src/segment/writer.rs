@@ -1,7 +1,7 @@
 //! Flushes one log's durable WAL data to its segment files, in large writes of whole blocks.
 //!
 //! A closed segment is completed by writing its last block padded, truncating the file to its exact length and writing
-//! its index. A block that contains acknowledged data is never written twice.
+//! its index. A block is never written again once it holds the only durable copy of acknowledged data.
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
@@ -15,16 +15,17 @@ use tailwater_shards::{DmaBuf, File, IoClass, OpenOptions, SharedBuf, dir, now, 
 use super::index::MemIndex;
 use super::{SegmentName, aborted_path, index_path, log_path};
 use crate::config::{BLOCK, blocks};
-use crate::error::{Corrupt, StorageError};
+use crate::error::{Corrupt, ReadError, StorageError};
 use crate::log::{FlushRange, Log, WalExtent};
 use crate::pacing::WriteStep;
 use crate::storage::StorageShard;
+use crate::wal::file::usize_of;
 
 /// Bytes written between fsyncs when the flush is not urgent. Kept small because WAL writes wait for the file system's
 /// journal commit during an fsync.
 const SYNC_BYTES: u64 = 1 << 20;
 /// Maximum size of one preallocation.
-const PREALLOCATE_BYTES: u64 = 16 << 20;
+pub(super) const PREALLOCATE_BYTES: u64 = 16 << 20;
 /// Bytes truncated per step when deleting a file. With the `discard` mount option, each truncation blocks the file
 /// system journal until the device has discarded the blocks.
 const SHRINK_STEP_BYTES: u64 = 4 << 20;
@@ -41,7 +42,15 @@ pub(crate) async fn flush_segments(
     log: &Log,
 ) -> Result<u64, StorageError> {
     let mut written = 0;
-    while let Some(next) = log.next_flush() {
+    while let Some(name) = log.next_flush().map(|next| next.name) {
+        let mut lock = shared.segment_locks.lock(log, name).await;
+        if let Some(idle) = lock.take_file() {
+            idle.file.close().await;
+        }
+        // The bypass may have written part of the range meanwhile.
+        let Some(next) = log.next_flush().filter(|next| next.name == name) else {
+            continue;
+        };
         written += write_segment(shared, log, &next).await?;
         if !next.completes {
             break;
@@ -112,7 +121,11 @@ async fn write_steps(
 ) -> Result<bool, StorageError> {
     let (mut at, mut synced) = (next.from, next.from);
     while at < next.upto {
-        let step = shared.next_step(next.upto - next.from);
+        // An append that bypasses the WAL may be waiting for this segment.
+        let step = match log.is_bypassing_wal() {
+            true => WriteStep::URGENT,
+            false => shared.next_step(next.upto - next.from),
+        };
         let end = next.upto.min(at + step.bytes);
         let Some(buf) = collect(log, next.name.base, at, end).await? else {
             return Ok(false);
@@ -155,20 +168,28 @@ async fn handle_missing_segment(
     if is_trimmed {
         return Ok(0);
     }
-    let position = next.from;
+    Err(report_missing(log, path, next.from))
+}
+
+/// Takes the log offline, because the file of a segment that was flushed up to `position` is missing.
+pub(super) fn report_missing(log: &Log, path: PathBuf, position: u64) -> StorageError {
     let corruption = Corrupt {
         file: path,
         position,
         what: "file of a partly flushed segment is missing".to_owned(),
     };
     log.take_offline(corruption.clone());
-    Err(StorageError::Offline(corruption))
+    StorageError::Offline(corruption)
 }
 
-/// Truncates segment data that an earlier process wrote but no checkpoint covers, before that range is written again.
+/// Truncates segment data that an earlier process wrote but no checkpoint or external entry covers, before that range is written again.
 /// If the earlier process's fsync failed, no later fsync persists the file size it had reached, so data overwritten in
 /// place could lie beyond the durable file size.
-async fn truncate_uncheckpointed(file: &File, path: &Path, from: u64) -> Result<(), StorageError> {
+pub(super) async fn truncate_uncheckpointed(
+    file: &File,
+    path: &Path,
+    from: u64,
+) -> Result<(), StorageError> {
     let size = file
         .size()
         .await
@@ -181,43 +202,89 @@ async fn truncate_uncheckpointed(file: &File, path: &Path, from: u64) -> Result<
     Ok(())
 }
 
-/// Collects the segment's bytes `at..end` from the log's unflushed batches in memory or the WAL, padded to a block.
-/// Returns `None` if the log was trimmed or dropped concurrently.
-async fn collect(log: &Log, base: i64, at: u64, end: u64) -> Result<Option<DmaBuf>, StorageError> {
-    let len = usize::try_from(end - at).expect("length is bounded by the write size");
-    let (mut pieces, mut filled) = (Vec::new(), 0);
-    while filled < len {
-        let position = at + filled as u64;
-        let Some(extent) = log.extent_at_position(base, position) else {
-            return Ok(None);
+/// Collects the segment's unflushed bytes `at..end` in a buffer, padded to a block. Returns `None` if the log was trimmed
+/// or dropped concurrently.
+pub(crate) async fn collect(
+    log: &Log,
+    base: i64,
+    at: u64,
+    end: u64,
+) -> Result<Option<DmaBuf>, StorageError> {
+    let len = blocks(usize_of(end - at));
+    let pieces = collect_pieces(log, base, at, end).await?;
+    Ok(pieces.map(|pieces| DmaBuf::gathered(len, 0, pieces.iter().map(|piece| &piece[..]))))
+}
+
+/// Returns the segment's unflushed bytes `at..end`, from memory, the WAL or its write queue. Returns `None` if the log
+/// was trimmed or dropped concurrently.
+pub(crate) async fn collect_pieces(
+    log: &Log,
+    base: i64,
+    mut at: u64,
+    end: u64,
+) -> Result<Option<Vec<Bytes>>, StorageError> {
+    let mut pieces = Vec::new();
+    while at < end
+        && let Some(extent) = log.extent_at_position(base, at)
+    {
+        let rest = match extent.is_external() && extent.mem.is_none() {
+            true => read_result(log, &extent, log.read_last_block(&extent, at).await)?,
+            false => extent_bytes(log, &extent)
+                .await?
+                .map(|bytes| bytes.slice(usize_of(at - extent.span.position)..)),
         };
-        let Some(mem) = extent_bytes(log, &extent).await? else {
-            if log.is_dropped() {
-                return Ok(None);
-            }
-            continue;
-        };
-        let skip = usize::try_from(position - extent.span.position)
-            .expect("position is inside the extent");
-        let take = (mem.len() - skip).min(len - filled);
-        pieces.push(mem.slice(skip..skip + take));
-        filled += take;
+        match rest {
+            Some(rest) => pieces.push(advance(&mut at, end, rest)),
+            None if log.is_dropped() => return Ok(None),
+            None => {}
+        }
     }
-    let pieces = pieces.iter().map(|piece| &piece[..]);
-    Ok(Some(DmaBuf::gathered(blocks(len), 0, pieces)))
+    if at < end {
+        for (position, bytes) in log.shared()?.wal.queued_records(&*log.wal_listener(), base) {
+            if at < end && (position..position + bytes.len() as u64).contains(&at) {
+                let rest = bytes.slice(usize_of(at - position)..);
+                pieces.push(advance(&mut at, end, rest));
+            }
+        }
+    }
+    Ok((at == end).then_some(pieces))
+}
+
+/// Returns the part of `bytes`, which start at position `at`, that is below `end`, and moves `at` past it.
+fn advance(at: &mut u64, end: u64, mut bytes: Bytes) -> Bytes {
+    bytes.truncate(usize_of(end - *at));
+    *at += bytes.len() as u64;
+    bytes
 }
 
 /// Returns an extent's bytes from memory or the WAL, or `None` if it has moved and must be looked up again.
-pub(crate) async fn extent_bytes(
+async fn extent_bytes(log: &Log, extent: &WalExtent) -> Result<Option<Bytes>, StorageError> {
+    match &extent.mem {
+        Some(mem) => Ok(Some(mem.clone())),
+        None => read_result(log, extent, log.read_extent(extent).await),
+    }
+}
+
+/// Returns the body of an extent's WAL entry, or `None` if it has moved and must be looked up again.
+pub(crate) async fn entry_body(
     log: &Log,
     extent: &WalExtent,
 ) -> Result<Option<Bytes>, StorageError> {
-    if let Some(mem) = &extent.mem {
-        return Ok(Some(mem.clone()));
+    match extent.is_external() {
+        true => read_result(log, extent, log.read_external_body(extent).await),
+        false => extent_bytes(log, extent).await,
     }
-    match log.read_extent(extent).await {
+}
+
+/// Converts the result of reading an extent from the WAL.
+fn read_result(
+    log: &Log,
+    extent: &WalExtent,
+    result: Result<Option<Bytes>, ReadError>,
+) -> Result<Option<Bytes>, StorageError> {
+    match result {
         Ok(bytes) => Ok(bytes),
-        Err(crate::error::ReadError::Corrupt(corruption)) => Err(StorageError::Offline(corruption)),
+        Err(ReadError::Corrupt(corruption)) => Err(StorageError::Offline(corruption)),
         Err(_) if log.is_dropped() => Ok(None),
         Err(error) => Err(StorageError::Io {
             doing: "cannot read unflushed records from",

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use smallvec::SmallVec;
-use tailwater_record::{crc32c, set_base_offset, set_leader_epoch};
+use tailwater_record::crc32c;
 use tailwater_shards::{BufferPool, SharedBuf};
 use uuid::Uuid;
 
@@ -105,6 +105,13 @@ impl BatchLayout {
                         log: Some(log.clone()),
                     }
                 }
+                PendingEntry::External(entry) => {
+                    let (tp, len) = (entry.log.topic_partition(), entry.body.len());
+                    PlannedEntry {
+                        header: extent_header(EntryKind::External, tp, &entry.span, len),
+                        log: Some(entry.log.clone()),
+                    }
+                }
                 PendingEntry::Mark { log, mark, offset } => PlannedEntry {
                     header: mark_header(&**log, *mark, *offset),
                     log: Some(log.clone()),
@@ -130,7 +137,11 @@ impl BatchLayout {
             .iter()
             .map(|item| {
                 let tp = item.log.topic_partition();
-                let header = extent_header(EntryKind::Relocated, tp, &item.span, item.body_len());
+                let kind = match item.is_external {
+                    true => EntryKind::External,
+                    false => EntryKind::Relocated,
+                };
+                let header = extent_header(kind, tp, &item.span, item.body_len());
                 PlannedEntry {
                     header,
                     log: Some(item.log.clone()),
@@ -225,9 +236,7 @@ pub(crate) fn build_append_batch(
         for item in &placed {
             let len = item.body().map_or(0, <[u8]>::len);
             if let PendingEntry::Batch { stamp, .. } = item {
-                let batch = &mut buf[at..at + len];
-                set_base_offset(batch, stamp.base_offset);
-                set_leader_epoch(batch, stamp.epoch);
+                stamp.apply(&mut buf[at..at + len]);
             }
             at += len;
         }

@@ -18,6 +18,7 @@ use tailwater_shards::{Arena, BLOCK_BYTES, footprint};
 use super::batch::{BatchLayout, EncodedBatch};
 use super::format::{ENTRY_HEADER_BYTES, EntryHeader};
 use super::listener::{WalExtent, WalListener};
+use super::write_queue::ExternalEntry;
 use crate::deque::PagedDeque;
 
 /// Size of the shared chunks for small WAL batches, unless the cache is too small for it.
@@ -82,6 +83,15 @@ impl Drop for Chunk {
 }
 
 impl BatchMemory {
+    /// Returns the memory of an external entry's records, which have their own buffer.
+    pub(crate) fn of_external(entry: &ExternalEntry) -> Self {
+        Self {
+            bytes: entry.records.clone(),
+            begin: 0,
+            weight: Weight::Dedicated(entry.memory_bytes),
+        }
+    }
+
     /// Returns the bytes of the extent with this header.
     pub(crate) fn slice(&self, header: &EntryHeader) -> Bytes {
         let begin = header.body_offset as usize - self.begin;

@@ -15,14 +15,14 @@ use super::batch::{
     BatchChain, BatchLayout, EncodedBatch, build_append_batch, build_header_only_batch,
     build_relocation_batch,
 };
-use super::cache::CachedExtents;
+use super::cache::{BatchMemory, CachedExtents};
 use super::format::EntryKind;
 use super::listener::{WalExtent, WalPosition};
 use super::progress::{InFlightBatch, LogUpdate, RelocatedExtent};
 use super::ring::{Placement, Purpose};
-use super::write_queue::{LogSpan, PendingEntry, Relocation};
+use super::write_queue::{ExternalEntry, LogSpan, PendingEntry, Relocation};
 use super::writer::InFlightWrite;
-use super::{ChainState, Wal};
+use super::{ChainState, Wal, external};
 use crate::config::blocks;
 
 /// Number of WAL batches that may be built at once while the limit of in-flight disk writes is reached. They wait in
@@ -279,7 +279,7 @@ impl Wal {
                 placement.file.metadata_end.set(metadata_end);
             }
         }
-        let log_updates = self.place_extents(&plan, &placement, &built);
+        let log_updates = self.place_extents(&plan, &list.items, &placement, &built);
         self.write_queue.borrow_mut().recycle(list.items);
         self.signals.capacity_freed.notify_all();
         let content = BatchEffects {
@@ -413,12 +413,14 @@ impl Wal {
     fn place_extents(
         &self,
         plan: &BatchLayout,
+        items: &[PendingEntry],
         placement: &Placement,
         built: &EncodedBatch,
     ) -> SmallVec<[LogUpdate; 1]> {
         let mut log_updates = SmallVec::with_capacity(plan.entries.len());
         let mut cached = CachedExtents::with_capacity(plan.entries.len());
         let memory = self.tail_cache.borrow_mut().memory_of(plan, built);
+        let mut externals = items.iter().filter_map(PendingEntry::external);
         for entry in &plan.entries {
             let Some(log) = &entry.log else { continue };
             let header = &entry.header;
@@ -432,30 +434,47 @@ impl Wal {
                 });
                 continue;
             }
-            log.placed(WalExtent {
+            let mut extent = WalExtent {
                 span: LogSpan::of(header),
                 len: header.body_len,
                 location: WalPosition {
                     file: Rc::clone(&placement.file),
                     position: placement.position + u64::from(header.body_offset),
                 },
+                external_body_len: None,
                 lsn: placement.lsn,
                 mem: Some(memory.slice(header)),
                 in_segment: false,
-            });
-            let bytes = u64::from(header.body_len);
+            };
+            match header.kind {
+                EntryKind::External => {
+                    let external = externals.next().expect("entries are in the items' order");
+                    self.cache_external(&mut extent, external);
+                }
+                _ => cached.push((log.clone(), header.base)),
+            }
             log_updates.push(LogUpdate {
                 log: log.clone(),
                 end: Some(header.end),
                 log_start: None,
-                bytes,
+                bytes: extent.wal_bytes(),
             });
-            cached.push((log.clone(), header.base));
+            log.placed(extent);
         }
         self.tail_cache
             .borrow_mut()
             .insert(placement.lsn, &memory, cached);
         log_updates
+    }
+
+    /// Makes `extent` refer to an external entry's records instead of its body, and adds them to the tail cache.
+    fn cache_external(&self, extent: &mut WalExtent, entry: &ExternalEntry) {
+        extent.external_body_len = Some(external::body_len(entry.body.len()));
+        extent.len = u32::try_from(entry.records.len()).expect("size is far below 4 GiB");
+        extent.mem = Some(entry.records.clone());
+        let cached = CachedExtents::from_buf([(entry.log.clone(), entry.span.base)]);
+        let mut tail_cache = self.tail_cache.borrow_mut();
+        tail_cache.insert(extent.lsn, &BatchMemory::of_external(entry), cached);
     }
 
     fn outgoing(

@@ -121,10 +121,12 @@ pub(crate) enum EntryKind {
     Truncated,
     /// A leader epoch of the partition begins at offset `base`. The `segment` field holds the epoch.
     EpochStart,
+    /// An extent that was written directly to its segment file, or a relocated copy of such an entry. See
+    /// [`super::external`] for its body.
+    External,
 }
 
 impl EntryKind {
-    // Code 8 is reserved for external entries.
     fn code(self) -> u8 {
         match self {
             EntryKind::WalExtent => 1,
@@ -134,6 +136,7 @@ impl EntryKind {
             EntryKind::Metadata => 5,
             EntryKind::Truncated => 6,
             EntryKind::EpochStart => 7,
+            EntryKind::External => 8,
         }
     }
 
@@ -146,13 +149,17 @@ impl EntryKind {
             5 => EntryKind::Metadata,
             6 => EntryKind::Truncated,
             7 => EntryKind::EpochStart,
+            8 => EntryKind::External,
             _ => return None,
         })
     }
 
-    /// Returns whether the entry's body consists of record batches.
+    /// Returns whether the entry adds record batches to a log.
     pub(crate) fn is_extent(self) -> bool {
-        matches!(self, EntryKind::WalExtent | EntryKind::Relocated)
+        matches!(
+            self,
+            EntryKind::WalExtent | EntryKind::Relocated | EntryKind::External
+        )
     }
 }
 

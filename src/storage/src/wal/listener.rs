@@ -1,6 +1,7 @@
 //! The WAL's interface to a log: its identity, and the callbacks that report the progress of its entries.
 
 use std::cell::Cell;
+use std::num::NonZeroU16;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -63,8 +64,11 @@ impl WalPosition {
 #[derive(Debug, Clone)]
 pub(crate) struct WalExtent {
     pub(crate) span: LogSpan,
+    /// Size of the record batches.
     pub(crate) len: u32,
     pub(crate) location: WalPosition,
+    /// Set if the batches bypassed the WAL: the size of the [external entry](super::external) at `location`.
+    pub(crate) external_body_len: Option<NonZeroU16>,
     /// LSN of the WAL batch whose memory `mem` references.
     pub(crate) lsn: u64,
     pub(crate) mem: Option<Bytes>,
@@ -73,6 +77,16 @@ pub(crate) struct WalExtent {
 }
 
 impl WalExtent {
+    pub(crate) fn is_external(&self) -> bool {
+        self.external_body_len.is_some()
+    }
+
+    /// Returns the bytes at `location`.
+    pub(crate) fn wal_bytes(&self) -> u64 {
+        let external = self.external_body_len.map(|len| u32::from(len.get()));
+        u64::from(external.unwrap_or(self.len))
+    }
+
     pub(crate) fn end_position(&self) -> u64 {
         self.span.position + u64::from(self.len)
     }

@@ -11,6 +11,7 @@
 pub(crate) mod batch;
 mod cache;
 pub(crate) mod end_marker;
+pub(crate) mod external;
 pub(crate) mod file;
 mod flusher;
 pub(crate) mod format;
@@ -40,6 +41,7 @@ use uuid::Uuid;
 use self::cache::TailCache;
 use self::end_marker::EndMarkerFile;
 use self::file::{Fill, WalFile, WalName};
+use self::listener::WalListener;
 use self::progress::Progress;
 use self::ring::Ring;
 use self::staging::{Staging, StagingLocation};
@@ -53,7 +55,7 @@ use crate::error::StorageError;
 use crate::ids::Generation;
 
 /// Sequence number of a WAL batch, used to wait for an append. Within a shard, sequence numbers follow append order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct WalSeq(pub(crate) u64);
 
 impl WalSeq {
@@ -95,6 +97,8 @@ pub(crate) struct Wal {
     stopping: Cell<bool>,
     stopped: Cell<bool>,
     backpressure_waits: Cell<u64>,
+    /// Bytes that bypass the WAL and are not durable yet. They count as pending, because they may end up in the WAL.
+    bypassing_bytes: Cell<usize>,
     /// Whether any of the shard's logs is or was a replica.
     pub(crate) has_replicas: Cell<bool>,
     pub(crate) signals: WalSignals,
@@ -144,10 +148,10 @@ struct PlacementState {
 
 /// The configured limits, adjusted to fit each other and the WAL file size.
 pub(crate) struct WalLimits {
-    wal_batch_bytes_max: usize,
+    pub(crate) wal_batch_bytes_max: usize,
     wal_in_flight_max: usize,
     pub(crate) pending_bytes_max: usize,
-    /// Maximum size of an appended record batch.
+    /// Maximum size of an entry's body.
     pub(crate) body_bytes_max: usize,
     idle_noop: Duration,
     end_marker_interval: Duration,
@@ -155,7 +159,7 @@ pub(crate) struct WalLimits {
 
 impl WalLimits {
     fn of(config: &StorageConfig) -> Self {
-        let body_bytes_max = config.batch_bytes_max();
+        let body_bytes_max = config.wal_body_bytes_max();
         Self {
             wal_batch_bytes_max: config.wal_batch_bytes_max.min(body_bytes_max),
             wal_in_flight_max: config.wal_in_flight_max.max(1),
@@ -233,6 +237,7 @@ impl Wal {
             stopping: Cell::new(false),
             stopped: Cell::new(false),
             backpressure_waits: Cell::new(0),
+            bypassing_bytes: Cell::new(0),
             has_replicas: Cell::new(false),
             signals: WalSignals::default(),
         });
@@ -362,7 +367,22 @@ impl Wal {
 
     /// Returns whether the write queue is at its limit.
     pub(crate) fn is_pending_full(&self) -> bool {
-        self.write_queue.borrow().bytes() >= self.limits.pending_bytes_max
+        self.pending_bytes() >= self.limits.pending_bytes_max
+    }
+
+    /// Counts bytes that bypass the WAL against the limit on pending bytes.
+    pub(crate) fn charge_bypassing(&self, bytes: usize) {
+        self.bypassing_bytes.update(|before| before + bytes);
+    }
+
+    pub(crate) fn release_bypassing(&self, bytes: usize) {
+        self.bypassing_bytes.update(|before| before - bytes);
+        self.signals.capacity_freed.notify_all();
+    }
+
+    /// Returns the record batches that the log has in the write queue for the segment at `base`, with their positions.
+    pub(crate) fn queued_records(&self, log: &dyn WalListener, base: i64) -> Vec<(u64, Bytes)> {
+        self.write_queue.borrow().records_of(log, base)
     }
 
     pub(crate) fn backpressure_waits(&self) -> u64 {
@@ -505,9 +525,9 @@ impl Wal {
         self.tail_cache.borrow().bytes()
     }
 
-    /// Returns the queued bytes that are not yet in a WAL batch.
+    /// Returns the queued bytes that are not yet in a WAL batch, and the bypassing bytes that are not yet durable.
     pub(crate) fn pending_bytes(&self) -> usize {
-        self.write_queue.borrow().bytes()
+        self.write_queue.borrow().bytes() + self.bypassing_bytes.get()
     }
 
     /// Returns the limit on unwritten bytes behind a slow write. At the limit, no further batch is built.

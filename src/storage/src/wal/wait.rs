@@ -2,9 +2,10 @@
 
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use tailwater_shards::timeout;
 
 use super::{Wal, WalBatchTimes, WalSeq};
@@ -20,6 +21,8 @@ pub struct WalWait {
     durable: bool,
     /// ID in the waiter list, once registered.
     id: Option<u64>,
+    /// Set while the data has not reached the WAL: the future of `wal_seq`.
+    deferred: Option<LocalBoxFuture<'static, Result<WalSeq, StorageError>>>,
 }
 
 impl WalWait {
@@ -33,7 +36,19 @@ impl WalWait {
             wal_seq: wal_seq.0,
             durable,
             id: None,
+            deferred: None,
         }
+    }
+
+    /// Creates a wait for the WAL batch that `wal_seq` resolves to, which must be fsynced without being asked to.
+    pub(crate) fn deferred(
+        wal: &Rc<Wal>,
+        wal_seq: LocalBoxFuture<'static, Result<WalSeq, StorageError>>,
+        durable: bool,
+    ) -> Self {
+        let mut wait = Self::new(wal, WalSeq::NONE, durable);
+        wait.deferred = Some(wal_seq);
+        wait
     }
 
     /// Creates a wait that fails with [`StorageError::ShuttingDown`].
@@ -43,6 +58,7 @@ impl WalWait {
             wal_seq: 0,
             durable: false,
             id: None,
+            deferred: None,
         }
     }
 
@@ -65,6 +81,22 @@ impl Future for WalWait {
         let Some(wal) = &this.wal else {
             return Poll::Ready(Err(StorageError::ShuttingDown));
         };
+        if let Some(deferred) = &mut this.deferred {
+            let wal_seq = ready!(deferred.as_mut().poll(cx));
+            this.deferred = None;
+            let wal_seq = match wal_seq {
+                Ok(wal_seq) => wal_seq,
+                Err(error) => {
+                    // Callers may poll again, and must not see success then.
+                    this.wal = None;
+                    return Poll::Ready(Err(error));
+                }
+            };
+            this.wal_seq = wal_seq.0;
+            if !this.durable {
+                wal.stage_upto(wal_seq);
+            }
+        }
         let mut progress = wal.progress.borrow_mut();
         let (reached, waiters) = match this.durable {
             true => (progress.durable_seq, &mut progress.durable_waiters),

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use tailwater_record::{set_base_offset, set_leader_epoch};
 use tailwater_shards::sync::Notify;
 
 use super::format::{ENTRY_HEADER_BYTES, EntryHeader, WAL_BATCH_HEADER_BYTES};
@@ -59,12 +60,31 @@ pub(crate) struct BatchStamp {
     pub(crate) epoch: i32,
 }
 
+impl BatchStamp {
+    #[inline]
+    pub(crate) fn apply(self, batch: &mut [u8]) {
+        set_base_offset(batch, self.base_offset);
+        set_leader_epoch(batch, self.epoch);
+    }
+}
+
 /// A change to a log that has an offset but no records, such as a new log start offset.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Mark {
     LogStart,
     Truncated,
     EpochStart(i32),
+}
+
+/// Record batches that are already durable in their segment file, except for their last block.
+pub(crate) struct ExternalEntry {
+    pub(crate) log: Rc<dyn WalListener>,
+    pub(crate) span: LogSpan,
+    /// See [`super::external`].
+    pub(crate) body: Bytes,
+    /// The batches, for the tail cache, and the size of the allocation that they keep alive.
+    pub(crate) records: Bytes,
+    pub(crate) memory_bytes: usize,
 }
 
 /// One queued append.
@@ -75,6 +95,7 @@ pub(crate) enum PendingEntry {
         span: LogSpan,
         stamp: BatchStamp,
     },
+    External(Box<ExternalEntry>),
     Mark {
         log: Rc<dyn WalListener>,
         mark: Mark,
@@ -91,7 +112,25 @@ impl PendingEntry {
     pub(crate) fn body(&self) -> Option<&[u8]> {
         match self {
             PendingEntry::Batch { body, .. } | PendingEntry::Metadata { body, .. } => Some(body),
+            PendingEntry::External(entry) => Some(&entry.body),
             PendingEntry::Mark { .. } => None,
+        }
+    }
+
+    /// Returns the span of the entry's record batches, if it has any.
+    #[inline]
+    pub(crate) fn span(&self) -> Option<&LogSpan> {
+        match self {
+            PendingEntry::Batch { span, .. } => Some(span),
+            PendingEntry::External(entry) => Some(&entry.span),
+            PendingEntry::Mark { .. } | PendingEntry::Metadata { .. } => None,
+        }
+    }
+
+    pub(crate) fn external(&self) -> Option<&ExternalEntry> {
+        match self {
+            PendingEntry::External(entry) => Some(entry),
+            _ => None,
         }
     }
 
@@ -105,6 +144,8 @@ impl PendingEntry {
 pub(crate) struct Relocation {
     pub(crate) log: Rc<dyn WalListener>,
     pub(crate) span: LogSpan,
+    /// Whether the extent is external, so that `pieces` is the body of its entry.
+    pub(crate) is_external: bool,
     /// The extent's bytes, as slices to be concatenated.
     pub(crate) pieces: Vec<Bytes>,
     pub(crate) group: Rc<RelocationGroup>,
@@ -206,6 +247,31 @@ impl WriteQueue {
         list.cached |= need.cached;
         self.bytes += bytes;
         list.seq
+    }
+
+    /// Returns the queued record batches of one segment of a log, as they will be written, with their positions.
+    pub(crate) fn records_of(&self, of: &dyn WalListener, base: i64) -> Vec<(u64, Bytes)> {
+        let is_wanted = |log: &Rc<dyn WalListener>, span: &LogSpan| {
+            std::ptr::addr_eq(Rc::as_ptr(log), of) && span.segment == base
+        };
+        let records = |item: &PendingEntry| match item {
+            PendingEntry::Batch {
+                log,
+                body,
+                span,
+                stamp,
+            } if is_wanted(log, span) => {
+                let mut batch = body.to_vec();
+                stamp.apply(&mut batch);
+                Some((span.position, batch.into()))
+            }
+            PendingEntry::External(entry) if is_wanted(&entry.log, &entry.span) => {
+                Some((entry.span.position, entry.records.clone()))
+            }
+            _ => None,
+        };
+        let items = self.lists.iter().flat_map(|list| &list.items);
+        items.filter_map(records).collect()
     }
 
     /// Returns the next pending batch.

@@ -13,12 +13,13 @@ use crate::single_shard::{
     append, fill, logged, one, rejected, restore, solo, tp, until_files_are_ready,
 };
 
-/// Returns a configuration whose WAL is large enough that no file is freed.
+/// Returns a configuration whose WAL is large enough that no file is freed, and takes every batch that fits.
 pub fn large_wal() -> StorageConfig {
     StorageConfig {
         wal_bytes: 16 << 20,
         wal_first_file_bytes: 1 << 20,
         wal_file_bytes: 1 << 20,
+        bypass_bytes_min: usize::MAX,
         disk_reserve_bytes: 0,
         ..StorageConfig::new(DATA)
     }

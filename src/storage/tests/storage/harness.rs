@@ -30,6 +30,8 @@ pub fn small() -> StorageConfig {
         wal_first_file_bytes: 64 << 10,
         wal_file_bytes: 128 << 10,
         wal_batch_bytes_max: 32 << 10,
+        // About a tenth of the default workload's batches are this large.
+        bypass_bytes_min: 6 << 10,
         pending_bytes_max: 64 << 10,
         disk_reserve_bytes: 0,
         memory_bytes: 512 << 10,

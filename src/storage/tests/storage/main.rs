@@ -11,6 +11,7 @@
 )]
 
 mod bit_rot;
+mod bypass;
 mod checks;
 mod cluster_node;
 mod compaction;

@@ -7,10 +7,16 @@ use std::sync::Mutex;
 
 use tailwater_shards::mutant::{self, Mutant};
 
-use crate::{bit_rot, cluster_node, compaction, corruption, crashes, reads, returning_replicas};
+use crate::{
+    bit_rot, bypass, cluster_node, compaction, corruption, crashes, reads, returning_replicas,
+};
 
 /// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
-const BUGS: [Mutant; 42] = [
+const BUGS: [Mutant; 46] = [
+    Mutant::BypassNotSynced,
+    Mutant::CheckpointOvertakesBypass,
+    Mutant::MarkOvertakesBypass,
+    Mutant::TruncationOvertakesBypass,
     Mutant::ReturningReplicaReusesTimeline,
     Mutant::LossMarkNotSet,
     Mutant::RetentionPassesHighWatermark,
@@ -65,7 +71,8 @@ const COMPACTION_BUGS: [Mutant; 5] = [
 ];
 
 /// Injected truncation bugs, which the randomized truncation tests must catch.
-const TRUNCATION_BUGS: [Mutant; 3] = [
+const TRUNCATION_BUGS: [Mutant; 4] = [
+    Mutant::TruncationOvertakesBypass,
     Mutant::TruncationNotCheckpointed,
     Mutant::OldTimelineReplayed,
     Mutant::ReadCrossesTruncation,
@@ -95,6 +102,9 @@ fn failure(bug: Mutant, seed: u64) -> Option<String> {
         }
         // Use a targeted test, because random corruption rarely hits an index that is read again.
         _ if bug == Mutant::CorruptIndexTrusted => reads::check_index_bit_flip(seed),
+        _ if bug == Mutant::MarkOvertakesBypass => {
+            bypass::check_log_start_does_not_outlive_its_records(seed);
+        }
         _ if bug == Mutant::ReturningReplicaReusesTimeline => returning_replicas::history(seed),
         _ if bug == Mutant::LossMarkNotSet => {
             cluster_node::check_loss_mark_survives_crash(seed, cluster_node::CUTS[0]);

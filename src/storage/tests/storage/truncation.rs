@@ -219,6 +219,10 @@ async fn work(started: &Started, models: &Models, partition: i32, steps: u32) {
             let (header, bytes) = batch(model.appended.end + gap, model.epoch, 1 + below(4), bytes);
             model.appended.end = header.next_offset();
             model.appended.batches.push((header, bytes.clone()));
+            if below(4) == 0 {
+                // Lets several batches share an external entry, which a truncation can then cut.
+                log.expect_appends(usize::MAX);
+            }
             log.append_as_follower(bytes, &header, Durability::Durable)
                 .unwrap()
         };

@@ -64,6 +64,7 @@ fn config() -> ServerConfig {
         wal_bytes: 16 << 20,
         wal_batch_bytes_max: 64 << 10,
         wal_in_flight_max: 2,
+        wal_bypass_bytes_min: 5 << 10,
         disk_reserve_bytes: 1 << 20,
         in_memory_bytes: None,
         node_id: 1,

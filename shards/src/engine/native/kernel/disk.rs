@@ -22,8 +22,8 @@ use crate::engine::native::queue::RunQueue;
 use crate::engine::{FILE_MODE, host};
 
 /// The maximum number of disk threads per shard. It covers all operations that the I/O class limits admit on one shard,
-/// plus its WAL writes, so that none has to queue.
-const THREADS_MAX: usize = 80;
+/// plus the writes that acknowledgements wait for, so that none has to queue.
+const THREADS_MAX: usize = 96;
 
 const IDLE_MAX: Duration = Duration::from_secs(10);
 

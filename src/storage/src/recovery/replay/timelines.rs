@@ -6,7 +6,7 @@ use super::{Partition, Replay};
 use crate::dir_meta::Mode;
 use crate::ids::{Timeline, TopicPartition};
 use crate::log::{LogCheckpoint, whole_batches_below};
-use crate::wal::format::EntryHeader;
+use crate::wal::format::{EntryHeader, EntryKind};
 
 impl Partition {
     /// Adds the part of an extent that survived a truncation to offset `end`.
@@ -18,6 +18,10 @@ impl Partition {
         file: usize,
         position: u64,
     ) {
+        if header.kind == EntryKind::External {
+            let end = end.min(header.end);
+            return self.add(&EntryHeader { end, ..*header }, body, file, position);
+        }
         let Some((end, len)) = whole_batches_below(body, end) else {
             return;
         };

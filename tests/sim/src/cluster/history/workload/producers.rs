@@ -28,6 +28,7 @@ impl Pending {
             ids.push(context.next_record);
             context.next_record.number += 1;
         }
+        // Two records of the largest size make a batch that bypasses the WAL.
         let padding = context.rng.pick(&[0, 0, 0, 100, 100, 3_000]);
         let bytes = build_batch(builder, ids.iter().map(|id| (id.key(), id.value(padding))));
         Self { ids, bytes }

@@ -1,0 +1,140 @@
+//! The WAL bypass, which writes large appends only once. See docs/decisions/wal-bypass.md.
+//!
+//! A large append waits in its log's [`queue`]. The log's [`writer`] task writes it to the segment file and fsyncs that.
+//! Only then does it hand the WAL a small [external entry](crate::wal::external), which commits the records like any
+//! other entry. Recovery ignores segment data without such an entry.
+//!
+//! Invariants:
+//!
+//! - An external entry is queued for the WAL only after its records, and everything before them in their segment file,
+//!   are durable.
+//! - A log's entries reach the WAL in append order: while its queue is open, small appends and marks go through it too.
+//!   Other logs' entries can overtake them.
+//! - A checkpoint is written only after the queued appends that it describes have reached the WAL.
+//! - The writer never waits for the WAL, which may itself be waiting for a checkpoint.
+
+pub(crate) mod queue;
+mod writer;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{BLOCK_BYTES, now, spawn};
+
+use self::queue::{BypassQueue, HandOver, RoundLimits};
+use crate::config::StorageConfig;
+use crate::error::StorageError;
+use crate::log::Log;
+use crate::storage::StorageShard;
+use crate::wal::WalLimits;
+use crate::wal::external::{BATCH_DESCRIPTION_BYTES, EXTERNAL_BATCHES_MAX};
+
+/// Maximum number of logs that a shard writes at once. Further logs wait, and their queues grow meanwhile.
+const WRITES_MAX: u64 = 16;
+
+/// Maximum size of the appends that share one write and fsync, unless a single batch is larger.
+const ROUND_BYTES_MAX: usize = 4 << 20;
+
+/// A shard's bypass.
+pub(crate) struct Bypass {
+    /// Appends of at least this many bytes bypass the WAL.
+    pub(crate) bytes_min: usize,
+    /// The most that one batch counts against the limit on pending bytes, so that a single huge batch does not block the
+    /// shard's other appends. A batch up to this size can go through the WAL if its segment cannot grow.
+    charge_max: usize,
+    round_limits: RoundLimits,
+    /// The queues that have a writer task, by the order in which they were opened.
+    open: RefCell<BTreeMap<u64, Rc<BypassQueue>>>,
+    opened: Cell<u64>,
+    writes: Semaphore,
+    /// Whether shutdown has discarded appends. The logs in memory are then ahead of the disk for good.
+    has_abandoned: Cell<bool>,
+    /// Memory of the external entries that are not durable yet, which the tail cache may be unable to evict.
+    pub(crate) uncommitted_bytes: Cell<usize>,
+}
+
+/// The result of [`Bypass::drain`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Drained {
+    /// All appends are in the WAL's write queue or beyond.
+    Completely,
+    /// Some appends were discarded, because their log was dropped or went offline.
+    Partly,
+}
+
+impl Bypass {
+    pub(crate) fn new(config: &StorageConfig, wal: &WalLimits) -> Self {
+        let descriptions = wal.wal_batch_bytes_max / 4 / BATCH_DESCRIPTION_BYTES;
+        Self {
+            // An external entry needs a whole block in the segment, and a batch that is too large for the WAL has no
+            // other way.
+            bytes_min: config
+                .bypass_bytes_min
+                .clamp(BLOCK_BYTES + 1, wal.body_bytes_max),
+            charge_max: wal.wal_batch_bytes_max.max(wal.pending_bytes_max / 2),
+            round_limits: RoundLimits {
+                bytes: ROUND_BYTES_MAX,
+                batches: descriptions.clamp(1, EXTERNAL_BATCHES_MAX),
+            },
+            open: RefCell::default(),
+            opened: Cell::new(0),
+            writes: Semaphore::new(WRITES_MAX),
+            has_abandoned: Cell::new(false),
+            uncommitted_bytes: Cell::new(0),
+        }
+    }
+
+    /// Returns how much a queued batch of `len` bytes counts against the limit on pending bytes.
+    pub(crate) fn charge_of(&self, len: usize) -> usize {
+        len.min(self.charge_max)
+    }
+
+    /// Waits until the appends queued so far have left their queues.
+    ///
+    /// # Errors
+    /// Fails if the shard shuts down, or with an [out of space](StorageError::is_no_space) error if an append is waiting
+    /// for disk space. The caller may be the task that has to free it.
+    pub(crate) async fn drain(&self) -> Result<Drained, StorageError> {
+        let queues: Vec<_> = {
+            let open = self.open.borrow();
+            let with_end = |queue: &Rc<BypassQueue>| (Rc::clone(queue), queue.pushed());
+            open.values().map(with_end).collect()
+        };
+        let mut drained = Drained::Completely;
+        for (queue, count) in queues {
+            match queue.wait_unless_blocked(count).await? {
+                HandOver::Done(_) => {}
+                HandOver::Discarded => drained = Drained::Partly,
+            }
+        }
+        match self.has_abandoned.get() {
+            true => Err(StorageError::ShuttingDown),
+            false => Ok(drained),
+        }
+    }
+
+    /// Returns how long the oldest write or fsync of ordinary size has been running.
+    pub(crate) fn stall(&self) -> Duration {
+        let open = self.open.borrow();
+        let began = open.values().filter_map(|queue| queue.write_began.get());
+        began.min().map_or(Duration::ZERO, |began| now() - began)
+    }
+}
+
+/// Opens a log's queue, unless it is open, and starts the task that empties it and closes it again.
+pub(crate) fn open(shared: &Rc<StorageShard>, log: &Log, queue: &Rc<BypassQueue>) {
+    if !queue.open() {
+        return;
+    }
+    let id = shared.bypass.opened.replace(shared.bypass.opened.get() + 1);
+    shared.bypass.open.borrow_mut().insert(id, Rc::clone(queue));
+    let (shared, log, queue) = (Rc::clone(shared), log.clone(), Rc::clone(queue));
+    spawn("wal-bypass", async move {
+        writer::run(&shared, &log, &queue).await;
+        shared.bypass.open.borrow_mut().remove(&id);
+    })
+    .detach();
+}

@@ -1,0 +1,248 @@
+//! A log's appends on their way around the WAL. This module does no I/O.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{Instant, timeout};
+
+use crate::error::StorageError;
+use crate::wal::write_queue::{BatchStamp, LogSpan, Mark};
+use crate::wal::{WalSeq, WalWait};
+
+/// A record batch that has its offsets and its segment position, and is still in its request frame.
+#[derive(Clone)]
+pub(crate) struct QueuedBatch {
+    pub(crate) body: Bytes,
+    pub(crate) span: LogSpan,
+    pub(crate) stamp: BatchStamp,
+    /// Whether the batch becomes visible as soon as it survives a process crash.
+    pub(crate) is_cached: bool,
+}
+
+/// One change to a log.
+pub(crate) enum Queued {
+    Batch(QueuedBatch),
+    Mark(Mark, i64),
+}
+
+impl Queued {
+    pub(crate) fn batch(&self) -> Option<&QueuedBatch> {
+        match self {
+            Queued::Batch(batch) => Some(batch),
+            Queued::Mark(..) => None,
+        }
+    }
+}
+
+/// Limits on the batches that share one write and one external entry.
+#[derive(Clone, Copy)]
+pub(super) struct RoundLimits {
+    pub(super) bytes: usize,
+    pub(super) batches: usize,
+}
+
+/// What became of queued items.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum HandOver {
+    /// They are in the WAL batches up to this one.
+    Done(WalSeq),
+    Discarded,
+}
+
+/// An external entry that is not durable yet.
+struct Uncommitted {
+    span: LogSpan,
+    /// Bytes counted against the limit on pending bytes.
+    charge: usize,
+    /// Memory that the tail cache cannot evict yet.
+    memory_bytes: usize,
+}
+
+/// The changes to a log that have not reached the WAL, and its external entries that are not durable.
+///
+/// The shard's limit on pending bytes bounds both: at the limit, `Storage::wait_for_capacity` waits.
+#[derive(Default)]
+pub(crate) struct BypassQueue {
+    items: RefCell<VecDeque<Queued>>,
+    /// Whether the log's changes must go through this queue.
+    is_open: Cell<bool>,
+    /// Number of items that were ever handed to the WAL, and the WAL batch of the last one.
+    handed_over: Cell<u64>,
+    last_wal_seq: Cell<WalSeq>,
+    /// Set once items were discarded: the offset at which the log ends on disk. The queue then stays open and empty.
+    discarded_from: Cell<Option<i64>>,
+    /// The file that the first item cannot be written to for lack of disk space.
+    blocked_on: RefCell<Option<PathBuf>>,
+    changed: Notify,
+    uncommitted: RefCell<VecDeque<Uncommitted>>,
+    /// When the write or fsync in flight began.
+    pub(super) write_began: Cell<Option<Instant>>,
+}
+
+impl BypassQueue {
+    #[inline]
+    pub(crate) fn is_open(&self) -> bool {
+        self.is_open.get()
+    }
+
+    /// Opens the queue. Returns `false` if it already was open.
+    pub(super) fn open(&self) -> bool {
+        !self.is_open.replace(true)
+    }
+
+    /// Closes the queue if it is empty. Returns whether it was.
+    pub(super) fn close_if_empty(&self) -> bool {
+        let mut items = self.items.borrow_mut();
+        if items.is_empty() {
+            items.shrink_to(4);
+            self.is_open.set(false);
+        }
+        items.is_empty()
+    }
+
+    /// Queues an item. Returns `false` if the queue discards it.
+    pub(crate) fn push(&self, item: Queued) -> bool {
+        assert!(self.is_open());
+        let is_accepted = self.discarded_from.get().is_none();
+        if is_accepted {
+            self.items.borrow_mut().push_back(item);
+        }
+        is_accepted
+    }
+
+    /// Returns the number of items that must be handed over for the queue to be empty.
+    pub(crate) fn pushed(&self) -> u64 {
+        match self.discarded_from.get() {
+            Some(_) => u64::MAX,
+            None => self.handed_over.get() + self.items.borrow().len() as u64,
+        }
+    }
+
+    /// Returns the offset from which the log's records have not reached the WAL, if there are any.
+    pub(crate) fn first_offset(&self) -> Option<i64> {
+        let items = self.items.borrow();
+        let first = items.iter().find_map(Queued::batch);
+        let queued = first.map(|batch| batch.span.base);
+        self.discarded_from.get().or(queued)
+    }
+
+    /// Returns the number of items that must be handed over for the records below `end_offset` to be in the WAL, or
+    /// `None` if they already are.
+    pub(crate) fn count_for(&self, end_offset: i64) -> Option<u64> {
+        self.first_offset().filter(|first| *first < end_offset)?;
+        let items = self.items.borrow();
+        let is_needed = |item: &Queued| item.batch().is_some_and(|b| b.span.base < end_offset);
+        let later = items.iter().rev().position(is_needed).unwrap_or(0);
+        Some(self.pushed() - later as u64)
+    }
+
+    /// Returns whether a change of the log start offset may not have reached the WAL.
+    pub(crate) fn has_log_start(&self) -> bool {
+        let is_log_start = |item: &Queued| matches!(item, Queued::Mark(Mark::LogStart, _));
+        self.discarded_from.get().is_some() || self.items.borrow().iter().any(is_log_start)
+    }
+
+    /// Returns the leading batches that can share a write. There are none if the first item is a mark.
+    pub(super) fn next_round(&self, limits: RoundLimits) -> Vec<QueuedBatch> {
+        let items = self.items.borrow();
+        let (mut round, mut bytes) = (Vec::<QueuedBatch>::new(), 0);
+        for batch in items.iter().map_while(Queued::batch).take(limits.batches) {
+            bytes += batch.body.len();
+            let is_apart = |first: &QueuedBatch| {
+                first.span.segment != batch.span.segment || bytes > limits.bytes
+            };
+            if round.first().is_some_and(is_apart) {
+                break;
+            }
+            round.push(batch.clone());
+        }
+        round
+    }
+
+    /// Removes the first `count` items, and passes them to `push`, which queues them for the WAL.
+    pub(super) fn hand_over(&self, count: usize, push: impl FnOnce(Vec<Queued>) -> WalSeq) {
+        let items = self.items.borrow_mut().drain(..count).collect();
+        self.last_wal_seq.set(push(items));
+        self.handed_over.update(|before| before + count as u64);
+        self.blocked_on.take();
+        self.changed.notify_all();
+    }
+
+    /// Discards and returns all items, and rejects later ones. `log_end` is the log end offset.
+    pub(super) fn discard(&self, log_end: i64) -> VecDeque<Queued> {
+        self.discarded_from
+            .set(Some(self.first_offset().unwrap_or(log_end)));
+        self.blocked_on.take();
+        self.changed.notify_all();
+        self.items.take()
+    }
+
+    /// Records that the first item cannot be written to `path` until disk space is freed.
+    pub(super) fn set_blocked(&self, path: PathBuf) {
+        self.blocked_on.replace(Some(path));
+        self.changed.notify_all();
+    }
+
+    fn outcome(&self, count: u64) -> Option<HandOver> {
+        match self.handed_over.get() >= count {
+            true => Some(HandOver::Done(self.last_wal_seq.get())),
+            false => self.discarded_from.get().map(|_| HandOver::Discarded),
+        }
+    }
+
+    /// Waits until `count` items have been handed over or the queue was discarded. Like a [`WalWait`], it wakes its task
+    /// every [`WalWait::WAKE_INTERVAL`].
+    pub(crate) async fn wait(&self, count: u64) -> HandOver {
+        loop {
+            let changed = self.changed.notified();
+            if let Some(outcome) = self.outcome(count) {
+                return outcome;
+            }
+            let _is_due = timeout(WalWait::WAKE_INTERVAL, changed).await;
+        }
+    }
+
+    /// Waits like [`Self::wait`], but fails while the writer waits for disk space.
+    pub(super) async fn wait_unless_blocked(&self, count: u64) -> Result<HandOver, StorageError> {
+        loop {
+            let changed = self.changed.notified();
+            if let Some(outcome) = self.outcome(count) {
+                return Ok(outcome);
+            }
+            if let Some(path) = &*self.blocked_on.borrow() {
+                let failed = StorageError::io("cannot write", path);
+                return Err(failed(ErrorKind::StorageFull.into()));
+            }
+            changed.await;
+        }
+    }
+
+    /// Records that the external entry for `span` is on its way through the WAL.
+    pub(super) fn add_uncommitted(&self, span: LogSpan, charge: usize, memory_bytes: usize) {
+        self.uncommitted.borrow_mut().push_back(Uncommitted {
+            span,
+            charge,
+            memory_bytes,
+        });
+    }
+
+    /// Records that the log is durable below `end_offset`. Returns the charge and the memory of the external entry that
+    /// ends there, if there is one.
+    pub(crate) fn commit(&self, end_offset: i64) -> Option<(usize, usize)> {
+        let mut uncommitted = self.uncommitted.borrow_mut();
+        let entry = uncommitted.pop_front_if(|entry| entry.span.end <= end_offset)?;
+        Some((entry.charge, entry.memory_bytes))
+    }
+
+    /// Returns the position from which the file of the segment at `base` holds records whose entry is not durable. The
+    /// file may end inside them, so readers must stop there.
+    pub(crate) fn uncommitted_position(&self, base: i64) -> Option<u64> {
+        let uncommitted = self.uncommitted.borrow();
+        let mut spans = uncommitted.iter().map(|entry| entry.span);
+        Some(spans.find(|span| span.segment == base)?.position)
+    }
+}

@@ -1,0 +1,263 @@
+//! The task that empties a log's bypass queue, in rounds of one write and one fsync.
+//!
+//! As in the WAL, a failed write or fsync terminates the process, unless the cause is a write to a full disk.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{DmaBuf, IoClass, SharedBuf, fatal, footprint, now};
+
+use super::ROUND_BYTES_MAX;
+use super::queue::{BypassQueue, Queued, QueuedBatch};
+use crate::background::pause;
+use crate::config::{BLOCK, blocks};
+use crate::error::StorageError;
+use crate::log::Log;
+use crate::segment::locks::OpenSegment;
+use crate::segment::writer::{collect, collect_pieces};
+use crate::segment::{SegmentName, log_path};
+use crate::segment_flush::NO_SPACE_PAUSE;
+use crate::storage::StorageShard;
+use crate::wal::external::{self, last_block_position};
+use crate::wal::write_queue::{ExternalEntry, LogSpan, PendingEntry};
+
+/// Size of one write of the unflushed data that precedes a round in its segment.
+const BACKLOG_STEP_BYTES: u64 = 1 << 20;
+
+/// Writes and hands over the queue's items until it is empty, and then closes it.
+pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueue) {
+    let writer = Writer { shared, log, queue };
+    while !queue.close_if_empty() {
+        if !writer.can_continue() {
+            return writer.discard();
+        }
+        let round = queue.next_round(shared.bypass.round_limits);
+        if bytes_of(&round) < shared.bypass.bytes_min {
+            writer.pass_to_wal(round.len().max(1));
+            continue;
+        }
+        let written = writer.write_round(round[0].span.segment).await;
+        queue.write_began.set(None);
+        match written {
+            Ok(()) | Err(StorageError::Offline(_)) => {}
+            Err(error) if error.is_no_space() => {
+                if !writer.handle_no_space(&round, &error).await {
+                    return writer.discard();
+                }
+            }
+            Err(error) => fatal(&format!("cannot append to a segment: {error}")),
+        }
+    }
+}
+
+fn bytes_of(round: &[QueuedBatch]) -> usize {
+    round.iter().map(|batch| batch.body.len()).sum()
+}
+
+/// Returns the span of consecutive batches.
+fn span_of(round: &[QueuedBatch]) -> LogSpan {
+    let spans = round.iter().map(|batch| batch.span);
+    let merged = spans.reduce(|before, next| LogSpan {
+        end: next.end,
+        max_timestamp: before.max_timestamp.max(next.max_timestamp),
+        appended_ms: next.appended_ms,
+        ..before
+    });
+    merged.expect("a round has a batch")
+}
+
+/// Copies the batches into an aligned buffer, after `prefix`, and patches their base offsets and leader epochs. This is
+/// their only copy between the request frame and the disk. Returns the buffer, and the batches within it.
+fn assemble(prefix: &[Bytes], round: &[QueuedBatch]) -> (SharedBuf, Bytes) {
+    let begin: usize = prefix.iter().map(Bytes::len).sum();
+    let end = begin + bytes_of(round);
+    let pieces = prefix.iter().chain(round.iter().map(|batch| &batch.body));
+    let mut buf = DmaBuf::gathered(blocks(end), 0, pieces.map(|piece| &piece[..]));
+    let mut at = begin;
+    for QueuedBatch { body, stamp, .. } in round {
+        stamp.apply(&mut buf[at..at + body.len()]);
+        at += body.len();
+    }
+    let buf = buf.freeze();
+    let records = buf.bytes().slice(begin..end);
+    (buf, records)
+}
+
+struct Writer<'a> {
+    shared: &'a Rc<StorageShard>,
+    log: &'a Log,
+    queue: &'a BypassQueue,
+}
+
+impl Writer<'_> {
+    fn can_continue(&self) -> bool {
+        self.log.is_available() && !self.shared.wal.is_stopping()
+    }
+
+    /// Writes the next round to the segment at `base`, fsyncs it, and hands its external entry to the WAL. Leaves the
+    /// queue unchanged if the writer cannot continue.
+    async fn write_round(&self, base: i64) -> Result<(), StorageError> {
+        let Self { shared, log, queue } = *self;
+        let _permit = shared.bypass.writes.acquire(1).await;
+        let name = log.unflushed_segment(base).0;
+        let mut lock = shared.segment_locks.lock(log, name).await;
+        if !self.can_continue() {
+            return Ok(());
+        }
+        let from = log.unflushed_segment(base).1;
+        let mut segment = match lock.take_file() {
+            Some(segment) => segment,
+            None => Box::pin(OpenSegment::open(shared, log, name, from)).await?,
+        };
+        // More batches may have arrived meanwhile.
+        let round = queue.next_round(shared.bypass.round_limits);
+        let (span, len) = (span_of(&round), bytes_of(&round));
+        let end = span.position + len as u64;
+        // A huge batch takes long without any fault of the disk.
+        queue.write_began.set((len <= ROUND_BYTES_MAX).then(now));
+        segment.extend(shared, end, log.segment_bytes()).await?;
+        let first_block = span.position / BLOCK * BLOCK;
+        if from < first_block
+            && !Box::pin(self.write_backlog(&segment, name, from, first_block)).await?
+        {
+            return Ok(());
+        }
+        let Some(prefix) = collect_pieces(log, base, first_block, span.position).await? else {
+            self.assert_cannot_continue();
+            return Ok(());
+        };
+        let (buf, records) = assemble(&prefix, &round);
+        let (file, class) = (&segment.file, IoClass::Bypass);
+        let written = file.write(class, first_block, &buf).await;
+        written.map_err(StorageError::io("cannot write", &segment.path))?;
+        if !mutant::is(Mutant::BypassNotSynced) {
+            let synced = file.sync(class).await;
+            synced.map_err(StorageError::unsynced(&segment.path))?;
+        }
+        if self.can_continue() {
+            self.commit(&round, records, footprint(buf.len()));
+            log.record_bypassed(base, from..last_block_position(end));
+        }
+        lock.keep_file(segment).await;
+        Ok(())
+    }
+
+    /// Writes the segment's bytes `from..upto`, which earlier appends left in the WAL. Returns `false` if the writer
+    /// cannot continue.
+    async fn write_backlog(
+        &self,
+        segment: &OpenSegment,
+        name: SegmentName,
+        from: u64,
+        upto: u64,
+    ) -> Result<bool, StorageError> {
+        for at in (from..upto).step_by(BACKLOG_STEP_BYTES as usize) {
+            let end = upto.min(at + BACKLOG_STEP_BYTES);
+            let Some(buf) = collect(self.log, name.base, at, end).await? else {
+                self.assert_cannot_continue();
+                return Ok(false);
+            };
+            let written = segment.file.write(IoClass::Bypass, at, &buf.freeze()).await;
+            written.map_err(StorageError::io("cannot write", &segment.path))?;
+        }
+        Ok(true)
+    }
+
+    fn assert_cannot_continue(&self) {
+        assert!(!self.can_continue(), "unflushed data must be in the WAL");
+    }
+
+    /// Hands the WAL the external entry of a round that is durable in its segment file.
+    fn commit(&self, round: &[QueuedBatch], records: Bytes, memory_bytes: usize) {
+        let (bypass, span) = (&self.shared.bypass, span_of(round));
+        let charges = round.iter().map(|batch| bypass.charge_of(batch.body.len()));
+        self.queue
+            .add_uncommitted(span, charges.sum(), memory_bytes);
+        bypass.uncommitted_bytes.update(|sum| sum + memory_bytes);
+        let entry = PendingEntry::External(Box::new(ExternalEntry {
+            log: self.log.wal_listener(),
+            span,
+            body: external::encode(&records, span.position),
+            records,
+            memory_bytes,
+        }));
+        let is_cached = round.iter().any(|batch| batch.is_cached);
+        self.queue.hand_over(round.len(), |_| {
+            self.log
+                .push_to_wal(self.shared, entry, fsync_now(is_cached))
+        });
+        self.admit_if_full();
+    }
+
+    /// Hands the first `count` items to the WAL as ordinary entries.
+    fn pass_to_wal(&self, count: usize) {
+        let Self { shared, log, queue } = *self;
+        let push = |item: Queued| {
+            self.release(&item);
+            let is_cached = item.batch().is_some_and(|batch| batch.is_cached);
+            log.push_to_wal(shared, log.wal_entry(item), fsync_now(is_cached))
+        };
+        queue.hand_over(count, |items| {
+            let last = items.into_iter().map(push).max();
+            last.expect("at least one item is handed over")
+        });
+        self.admit_if_full();
+    }
+
+    /// Keeps accepted appends from waiting for a WAL file that a full disk has no space for.
+    fn admit_if_full(&self) {
+        if self.shared.is_full() {
+            self.shared.wal.admit_pending();
+        }
+    }
+
+    /// Sends the round through the WAL, whose files are already allocated, or else waits before the next attempt.
+    /// Returns `false` if the shard shuts down meanwhile.
+    async fn handle_no_space(&self, round: &[QueuedBatch], error: &StorageError) -> bool {
+        let Self { shared, log, queue } = *self;
+        if !shared.is_full() {
+            tracing::warn!(%error, "not enough disk space to append to a segment; rejecting produce requests");
+        }
+        shared.set_full(true);
+        if !self.can_continue() {
+            return false;
+        }
+        let fits = |batch: &&QueuedBatch| batch.body.len() <= shared.bypass.charge_max;
+        match round.iter().take_while(fits).count() {
+            0 => {
+                let name = log.unflushed_segment(round[0].span.segment).0;
+                let tp = log.topic_partition();
+                queue.set_blocked(log_path(&shared.config.data_dir, tp, name));
+                pause(shared, NO_SPACE_PAUSE).await
+            }
+            count => {
+                self.pass_to_wal(count);
+                true
+            }
+        }
+    }
+
+    /// Discards the queued items. None of them has been acknowledged.
+    fn discard(&self) {
+        if self.log.is_available() {
+            self.shared.bypass.has_abandoned.set(true);
+        }
+        for item in self.queue.discard(self.log.log_end_offset().0) {
+            self.release(&item);
+        }
+    }
+
+    fn release(&self, item: &Queued) {
+        let len = item.batch().map_or(0, |batch| batch.body.len());
+        let charge = self.shared.bypass.charge_of(len);
+        self.shared.wal.release_bypassing(charge);
+    }
+}
+
+/// Returns the argument for `Wal::push` that fsyncs an entry at once. A wait that began while the entry was queued here
+/// could not request that itself.
+fn fsync_now(is_cached: bool) -> Option<Duration> {
+    is_cached.then_some(Duration::ZERO)
+}

@@ -1,0 +1,291 @@
+//! A log's side of the [WAL bypass](crate::bypass): routing its changes, and reading back its external extents.
+
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tailwater_shards::IoClass;
+use tailwater_shards::mutant::{self, Mutant};
+
+use super::read::extent_is_valid;
+use super::{Log, LogInner, WalExtent};
+use crate::bypass::queue::{BypassQueue, HandOver, Queued, QueuedBatch};
+use crate::error::{Corrupt, ReadError, StorageError};
+use crate::segment::{SegmentName, log_path};
+use crate::storage::StorageShard;
+use crate::wal::external::ExternalBody;
+use crate::wal::file::{read_unaligned, usize_of};
+use crate::wal::write_queue::{Mark, PendingEntry};
+use crate::wal::{WalSeq, WalWait};
+
+impl Log {
+    /// Announces that batches of `bytes` in total are about to be appended in quick succession, as from a follower's
+    /// fetch. If that is a large amount, they bypass the WAL together even if each one is small.
+    pub fn expect_appends(&self, bytes: usize) {
+        if let Ok(shared) = self.shared()
+            && bytes >= shared.bypass.bytes_min
+            && self.is_available()
+        {
+            self.open_bypass(&shared);
+        }
+    }
+
+    /// Returns whether appends of this log have not reached the WAL yet, so that later appends to other logs of the shard
+    /// can become durable before them.
+    #[must_use]
+    #[inline]
+    pub fn is_bypassing_wal(&self) -> bool {
+        self.open_queue().is_some()
+    }
+
+    #[inline]
+    pub(super) fn open_queue(&self) -> Option<&Rc<BypassQueue>> {
+        self.inner.bypass.get().filter(|queue| queue.is_open())
+    }
+
+    fn open_bypass(&self, shared: &Rc<StorageShard>) -> &BypassQueue {
+        let queue = self.inner.bypass.get_or_init(|| {
+            // A crash between creating a segment file and committing its first records leaves an orphan.
+            self.inner.cleaner.expect_orphans();
+            shared.ensure_cleaner_started();
+            Rc::default()
+        });
+        crate::bypass::open(shared, self, queue);
+        queue
+    }
+
+    /// Queues a batch for the bypass.
+    pub(super) fn queue_batch(&self, shared: &Rc<StorageShard>, batch: QueuedBatch) {
+        let charge = shared.bypass.charge_of(batch.body.len());
+        if self.open_bypass(shared).push(Queued::Batch(batch)) {
+            shared.wal.charge_bypassing(charge);
+        }
+    }
+
+    /// Queues a mark for the WAL, behind the records below `offset`. Returns its WAL batch, unless it has to wait in the
+    /// bypass queue.
+    pub(super) fn queue_mark(
+        &self,
+        shared: &StorageShard,
+        mark: Mark,
+        offset: i64,
+    ) -> Option<WalSeq> {
+        // Retention must not wait for an append that is itself waiting for disk space.
+        let is_independent = matches!(mark, Mark::LogStart) && offset <= self.written_offset().0;
+        let item = Queued::Mark(mark, offset);
+        match self.open_queue() {
+            Some(queue) if !is_independent && !mutant::is(Mutant::MarkOvertakesBypass) => {
+                queue.push(item);
+                None
+            }
+            _ => Some(self.push_to_wal(shared, self.wal_entry(item), None)),
+        }
+    }
+
+    /// Returns the ordinary WAL entry for a change.
+    #[inline]
+    pub(crate) fn wal_entry(&self, item: Queued) -> PendingEntry {
+        let log = self.wal_listener();
+        match item {
+            Queued::Batch(QueuedBatch {
+                body, span, stamp, ..
+            }) => PendingEntry::Batch {
+                log,
+                body,
+                span,
+                stamp,
+            },
+            Queued::Mark(mark, offset) => PendingEntry::Mark { log, mark, offset },
+        }
+    }
+
+    /// Queues an entry of this log for the WAL. See `Wal::push` for `cached`.
+    #[inline]
+    pub(crate) fn push_to_wal(
+        &self,
+        shared: &StorageShard,
+        entry: PendingEntry,
+        cached: Option<Duration>,
+    ) -> WalSeq {
+        let end = entry.span().map(|span| span.end);
+        let wal_seq = shared.wal.push(entry, cached);
+        if let Some(end) = end {
+            self.inner.flush.add_pending(end, wal_seq);
+        }
+        wal_seq
+    }
+
+    /// Returns a wait for the first `count` items of the bypass queue to reach the WAL, and then to be written or durable.
+    pub(super) fn wait_behind_bypass(
+        &self,
+        shared: &StorageShard,
+        count: u64,
+        durable: bool,
+    ) -> WalWait {
+        let log = self.clone();
+        let handed_over = async move { log.handed_over(count).await };
+        WalWait::deferred(&shared.wal, Box::pin(handed_over), durable)
+    }
+
+    /// Returns a wait for the marks in the bypass queue to be durable.
+    pub(super) fn wait_for_queued_marks(&self, shared: &StorageShard) -> WalWait {
+        let queue = self.open_queue().expect("marks are queued");
+        self.wait_behind_bypass(shared, queue.pushed(), true)
+    }
+
+    async fn handed_over(&self, count: u64) -> Result<WalSeq, StorageError> {
+        let queue = self.inner.bypass.get().expect("items were queued");
+        match queue.wait(count).await {
+            HandOver::Done(wal_seq) => Ok(wal_seq),
+            HandOver::Discarded if self.is_dropped() => Err(StorageError::Dropped),
+            HandOver::Discarded => Err(self
+                .health()
+                .map_or_else(StorageError::Offline, |()| StorageError::ShuttingDown)),
+        }
+    }
+
+    /// Waits until the bypass queue's current items have reached the WAL. If the log accepts no more appends, the bypass
+    /// then writes to none of its files again.
+    ///
+    /// # Errors
+    /// Fails if the items were discarded instead.
+    pub(crate) async fn drain_bypass(&self) -> Result<(), StorageError> {
+        match self.open_queue() {
+            Some(queue) => self.handed_over(queue.pushed()).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the name and the durable length of the segment at `base`, which has queued or unflushed appends.
+    pub(crate) fn unflushed_segment(&self, base: i64) -> (SegmentName, u64) {
+        let segments = self.inner.segments.borrow();
+        let found = segments.by_base(base);
+        let (segment, _) = found.expect("a segment is not removed before its appends");
+        (segment.name(), segment.durable_len)
+    }
+
+    /// Records that the bypass has made these bytes of the segment at `base` durable.
+    pub(crate) fn record_bypassed(&self, base: i64, bytes: Range<u64>) {
+        self.inner.segments.borrow_mut().mark_flushed(base, bytes);
+        self.inner.release_flushed();
+        self.mark_changed();
+    }
+
+    /// Reads the body of an external extent's entry from the WAL. Returns `None` if the extent has moved meanwhile.
+    pub(crate) async fn read_external_body(
+        &self,
+        extent: &WalExtent,
+    ) -> Result<Option<Bytes>, ReadError> {
+        let body = self.read_from_wal(extent).await?;
+        if let Some(body) = &body {
+            self.decode_external(extent, body)?;
+        }
+        Ok(body)
+    }
+
+    fn decode_external<'a>(
+        &self,
+        extent: &WalExtent,
+        body: &'a [u8],
+    ) -> Result<ExternalBody<'a>, ReadError> {
+        let decoded = ExternalBody::decode(body, extent.span.position);
+        decoded.ok_or_else(|| self.corrupt_extent(extent, "external WAL entry is corrupt"))
+    }
+
+    /// Reads an external extent from `position` to its end, which must all be in its last block. Returns `None` if the
+    /// extent has moved meanwhile.
+    pub(crate) async fn read_last_block(
+        &self,
+        extent: &WalExtent,
+        position: u64,
+    ) -> Result<Option<Bytes>, ReadError> {
+        let Some(body) = self.read_from_wal(extent).await? else {
+            return Ok(None);
+        };
+        let decoded = self.decode_external(extent, &body)?;
+        let index = |position: u64| position.checked_sub(decoded.last_block_position);
+        let range = index(position).zip(index(extent.end_position()));
+        let get = |(from, upto)| decoded.last_block.get(usize_of(from)..usize_of(upto));
+        let what = "external WAL entry does not match its segment";
+        let bytes = range.and_then(get);
+        let bytes = bytes.ok_or_else(|| self.corrupt_extent(extent, what))?;
+        Ok(Some(body.slice_ref(bytes)))
+    }
+
+    /// Reads and validates an external extent: its whole blocks from the segment file, and the rest from the WAL. Returns
+    /// `None` if the extent has moved meanwhile.
+    pub(super) async fn read_external(
+        &self,
+        shared: &StorageShard,
+        extent: &WalExtent,
+    ) -> Result<Option<Bytes>, ReadError> {
+        let Some(body) = self.read_from_wal(extent).await? else {
+            return Ok(None);
+        };
+        let decoded = self.decode_external(extent, &body)?;
+        let (tp, position) = (self.inner.tp, extent.span.position);
+        let in_segment = decoded.last_block_position.min(extent.end_position()) - position;
+        let name = self.unflushed_segment(extent.span.segment).0;
+        let path = log_path(&shared.config.data_dir, tp, name);
+        let read = async {
+            let file = shared.cache.file(tp, name, &path).await?;
+            read_unaligned(&file, IoClass::TailRead, position, usize_of(in_segment)).await
+        };
+        let read = read.await;
+        if self.has_moved(extent)? {
+            return Ok(None);
+        }
+        let what = match read {
+            Ok(blocks) => {
+                let mut bytes = Bytes::from([&blocks, decoded.last_block].concat());
+                bytes.truncate(extent.len as usize);
+                if extent_is_valid(&bytes, extent, self) {
+                    return Ok(Some(bytes));
+                }
+                "segment does not contain the expected record batches"
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+                "segment file is shorter than expected"
+            }
+            Err(error) => {
+                let what = error.to_string();
+                return Err(ReadError::Io { path, what });
+            }
+        };
+        let corruption = Corrupt {
+            file: path,
+            position,
+            what: what.to_owned(),
+        };
+        self.take_offline(corruption.clone());
+        Err(ReadError::Corrupt(corruption))
+    }
+}
+
+impl LogInner {
+    /// Returns whether the log's newest records bypassed the WAL while an earlier segment is still incomplete. Such a log
+    /// has too little in the WAL to be flushed for its size.
+    pub(super) fn has_bypassed_closed_segment(&self) -> bool {
+        let tail = self.tail.borrow();
+        let last = tail
+            .unflushed()
+            .next_back()
+            .filter(|last| last.is_external());
+        last.is_some_and(|last| tail.first_unflushed_segment() != Some(last.span.segment))
+    }
+
+    /// Releases what the external entry that ends at offset `end` held, if there is one. Returns whether there was.
+    #[inline]
+    pub(super) fn commit_external(&self, shared: &StorageShard, end: i64) -> bool {
+        let committed = self.bypass.get().and_then(|queue| queue.commit(end));
+        let Some((charge, memory_bytes)) = committed else {
+            return false;
+        };
+        shared.wal.release_bypassing(charge);
+        let uncommitted_bytes = &shared.bypass.uncommitted_bytes;
+        uncommitted_bytes.update(|sum| sum - memory_bytes);
+        self.release_flushed();
+        true
+    }
+}

@@ -1,0 +1,105 @@
+//! Validates the extents found in the WAL, and collects the leader epochs and producer state that their batches imply.
+
+use bytes::Bytes;
+use tailwater_record::{EndTxnMarker, batches};
+
+use super::Partition;
+use crate::config::BLOCK;
+use crate::error::Corrupt;
+use crate::log::{BatchSummary, RecoveredExtent, RecoveredExternal};
+use crate::wal::external::{self, BatchDescription, ExternalBody};
+use crate::wal::format::{EntryHeader, EntryKind};
+use crate::wal::write_queue::LogSpan;
+
+/// Iterates over the leading valid batches of an ordinary extent.
+fn describe(body: &[u8]) -> impl Iterator<Item = BatchDescription> {
+    batches(body).map_while(Result::ok).map(|found| {
+        let bytes = body.get(found.range).unwrap_or_default();
+        (found.header, EndTxnMarker::of_batch(&found.header, bytes))
+    })
+}
+
+impl Partition {
+    /// Adds an extent whose body is at `position` of the WAL file with index `file`.
+    pub(super) fn add(&mut self, header: &EntryHeader, body: &[u8], file: usize, position: u64) {
+        let below = self.record.as_ref().map_or(0, |record| record.tail_offset);
+        if header.end <= below {
+            return;
+        }
+        let found = match header.kind {
+            EntryKind::External => self.take_external(header, body),
+            _ => self
+                .take_batches(header, describe(body))
+                .map(|_| (header.body_len, None)),
+        };
+        // The checksum matches, so an extent without the declared batches cannot have been written by the broker.
+        let Some((len, external)) = found else {
+            let what = "WAL extent does not contain the record batches that its header declares";
+            let corruption = Corrupt {
+                file: format!("WAL file {file}").into(),
+                position,
+                what: what.to_owned(),
+            };
+            return self.lost.push((header.base, header.end, corruption));
+        };
+        self.extents.push(RecoveredExtent {
+            span: LogSpan::of(header),
+            len,
+            external,
+            file,
+            position,
+        });
+    }
+
+    /// Takes the batches of an external entry up to the header's end offset, which a truncation may have lowered. Returns
+    /// their size, or `None` if the entry is invalid.
+    fn take_external(
+        &mut self,
+        header: &EntryHeader,
+        body: &[u8],
+    ) -> Option<(u32, Option<RecoveredExternal>)> {
+        let decoded = ExternalBody::decode(body, header.position)?;
+        let len = self.take_batches(header, decoded.batches_below(header.end))?;
+        let last_block = decoded.last_block_position;
+        let end_position = header.position + len as u64;
+        let known = self.last_blocks.get(&header.segment);
+        if last_block < end_position && known.is_none_or(|(known, _)| *known < last_block) {
+            let bytes = Bytes::copy_from_slice(decoded.last_block);
+            self.last_blocks.insert(header.segment, (last_block, bytes));
+        }
+        let external = RecoveredExternal {
+            body_len: external::body_len(body.len()),
+            durable_len: last_block.min(end_position / BLOCK * BLOCK),
+        };
+        Some((u32::try_from(len).ok()?, Some(external)))
+    }
+
+    /// Collects the gaps, epochs and producer state of an extent's batches. Returns their size, or `None` if they are
+    /// not the batches that the header declares.
+    fn take_batches(
+        &mut self,
+        header: &EntryHeader,
+        batches: impl Iterator<Item = BatchDescription>,
+    ) -> Option<usize> {
+        let (mut last_epoch, mut next, mut len) = (None, header.base, 0);
+        for (batch, marker) in batches {
+            if batch.base_offset < next || batch.last_offset_delta < 0 {
+                break;
+            }
+            if batch.base_offset > next {
+                self.gaps_upto = self.gaps_upto.max(batch.base_offset);
+            }
+            next = batch.next_offset();
+            len += batch.total_bytes();
+            if last_epoch != Some(batch.partition_leader_epoch) {
+                last_epoch = Some(batch.partition_leader_epoch);
+                self.epochs
+                    .push((batch.partition_leader_epoch, batch.base_offset));
+            }
+            self.summaries
+                .extend(BatchSummary::with_marker(&batch, marker));
+        }
+        let is_valid = next == header.end && header.base >= 0 && header.segment <= header.base;
+        is_valid.then_some(len)
+    }
+}

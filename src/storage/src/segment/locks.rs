@@ -1,0 +1,154 @@
+//! Exclusive write access to segments, which both the segment flush and the WAL bypass need, and the open files that
+//! the bypass keeps between its writes.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use tailwater_shards::File;
+use tailwater_shards::sync::Notify;
+
+use super::writer::{self, PREALLOCATE_BYTES};
+use super::{SegmentName, log_path};
+use crate::config::BLOCK;
+use crate::error::StorageError;
+use crate::ids::TopicPartition;
+use crate::log::Log;
+use crate::storage::StorageShard;
+
+/// Maximum number of idle open files per shard. Beyond it, a file is opened for each write.
+const IDLE_FILES_MAX: usize = 128;
+
+/// Minimum size by which a file is extended ahead of its writes.
+const EXTENSION_BYTES_MIN: u64 = 1 << 20;
+
+type Key = (TopicPartition, SegmentName);
+
+/// A segment file that is open and locked for appending.
+pub(crate) struct OpenSegment {
+    pub(crate) file: File,
+    pub(crate) path: PathBuf,
+    /// The file is at least this long.
+    size: u64,
+}
+
+impl OpenSegment {
+    /// Opens a segment's file, creating it if `durable_len` is 0, and removes whatever follows its durable part.
+    pub(crate) async fn open(
+        shared: &StorageShard,
+        log: &Log,
+        name: SegmentName,
+        durable_len: u64,
+    ) -> Result<Self, StorageError> {
+        let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
+        let file = match writer::open(shared, &path, durable_len == 0).await {
+            Err(error) if durable_len > 0 && error.is_not_found() => {
+                return Err(writer::report_missing(log, path, durable_len));
+            }
+            other => other?,
+        };
+        writer::truncate_uncheckpointed(&file, &path, durable_len).await?;
+        Ok(Self {
+            file,
+            path,
+            size: durable_len,
+        })
+    }
+
+    /// Allocates and extends the file ahead of a write that ends at `end`, if the disk has plenty of space. Linux runs a
+    /// direct write that extends its file synchronously, on a kernel thread.
+    pub(crate) async fn extend(
+        &mut self,
+        shared: &StorageShard,
+        end: u64,
+        segment_bytes: u64,
+    ) -> Result<(), StorageError> {
+        // On tmpfs it would only use up memory.
+        if end <= self.size || shared.config.in_memory_bytes.is_some() {
+            return Ok(());
+        }
+        let ahead = end.clamp(EXTENSION_BYTES_MIN, PREALLOCATE_BYTES);
+        let size = (end + ahead).min(segment_bytes).next_multiple_of(BLOCK);
+        if size > end
+            && shared.disk_budget.try_take_optional(size - end)
+            && self.file.preallocate(size).await.is_ok()
+        {
+            let extended = self.file.truncate(size).await;
+            extended.map_err(StorageError::io("cannot extend", &self.path))?;
+            self.size = size;
+        }
+        Ok(())
+    }
+}
+
+struct IdleFile {
+    segment: OpenSegment,
+    /// Whether the file was used since the last call of [`SegmentLocks::close_unused`].
+    is_recent: bool,
+}
+
+/// A shard's segment locks.
+#[derive(Default)]
+pub(crate) struct SegmentLocks {
+    locked: RefCell<BTreeSet<Key>>,
+    released: Notify,
+    idle: RefCell<BTreeMap<Key, IdleFile>>,
+}
+
+/// The right to write one segment's file.
+pub(crate) struct SegmentLock<'a> {
+    locks: &'a SegmentLocks,
+    key: Key,
+}
+
+impl SegmentLocks {
+    /// Waits until no other task writes the segment.
+    pub(crate) async fn lock(&self, log: &Log, name: SegmentName) -> SegmentLock<'_> {
+        let key = (log.topic_partition(), name);
+        loop {
+            let released = self.released.notified();
+            if self.locked.borrow_mut().insert(key) {
+                return SegmentLock { locks: self, key };
+            }
+            released.await;
+        }
+    }
+
+    /// Closes the files that were not used since the previous call.
+    pub(crate) fn close_unused(&self) {
+        let mut idle = self.idle.borrow_mut();
+        idle.retain(|_, file| std::mem::take(&mut file.is_recent));
+    }
+
+    /// Closes all idle files, which releases their file locks.
+    pub(crate) async fn close_all(&self) {
+        for file in self.idle.take().into_values() {
+            file.segment.file.close().await;
+        }
+    }
+}
+
+impl SegmentLock<'_> {
+    /// Takes the file that the previous holder of this lock left open.
+    pub(crate) fn take_file(&mut self) -> Option<OpenSegment> {
+        let idle = self.locks.idle.borrow_mut().remove(&self.key);
+        idle.map(|idle| idle.segment)
+    }
+
+    /// Leaves the file open for the next holder of this lock, or closes it if too many are open.
+    pub(crate) async fn keep_file(&mut self, segment: OpenSegment) {
+        if self.locks.idle.borrow().len() >= IDLE_FILES_MAX {
+            return segment.file.close().await;
+        }
+        let is_recent = true;
+        let mut idle = self.locks.idle.borrow_mut();
+        idle.insert(self.key, IdleFile { segment, is_recent });
+    }
+}
+
+impl Drop for SegmentLock<'_> {
+    fn drop(&mut self) {
+        self.locks.locked.borrow_mut().remove(&self.key);
+        self.locks.released.notify_all();
+    }
+}

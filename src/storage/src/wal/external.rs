@@ -1,0 +1,184 @@
+//! On-disk format of the body of an external entry: a WAL entry whose record batches were written directly to their
+//! segment file. See [`crate::bypass`].
+//!
+//! | field | bytes |
+//! |---|---|
+//! | number of record batches | 2 |
+//! | for each batch, its header and its transaction marker, if it is one | 61 + 5 |
+//! | the batches' bytes in their last block of the segment file | 1 to 4,096 |
+//! | CRC-32C of the above, which is checked when the body is read without its entry header | 4 |
+//!
+//! The headers let recovery rebuild leader epochs and producer state without reading the segment. The last block is
+//! here because the next append writes that block of the segment again.
+#![deny(clippy::indexing_slicing)]
+
+use std::num::NonZeroU16;
+
+use bytes::{BufMut, Bytes};
+use tailwater_codec::disk::Reader;
+use tailwater_record::{BatchHeader, EndTxnMarker, HEADER_BYTES, batches, crc32c};
+use tailwater_shards::BLOCK_BYTES;
+
+use crate::config::BLOCK;
+
+/// Maximum number of record batches in one external entry.
+pub(crate) const EXTERNAL_BATCHES_MAX: usize = 512;
+
+/// Size of the description of one record batch.
+pub(crate) const BATCH_DESCRIPTION_BYTES: usize = HEADER_BYTES + 5;
+
+const _: () = assert!(
+    6 + EXTERNAL_BATCHES_MAX * BATCH_DESCRIPTION_BYTES + BLOCK_BYTES <= u16::MAX as usize,
+    "the length of a body is stored in 16 bits"
+);
+
+/// Codes for a batch's marker.
+const NO_MARKER: u8 = 0;
+const ABORT: u8 = 1;
+const COMMIT: u8 = 2;
+
+/// A record batch without its records.
+pub(crate) type BatchDescription = (BatchHeader, Option<EndTxnMarker>);
+
+/// Returns the segment position of the block that holds the byte before `end_position`.
+pub(crate) fn last_block_position(end_position: u64) -> u64 {
+    (end_position - 1) / BLOCK * BLOCK
+}
+
+/// Returns the length of a valid body in the form in which extents store it.
+pub(crate) fn body_len(len: usize) -> NonZeroU16 {
+    let len = u16::try_from(len).ok().and_then(NonZeroU16::new);
+    len.expect("a valid body is not empty and below 64 KiB")
+}
+
+/// Encodes the body for `records`: at most [`EXTERNAL_BATCHES_MAX`] valid batches that start at `position` of their
+/// segment and are longer than a block.
+pub(crate) fn encode(records: &[u8], position: u64) -> Bytes {
+    let mut body = Vec::with_capacity(6 + BATCH_DESCRIPTION_BYTES + BLOCK_BYTES);
+    let found: Vec<_> = batches(records).map_while(Result::ok).collect();
+    assert!(found.len() <= EXTERNAL_BATCHES_MAX && records.len() > BLOCK_BYTES);
+    body.put_u16_le(found.len() as u16);
+    for batch in found {
+        let bytes = records.get(batch.range).expect("the batch is complete");
+        body.put_slice(bytes.split_at(HEADER_BYTES).0);
+        let marker = EndTxnMarker::of_batch(&batch.header, bytes);
+        body.put_u8(marker.map_or(NO_MARKER, |m| if m.commits { COMMIT } else { ABORT }));
+        body.put_i32_le(marker.map_or(0, |marker| marker.coordinator_epoch));
+    }
+    let in_segment = last_block_position(position + records.len() as u64) - position;
+    body.put_slice(records.split_at(in_segment as usize).1);
+    body.put_u32_le(crc32c(&body));
+    body.into()
+}
+
+/// The decoded body of an external entry.
+#[derive(Debug)]
+pub(crate) struct ExternalBody<'a> {
+    pub(crate) batches: Vec<BatchDescription>,
+    /// Segment position of `last_block`. The file is durable up to there.
+    pub(crate) last_block_position: u64,
+    pub(crate) last_block: &'a [u8],
+}
+
+impl<'a> ExternalBody<'a> {
+    /// Decodes the body of an entry whose batches start at `position` of their segment. Returns `None` if it is invalid.
+    pub(crate) fn decode(body: &'a [u8], position: u64) -> Option<Self> {
+        let (covered, sum) = body.split_last_chunk::<4>()?;
+        let mut r = Reader::new(covered);
+        let count = usize::from(r.u16().ok()?);
+        if *sum != crc32c(covered).to_le_bytes() || !(1..=EXTERNAL_BATCHES_MAX).contains(&count) {
+            return None;
+        }
+        let batches = (0..count).map(|_| decode_batch(&mut r));
+        let batches: Vec<_> = batches.collect::<Option<_>>()?;
+        let lengths = batches.iter().map(|(header, _)| header.total_bytes());
+        let len = u32::try_from(lengths.sum::<usize>()).ok()?;
+        let end_position = position.checked_add(u64::from(len))?;
+        let last_block = covered.get(2 + count * BATCH_DESCRIPTION_BYTES..)?;
+        let last_block_position = last_block_position(end_position);
+        let is_valid = last_block_position > position
+            && last_block_position + last_block.len() as u64 == end_position;
+        is_valid.then_some(Self {
+            batches,
+            last_block_position,
+            last_block,
+        })
+    }
+
+    /// Iterates over the batches that are entirely below `offset`. A truncation can remove the later ones.
+    pub(crate) fn batches_below(&self, offset: i64) -> impl Iterator<Item = BatchDescription> {
+        let batches = self.batches.iter().copied();
+        batches.take_while(move |(header, _)| header.next_offset() <= offset)
+    }
+}
+
+fn decode_batch(r: &mut Reader<'_>) -> Option<BatchDescription> {
+    let header = BatchHeader::parse(r.take(HEADER_BYTES).ok()?).ok()?;
+    let (code, coordinator_epoch) = (r.u8().ok()?, r.i32().ok()?);
+    let marker = match code {
+        NO_MARKER => None,
+        ABORT | COMMIT => Some(EndTxnMarker {
+            commits: code == COMMIT,
+            coordinator_epoch,
+        }),
+        _ => return None,
+    };
+    Some((header, marker))
+}
+
+#[cfg(test)]
+#[allow(clippy::indexing_slicing)]
+mod tests {
+    use tailwater_record::{BatchBuilder, NewRecord};
+
+    use super::*;
+    use crate::golden::assert_golden;
+
+    const MARKER: EndTxnMarker = EndTxnMarker {
+        commits: true,
+        coordinator_epoch: 9,
+    };
+
+    fn records() -> Vec<u8> {
+        let record = NewRecord {
+            timestamp: 1,
+            key: None,
+            value: Some(&[0; 5000]),
+            headers: &[],
+        };
+        let data = BatchBuilder::new().record(record).build();
+        [data, MARKER.batch(7, 0, 1)].concat()
+    }
+
+    #[test]
+    fn body_round_trips_at_every_alignment() {
+        let records = records();
+        let aligned_end = 2 * BLOCK - records.len() as u64;
+        for position in [0, 1, aligned_end - 1, aligned_end, aligned_end + 1] {
+            let body = encode(&records, position);
+            let decoded = ExternalBody::decode(&body, position).unwrap();
+            let markers: Vec<_> = decoded.batches.iter().map(|batch| batch.1).collect();
+            assert_eq!(markers, [None, Some(MARKER)]);
+            assert!((1..=BLOCK_BYTES).contains(&decoded.last_block.len()));
+            let in_segment = (decoded.last_block_position - position) as usize;
+            assert_eq!(decoded.last_block, &records[in_segment..]);
+            assert!(ExternalBody::decode(&body, position + 1).is_none());
+        }
+    }
+
+    #[test]
+    fn detects_every_flipped_byte_and_truncation() {
+        let body = encode(&records(), 0);
+        for at in 0..body.len() {
+            let mut flipped = body.to_vec();
+            flipped[at] ^= 1;
+            assert!(ExternalBody::decode(&flipped, 0).is_none(), "byte {at}");
+            assert!(ExternalBody::decode(&body[..at], 0).is_none(), "{at} bytes");
+        }
+    }
+
+    #[test]
+    fn format_is_unchanged() {
+        assert_golden("wal-external-body", &encode(&records(), 0));
+    }
+}
