@@ -7,8 +7,10 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use common::clients::{Admin, Producer, Record};
+use common::clients::{Admin, EPOCH_MS, Producer, Record};
+use common::raw::Numbers;
 use common::{Options, counted, eventually, scratch};
+use rdkafka::Offset;
 use rustix::process::{Signal, kill_process};
 
 #[test]
@@ -156,4 +158,37 @@ fn admin_api_is_disabled_by_default() {
         .map(|task| fs::read_to_string(task.expect("a thread").path().join("comm")));
     assert!(!threads.any(|name| name.is_ok_and(|name| name.trim() == "admin")));
     broker.stop_cleanly();
+}
+
+#[test]
+fn large_fetches_from_segments_copy_no_records() {
+    const PARTITIONS: i32 = 8;
+    const RECORDS: usize = 240;
+    let dir = scratch();
+    let log = dir.path().join("log");
+    let options = Options::new(&dir.path().join("data")).log(&log, "tailwater::counters=info");
+    let options = options.flag("--memory", "1GiB");
+    let broker = options.start();
+    Admin::new(&broker.bootstrap()).create("history", PARTITIONS, &[]);
+    let record = Record {
+        value: Some(Numbers(1).bytes(90_000)),
+        timestamp: EPOCH_MS,
+        ..Record::default()
+    };
+    let settings = [("compression.type", "none"), ("batch.size", "100000")];
+    let records = vec![record; RECORDS];
+    Producer::new(&broker.bootstrap(), &settings).send_all("history", PARTITIONS, &records);
+    broker.stop_cleanly();
+
+    // The fetches span shards, and nearly every partition's read starts and ends inside a chunk.
+    let broker = options.start();
+    let from: Vec<_> = (0..PARTITIONS)
+        .map(|partition| ("history", partition, Offset::Beginning))
+        .collect();
+    common::clients::read(&broker.bootstrap(), &from, RECORDS);
+    fs::write(&log, "").expect("emptied");
+    broker.stop_cleanly();
+    let reported = fs::read_to_string(&log).expect("a log");
+    assert!(counted(&reported, "cross_shard_requests").is_some());
+    assert_eq!(counted(&reported, "fetch_bytes_copied"), None, "{reported}");
 }
