@@ -28,6 +28,7 @@ use crate::sink::{Sink, SinkPlan};
 use crate::store::ResultStore;
 use crate::suite::{BrokerKind, SuiteSize};
 use crate::tune::{self, TunePlan};
+use crate::workloads::{self, TargetsArgs, WorkloadsArgs};
 
 /// Benchmark Kafka-compatible brokers.
 #[derive(Parser)]
@@ -46,12 +47,19 @@ enum Command {
     Compare(CompareArgs),
     /// Measure failover times, latency and cost of a three-node cluster beside three Kafka nodes.
     Cluster(ClusterArgs),
-    /// Sweep each tuning knob (shards, polling, engine, batch size, memory and others) and chart the results.
+    /// Run the workloads on which brokers are usually compared, beside Kafka, on one node and on three.
+    Workloads(WorkloadsArgs),
+    /// Check the targets for large batches: write amplification, throughput, CPU time, cold reads, TLS and the latency
+    /// of small requests beside them.
+    Targets(TargetsArgs),
+    /// Sweep each tuning knob (shards, polling, engine, batch size, memory and others), chart the results, and
+    /// recommend `--shards` and `--poll`.
     Tune(TuneArgs),
     /// Run component benchmarks that the suites do not cover: `flushes`, `idle`, `memory`, `start`, `restart`,
     /// `compaction`, `groups`, `transactions`, `loads`. Uses `$BROKER_BIN`, or the broker binary next to this program.
     Parts(PartsArgs),
-    /// Regenerate the report from a run's saved results.
+    /// Regenerate the report from a run's saved results. For `workloads` and `targets`, print Markdown tables and
+    /// write the SVG charts to the directory.
     Report {
         /// Output directory of the run.
         #[arg(default_value = "target/perf")]
@@ -167,7 +175,7 @@ struct TuneArgs {
     /// Output directory for results, the report and charts.
     #[arg(long, value_name = "DIR", default_value = "target/perf-tune")]
     out: PathBuf,
-    /// CPUs for the broker's shards; a single shard uses the first. Default: the first CPU available to this process.
+    /// CPUs for the broker's shards; a single shard uses the first. Default: all but the client's.
     #[arg(long, value_delimiter = ',')]
     broker_cpus: Vec<usize>,
     /// CPUs for the client. Default: the last CPU available to this process.
@@ -274,6 +282,14 @@ pub(crate) fn run() -> anyhow::Result<()> {
             peers::install_cleanup_handlers()?;
             cluster::run(args)
         }
+        Command::Workloads(args) => {
+            peers::install_cleanup_handlers()?;
+            workloads::run(&args)
+        }
+        Command::Targets(args) => {
+            peers::install_cleanup_handlers()?;
+            workloads::run_targets(&args)
+        }
         Command::Tune(args) => {
             peers::install_cleanup_handlers()?;
             tune::run(tune_plan(args)?)
@@ -290,7 +306,12 @@ pub(crate) fn run() -> anyhow::Result<()> {
         }
         Command::Report { dir } => {
             let (store, configuration, machine) = ResultStore::read(&dir)?;
-            report::write(&store, &configuration, &machine)
+            match configuration.suite.as_str() {
+                workloads::WORKLOADS_SUITE | workloads::TARGETS_SUITE => {
+                    workloads::render(&store, &configuration, &machine)
+                }
+                _ => report::write(&store, &configuration, &machine),
+            }
         }
         Command::Load(args) => one_load(&args),
         Command::Librdkafka {
@@ -355,15 +376,19 @@ fn compare_plan(args: CompareArgs) -> anyhow::Result<ComparePlan> {
 
 fn tune_plan(args: TuneArgs) -> anyhow::Result<TunePlan> {
     let usable = machine::usable_cpus()?;
+    let client_cpus = client_cpus(&args.client_cpus, &usable);
+    let others = usable.iter().filter(|cpu| !client_cpus.contains(cpu));
+    let others: Vec<usize> = others.copied().collect();
     Ok(TunePlan {
         broker: args.broker,
         broker_flags: args.broker_flags,
         out: args.out,
         broker_cpus: match args.broker_cpus.as_slice() {
-            [] => vec![usable[0]],
+            [] if others.is_empty() => vec![usable[0]],
+            [] => others,
             cpus => cpus.to_vec(),
         },
-        client_cpus: client_cpus(&args.client_cpus, &usable),
+        client_cpus,
         rounds: args.rounds,
         slice: Duration::from_millis(args.slice_ms),
         only: args.only,

@@ -150,7 +150,7 @@ impl Worker {
         };
         let readers = plans
             .iter()
-            .map(|plan| Reader::open(load, plan))
+            .map(|plan| Reader::open(load.addr, &load.security, plan))
             .collect::<anyhow::Result<Vec<_>>>()?;
         let poller = Poller::new(load.wait, producers.len() + readers.len())?;
         for (number, producer) in producers.iter().enumerate() {

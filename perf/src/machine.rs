@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::thread::ScopedJoinHandle;
 
 use anyhow::Context;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -35,8 +36,37 @@ pub(crate) fn on_cpu<T: Send>(
         pin(cpu)?;
         work()
     };
-    let ended = std::thread::scope(|scope| scope.spawn(pinned).join());
-    ended.unwrap_or_else(|_| Err(anyhow::anyhow!("a pinned thread panicked")))
+    std::thread::scope(|scope| join(scope.spawn(pinned)))
+}
+
+/// Runs `work` for every item on a thread of its own, and returns the results in order or the first error.
+pub(crate) fn in_parallel<I: Send, T: Send>(
+    items: impl IntoIterator<Item = I>,
+    work: impl Fn(I) -> anyhow::Result<T> + Sync,
+) -> anyhow::Result<Vec<T>> {
+    std::thread::scope(|scope| {
+        let work = &work;
+        let spawn = |item| scope.spawn(move || work(item));
+        let threads: Vec<_> = items.into_iter().map(spawn).collect();
+        threads.into_iter().map(join).collect()
+    })
+}
+
+/// Runs `foreground` while `background` runs on another thread, and returns both results or the first error.
+pub(crate) fn alongside<F, B: Send>(
+    foreground: impl FnOnce() -> anyhow::Result<F>,
+    background: impl FnOnce() -> anyhow::Result<B> + Send,
+) -> anyhow::Result<(F, B)> {
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(background);
+        Ok((foreground()?, join(thread)?))
+    })
+}
+
+fn join<T>(thread: ScopedJoinHandle<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
+    thread
+        .join()
+        .unwrap_or_else(|_| Err(anyhow::anyhow!("a benchmark thread panicked")))
 }
 
 /// A description of the benchmark machine, stored with the results.
@@ -169,6 +199,12 @@ fn cpu_ticks(line: &str) -> Option<u64> {
 pub(crate) fn disk_read_bytes(pid: u32) -> u64 {
     let path = format!("/proc/{pid}/io");
     field(&path, "read_bytes").parse().unwrap_or(0)
+}
+
+/// Returns the bytes that all threads of a process have written to disk or to the page cache, or 0 if unknown.
+pub(crate) fn disk_write_bytes(pid: u32) -> u64 {
+    let path = format!("/proc/{pid}/io");
+    field(&path, "write_bytes").parse().unwrap_or(0)
 }
 
 /// Returns the resident memory of a process, in KiB.

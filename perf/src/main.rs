@@ -39,6 +39,7 @@ mod suite;
 mod table;
 mod testbed;
 mod tune;
+mod workloads;
 
 fn main() -> anyhow::Result<()> {
     cli::run()

@@ -92,7 +92,7 @@ pub(crate) struct TailwaterPlan {
     pub(crate) cpus: Vec<usize>,
     pub(crate) shards: usize,
     pub(crate) poll: String,
-    /// Extra flags, passed through unchanged.
+    /// Extra flags, passed through unchanged. `--listen=` replaces the default listener on a free port.
     pub(crate) flags: Vec<String>,
 }
 
@@ -102,7 +102,7 @@ impl Peer {
         let cpus: Vec<String> = plan.cpus.iter().map(usize::to_string).collect();
         let mut command = Command::new(&plan.binary);
         command
-            .args(["serve", "--listen", "127.0.0.1:0", "--poll", &plan.poll])
+            .args(["serve", "--poll", &plan.poll])
             .args([
                 "--shards",
                 &plan.shards.to_string(),
@@ -114,6 +114,9 @@ impl Peer {
             .args(&plan.flags)
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
+        if !plan.flags.iter().any(|flag| flag.starts_with("--listen=")) {
+            command.args(["--listen", "127.0.0.1:0"]);
+        }
         let log = plan.data_dir.with_extension("log");
         command.stderr(std::fs::File::create(&log)?);
         let began = Instant::now();

@@ -1,13 +1,15 @@
 //! One consumer connection that uses long-polling fetches.
 
+use std::net::SocketAddr;
+
 use anyhow::{Context, ensure};
 
 use crate::clock;
 use crate::connection::Connection;
 use crate::frames::{self, FetchFrame};
-use crate::load::Load;
 use crate::recorder::LoadRecorder;
 use crate::responses;
+use crate::security::ClientSecurity;
 
 /// The access pattern of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +50,11 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    pub(crate) fn open(load: &Load, plan: &ReaderPlan) -> anyhow::Result<Self> {
+    pub(crate) fn open(
+        addr: SocketAddr,
+        security: &ClientSecurity,
+        plan: &ReaderPlan,
+    ) -> anyhow::Result<Self> {
         let bytes_max = if plan.reads == ReadMode::Tail {
             TAIL_BYTES_MAX
         } else {
@@ -56,7 +62,7 @@ impl Reader {
         };
         let frame = FetchFrame::new(&plan.topic, plan.partitions, WAIT_MS, bytes_max);
         Ok(Self {
-            connection: Connection::open_with_security(load.addr, &load.security)?,
+            connection: Connection::open_with_security(addr, security)?,
             written: frame.bytes().len(),
             frame,
             sent: 0,

@@ -31,6 +31,8 @@ pub(crate) struct LoadResult {
     pub(crate) read_bytes: u64,
     /// Time from the start of the load until a backlog consumer reached the end.
     pub(crate) caught_up_ns: Option<u64>,
+    /// Time from the start of the load until its last produce response.
+    pub(crate) last_response_ns: u64,
     pub(crate) duration_ns: u64,
     /// CPU time of the broker during the load, including warm-up, if known.
     pub(crate) broker_cpu_ns: Option<u64>,
@@ -71,6 +73,7 @@ impl LoadResult {
         self.outstanding += other.outstanding;
         self.read_bytes += other.read_bytes;
         self.caught_up_ns = self.caught_up_ns.or(other.caught_up_ns);
+        self.last_response_ns = self.last_response_ns.max(other.last_response_ns);
         self.sent.merge(&other.sent);
         self.read.merge(&other.read);
         self.spans.extend_from_slice(&other.spans);
@@ -184,6 +187,11 @@ impl LoadRecorder {
         }
     }
 
+    /// Returns the results recorded so far.
+    pub(crate) fn progress(&self) -> &LoadResult {
+        &self.outcome
+    }
+
     /// Returns the recorded results.
     pub(crate) fn outcome(self) -> LoadResult {
         self.outcome
@@ -208,6 +216,7 @@ impl LoadRecorder {
     /// Records the response to a request.
     pub(crate) fn responded(&mut self, intended_ns: u64, now_ns: u64, records: u64) {
         self.outcome.handled += records;
+        self.outcome.last_response_ns = now_ns.saturating_sub(self.start_ns);
         if self.window.has(intended_ns) {
             self.took(intended_ns, now_ns);
         }

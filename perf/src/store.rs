@@ -43,7 +43,7 @@ pub(crate) fn own_build() -> String {
 }
 
 /// The result of one scenario in one round.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ScenarioResult {
     pub(crate) id: String,
     pub(crate) suite: String,

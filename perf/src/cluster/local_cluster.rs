@@ -1,18 +1,18 @@
 //! Three nodes on loopback.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use super::System;
 use super::disk::FreezableDisk;
 use super::node::{Listeners, Node};
 use super::prober::Prober;
 use super::requests::{BrokerClient, LONG_TIMEOUT};
-use super::{ClusterArgs, System};
 
 pub(super) const NODE_IDS: [i32; 3] = [1, 2, 3];
 /// The node that has the [`FreezableDisk`], if there is one.
@@ -23,8 +23,21 @@ const WAIT_MAX: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Options for starting a cluster.
+pub(crate) struct ClusterPlan {
+    /// The Tailwater binary.
+    pub(crate) broker: PathBuf,
+    /// Extra flags for every Tailwater node.
+    pub(crate) broker_flags: Vec<String>,
+    /// Extra `KEY=VALUE` lines for every Kafka node.
+    pub(crate) kafka_configs: Vec<String>,
+    pub(crate) data_dir: PathBuf,
+    /// The directory for the nodes' output.
+    pub(crate) log_dir: PathBuf,
+}
+
 /// A cluster of Tailwater or Kafka nodes, all of which are brokers and voters.
-pub(super) struct LocalCluster {
+pub(crate) struct LocalCluster {
     pub(super) system: System,
     // Dropped in this order: a node cannot exit while its disk is frozen, and its files are removed last.
     pub(super) disk: Option<FreezableDisk>,
@@ -34,12 +47,12 @@ pub(super) struct LocalCluster {
 
 impl LocalCluster {
     /// Starts an empty cluster and waits until every node knows all three.
-    pub(super) fn start(
-        args: &ClusterArgs,
+    pub(crate) fn start(
+        plan: &ClusterPlan,
         system: System,
         with_freezable_disk: bool,
     ) -> anyhow::Result<Self> {
-        let dir = tempfile::tempdir_in(args.data_dir())?;
+        let dir = tempfile::tempdir_in(&plan.data_dir)?;
         let node_dir = |id: i32| dir.path().join(format!("node-{id}"));
         let disk = with_freezable_disk.then(|| FreezableDisk::mount(&node_dir(FREEZABLE_NODE)));
         let disk = disk.transpose()?;
@@ -55,7 +68,7 @@ impl LocalCluster {
         let voters = voters.collect::<Vec<_>>().join(",");
         let nodes = members
             .into_iter()
-            .map(|member| Node::new(args, system, member, &voters, &node_dir(member.0)))
+            .map(|member| Node::new(plan, system, member, &voters, &node_dir(member.0)))
             .collect::<anyhow::Result<_>>()?;
         let mut cluster = Self {
             system,
@@ -85,7 +98,13 @@ impl LocalCluster {
         node.expect("the ID is one of NODE_IDS")
     }
 
-    pub(super) fn brokers(&self) -> Vec<(i32, SocketAddr)> {
+    /// Returns the process ID of each node.
+    pub(crate) fn pids(&self) -> anyhow::Result<Vec<u32>> {
+        self.nodes.iter().map(Node::pid).collect()
+    }
+
+    /// Returns the ID and the client address of each node.
+    pub(crate) fn brokers(&self) -> Vec<(i32, SocketAddr)> {
         self.nodes
             .iter()
             .map(|node| (node.id, node.listeners.clients))
@@ -113,7 +132,7 @@ impl LocalCluster {
 
     /// Creates a topic with `min.insync.replicas=2` unless it exists, and waits until the cluster is healthy: all
     /// nodes run, and each partition has a full ISR and its first replica as leader.
-    pub(super) fn prepare_topic(
+    pub(crate) fn prepare_topic(
         &mut self,
         topic: &str,
         replicas: &[[i32; 3]],
@@ -173,7 +192,7 @@ pub(super) fn next_node(id: i32) -> i32 {
 }
 
 /// Returns an assignment that spreads leaders, and the successors of each leader, evenly over the nodes.
-pub(super) fn balanced_replicas(partitions: usize) -> Vec<[i32; 3]> {
+pub(crate) fn balanced_replicas(partitions: usize) -> Vec<[i32; 3]> {
     let orders = [
         [1, 2, 3],
         [2, 3, 1],
@@ -186,7 +205,7 @@ pub(super) fn balanced_replicas(partitions: usize) -> Vec<[i32; 3]> {
 }
 
 /// Writes back the dirty pages of the file system of `dir`, so that one measurement does not pay for the previous one.
-pub(super) fn sync_file_system(dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn sync_file_system(dir: &Path) -> anyhow::Result<()> {
     Ok(rustix::fs::syncfs(std::fs::File::open(dir)?)?)
 }
 

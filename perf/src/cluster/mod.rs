@@ -20,11 +20,14 @@ use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum, value_parser};
 
 use self::faults::NodeFault;
-use self::local_cluster::{LocalCluster, sync_file_system};
 use self::results::{Metric, Results, Samples};
 use crate::control::{ControlClient, NewTopic};
 use crate::machine::{self, Machine};
 use crate::peers::{Peer, TailwaterPlan};
+
+pub(crate) use self::local_cluster::{
+    ClusterPlan, LocalCluster, balanced_replicas, sync_file_system,
+};
 
 /// The time for which a new cluster is idle before its memory is read.
 const IDLE: Duration = Duration::from_secs(3);
@@ -106,7 +109,7 @@ const NODE_FAULTS: [(Row, NodeFault, Metric); 4] = [
 
 /// A column of the results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum System {
+pub(crate) enum System {
     Tailwater,
     Kafka,
     /// One Tailwater broker without replication, as a reference for latency.
@@ -120,6 +123,16 @@ impl ClusterArgs {
 
     fn log_dir(&self) -> PathBuf {
         self.dir.join("cluster-logs")
+    }
+
+    fn plan(&self) -> ClusterPlan {
+        ClusterPlan {
+            broker: self.broker.clone(),
+            broker_flags: self.broker_flags.clone(),
+            kafka_configs: Vec::new(),
+            data_dir: self.data_dir(),
+            log_dir: self.log_dir(),
+        }
     }
 
     fn has(&self, row: Row) -> bool {
@@ -201,9 +214,11 @@ impl Benchmark<'_> {
         if let Some(cluster) = self.running.remove(&system) {
             return Ok(cluster);
         }
-        LocalCluster::start(self.args, system, self.with_freezable_disk).inspect_err(|error| {
-            self.startup_errors.insert(system, format!("{error:#}"));
-        })
+        LocalCluster::start(&self.args.plan(), system, self.with_freezable_disk).inspect_err(
+            |error| {
+                self.startup_errors.insert(system, format!("{error:#}"));
+            },
+        )
     }
 
     /// Takes one measurement, unless an earlier one of `metric` failed. A failure discards the cluster, so that the
@@ -341,7 +356,7 @@ fn start_standalone(args: &ClusterArgs) -> anyhow::Result<Peer> {
 }
 
 /// Returns every system once per round, starting each round with the next system.
-fn interleaved(systems: &[System], rounds: u32) -> Vec<(u32, System)> {
+pub(crate) fn interleaved<T: Copy>(systems: &[T], rounds: u32) -> Vec<(u32, T)> {
     let round = |round: u32| {
         let rotated = systems
             .iter()

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-use super::{ClusterArgs, System};
+use super::{ClusterPlan, System};
 use crate::{machine, peers};
 
 /// The addresses of a node's listeners.
@@ -48,7 +48,7 @@ pub(super) struct Node {
 impl Node {
     /// Prepares a node whose data is below `dir`, without starting it.
     pub(super) fn new(
-        args: &ClusterArgs,
+        plan: &ClusterPlan,
         system: System,
         (id, listeners): (i32, Listeners),
         voters: &str,
@@ -74,7 +74,10 @@ impl Node {
                 "controller.listener.names=CONTROLLER".to_owned(),
                 format!("log.dirs={}", data.display()),
             ];
-            fs::write(&config, lines.join("\n"))?;
+            fs::write(
+                &config,
+                [&lines[..], &plan.kafka_configs].concat().join("\n"),
+            )?;
             command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/kafka-node"));
             command.arg(config).arg(data);
         } else {
@@ -94,11 +97,11 @@ impl Node {
                 ("--memory", "1GiB".to_owned()),
             ];
             command
-                .arg(&args.broker)
+                .arg(&plan.broker)
                 .arg("serve")
-                .args(&args.broker_flags);
+                .args(&plan.broker_flags);
             for (name, value) in defaults {
-                if !args
+                if !plan
                     .broker_flags
                     .iter()
                     .any(|flag| flag.split('=').next() == Some(name))
@@ -111,8 +114,8 @@ impl Node {
             id,
             listeners,
             command,
-            log: args
-                .log_dir()
+            log: plan
+                .log_dir
                 .join(format!("{system:?}-{id}.log").to_lowercase()),
             child: None,
         })

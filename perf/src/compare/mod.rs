@@ -6,7 +6,7 @@
 
 mod flushed_rate;
 mod goals;
-mod statistics;
+pub(crate) mod statistics;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -55,6 +55,20 @@ pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
     })
 }
 
+/// Returns the smallest and the largest of `values`.
+pub(crate) fn range(values: &[f64]) -> (f64, f64) {
+    let widen = |(least, most): (f64, f64), value: &f64| (least.min(*value), most.max(*value));
+    values
+        .iter()
+        .fold((f64::INFINITY, f64::NEG_INFINITY), widen)
+}
+
+/// Returns whether every value of `higher` is above every value of `lower`, and its median by at least a tenth. With
+/// too few rounds for a confidence interval, any smaller difference is treated as noise.
+pub(crate) fn is_clearly_above(higher: &[f64], lower: &[f64]) -> bool {
+    range(higher).0 > range(lower).1 && median(higher) >= 1.1 * median(lower)
+}
+
 /// The limit that a ratio must meet.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Goal {
@@ -63,6 +77,14 @@ pub(crate) enum Goal {
 }
 
 impl Goal {
+    /// Returns whether `value` is within the limit.
+    pub(crate) fn is_met_by(self, value: f64) -> bool {
+        match self {
+            Goal::AtMost(most) => value <= most,
+            Goal::AtLeast(least) => value >= least,
+        }
+    }
+
     /// Returns whether the goal is met, as text: `undecided` if the confidence interval contains the limit.
     pub(crate) fn verdict(self, ratio: &Ratio) -> &'static str {
         let (surely, surely_not) = match self {

@@ -5,9 +5,11 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use rustix::fs::{FallocateFlags, fallocate};
 
 use super::{WARM_UP, with_spinning_client};
 use crate::clock;
+use crate::frames::SplitMix64;
 use crate::histogram::LatencyHistogram;
 use crate::machine;
 use crate::schedule::Schedule;
@@ -155,6 +157,34 @@ impl Drop for RawDisk {
         // The file may already have been removed with its directory.
         let _ = std::fs::remove_file(&self.path);
     }
+}
+
+/// Returns the bytes per second that eight threads on core `cpu` write to new, preallocated files in `dir`, with
+/// O_DIRECT and an fdatasync after every 256 KiB. Stops after `duration_ns` or 4 GiB.
+pub(crate) fn bulk_writes(dir: &Path, cpu: usize, duration_ns: u64) -> anyhow::Result<f64> {
+    const WRITERS: usize = 8;
+    const STEP: usize = 256 << 10;
+    const BYTES_PER_WRITER: u64 = 512 << 20;
+    let dir = tempfile::tempdir_in(dir)?;
+    let mut files = Vec::new();
+    for index in 0..WRITERS {
+        let file = direct(&dir.path().join(index.to_string()), true)?;
+        fallocate(&file, FallocateFlags::empty(), 0, BYTES_PER_WRITER)?;
+        files.push(file);
+    }
+    let buffer = SplitMix64::new(0).bytes(STEP + BLOCK);
+    let began_ns = clock::now_ns();
+    let written = machine::in_parallel(&files, |file| {
+        machine::pin(cpu)?;
+        let mut position = 0;
+        while position < BYTES_PER_WRITER && clock::now_ns() < began_ns + duration_ns {
+            file.write_all_at(aligned(&buffer, STEP), position)?;
+            file.sync_data()?;
+            position += STEP as u64;
+        }
+        Ok(position)
+    })?;
+    Ok(written.iter().sum::<u64>() as f64 * 1e9 / (clock::now_ns() - began_ns) as f64)
 }
 
 fn direct(path: &Path, write: bool) -> anyhow::Result<File> {

@@ -13,7 +13,7 @@ use crate::histogram::LatencyHistogram;
 use crate::machine;
 use crate::poller::WaitMode;
 
-pub(crate) use disk::RawDisk;
+pub(crate) use disk::{RawDisk, bulk_writes};
 
 /// Number of warm-up operations before measuring.
 const WARM_UP: usize = 200;

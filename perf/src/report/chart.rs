@@ -10,6 +10,8 @@ pub(crate) enum Axis {
     Names(Vec<String>),
     /// A logarithmic scale. Values must be positive.
     Logarithmic,
+    /// A linear scale from zero.
+    Linear,
 }
 
 /// One data series.
@@ -34,7 +36,7 @@ const RIGHT: f64 = 20.0;
 const TOP: f64 = 40.0;
 const PLOT_HEIGHT: f64 = 300.0;
 const LEGEND_LINE: f64 = 18.0;
-const COLOURS: [&str; 8] = [
+pub(super) const COLOURS: [&str; 8] = [
     "#0b6e99", "#d9730d", "#0f7b6c", "#ad1a72", "#6940a5", "#b8860b", "#e03e3e", "#64473a",
 ];
 
@@ -50,9 +52,9 @@ impl Chart {
             escape(self.unit)
         );
         let (low, high) = self.decades();
-        for decade in low..=high {
-            let y = y_of(10_f64.powi(decade), low, high);
-            let label = number(10_f64.powi(decade));
+        for value in grid_values(low, high) {
+            let y = y_of(value, low, high);
+            let label = number(value);
             put(
                 &mut svg,
                 format_args!(
@@ -170,6 +172,10 @@ impl Chart {
                     .map(|value| (value, number(value)))
                     .collect()
             }
+            Axis::Linear => (0..=5)
+                .map(|step| self.x_max() * f64::from(step) / 5.0)
+                .map(|value| (value, number(value)))
+                .collect(),
         }
     }
 
@@ -180,10 +186,15 @@ impl Chart {
             .map(|(x, _)| *x)
     }
 
+    fn x_max(&self) -> f64 {
+        self.xs().fold(f64::MIN_POSITIVE, f64::max)
+    }
+
     fn x_of(&self, value: f64) -> f64 {
         let width = WIDTH - LEFT - RIGHT - 60.0;
         let part = match &self.x {
             Axis::Names(names) => value / (names.len().max(2) - 1) as f64,
+            Axis::Linear => value / self.x_max(),
             Axis::Logarithmic => {
                 let least = self.xs().fold(f64::INFINITY, f64::min).ln();
                 let most = self.xs().fold(f64::NEG_INFINITY, f64::max).ln();
@@ -198,12 +209,26 @@ impl Chart {
     }
 }
 
+/// Returns the values of the horizontal grid lines: the powers of ten, and steps between them if there are few.
+fn grid_values(low: i32, high: i32) -> Vec<f64> {
+    let steps: &[f64] = match high - low {
+        1 => &[1.0, 1.5, 2.0, 3.0, 4.0, 5.0, 7.0],
+        2 | 3 => &[1.0, 2.0, 5.0],
+        _ => &[1.0],
+    };
+    let decade = |exponent| steps.iter().map(move |step| step * 10_f64.powi(exponent));
+    (low..high)
+        .flat_map(decade)
+        .chain([10_f64.powi(high)])
+        .collect()
+}
+
 fn y_of(us: f64, low: i32, high: i32) -> f64 {
     let part = (us.max(0.1).log10() - f64::from(low)) / f64::from(high - low);
     TOP + PLOT_HEIGHT * (1.0 - part.clamp(0.0, 1.0))
 }
 
-fn put(svg: &mut String, what: std::fmt::Arguments<'_>) {
+pub(super) fn put(svg: &mut String, what: std::fmt::Arguments<'_>) {
     svg.write_fmt(what)
         .expect("writing to a String cannot fail");
 }

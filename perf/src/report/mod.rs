@@ -1,5 +1,6 @@
 //! The report of a run: one self-contained HTML page, and its charts as SVG files.
 
+mod bars;
 mod chart;
 mod page;
 
@@ -10,6 +11,7 @@ use crate::machine::Machine;
 use crate::store::{self, Configuration, MergedResult, ResultStore, ScenarioResult};
 use crate::suite::Scenario;
 
+pub(crate) use bars::{BarChart, BarRow};
 pub(crate) use chart::{Axis, Chart, Line};
 pub(crate) use page::{Page, escape};
 

@@ -54,10 +54,10 @@ const NOTHING: &str = "n/a (nothing is stored)";
 const CACHING: &[(&str, &str)] = &[("write.caching", "true")];
 const RECORDS: ChartMetric = ChartMetric::Scalar("records/s");
 
-/// Returns all knobs.
-pub(crate) fn knobs() -> Vec<Knob> {
+/// Returns all knobs for a broker that has `cpus` CPUs.
+pub(crate) fn knobs(cpus: usize) -> Vec<Knob> {
     vec![
-        shards(),
+        shards(cpus),
         shard_direct(),
         core(),
         poll(),
@@ -143,19 +143,30 @@ fn batched(records: usize) -> Workload {
     }
 }
 
-fn shards() -> Knob {
-    let position = |label, shards| KnobValue {
+/// Sweeps the powers of two up to the number of CPUs, and at least up to four.
+fn shards(cpus: usize) -> Knob {
+    const LABELS: [&str; 7] = ["1", "2", "4", "8", "16", "32", "64"];
+    let counts = LABELS.into_iter().zip((0..).map(|power| 1_usize << power));
+    // Every shard needs a partition.
+    let workload = || Workload {
+        partitions: many().partitions.max(cpus),
+        ..many()
+    };
+    let position = |(label, shards)| KnobValue {
         label,
         loads: vec![at_full_speed(
             DedicatedBroker { shards, ..DEFAULT },
             "64 connections, unbatched",
-            many(),
+            workload(),
         )],
     };
     Knob {
         name: "shards",
         title: "--shards, on the cores of --broker-cpus",
-        positions: vec![position("1", 1), position("2", 2), position("4", 4)],
+        positions: counts
+            .filter(|(_, shards)| *shards <= cpus.max(4))
+            .map(position)
+            .collect(),
     }
 }
 
@@ -448,7 +459,7 @@ mod tests {
 
     #[test]
     fn every_knob_runs_the_same_loads_at_each_value() {
-        for knob in knobs() {
+        for knob in knobs(8) {
             let is_plain = |c: char| c.is_ascii_lowercase() || c == '-';
             assert!(knob.name.chars().all(is_plain), "{}", knob.name);
             assert!(knob.positions.len() >= 2, "{}", knob.name);

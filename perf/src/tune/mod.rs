@@ -1,18 +1,23 @@
 //! The `tune` subcommand: sweeps each knob in interleaved rounds, with a new broker for each value, and writes a table
-//! and a chart per knob.
+//! and a chart per knob. It ends with a recommendation for `--shards` and `--poll`.
 
 mod knobs;
+mod recommendation;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::driver;
+use crate::histogram::LatencyHistogram;
 use crate::machine::{self, Machine};
 use crate::report::{self, Axis, Chart, Line, Page, median};
-use crate::store::{self, Configuration, MergedResult, ResultStore, Scratch, build_of, own_build};
+use crate::store::{
+    self, Configuration, MergedResult, ResultStore, ScenarioResult, Scratch, build_of, own_build,
+};
 use crate::suite::Scenario;
 use crate::testbed::{Testbed, TestbedPlan};
 use knobs::{ChartMetric, Knob, knobs};
+use recommendation::{Candidate, CpuCounts};
 
 /// Options of a `tune` run.
 pub(crate) struct TunePlan {
@@ -35,7 +40,7 @@ pub(crate) fn run(plan: TunePlan) -> anyhow::Result<()> {
     println!("{}", machine.line());
     let configuration = configuration(&plan)?;
     let (store, machine) = ResultStore::open(&plan.out, &configuration, &machine)?;
-    let mut knobs = knobs();
+    let mut knobs = knobs(plan.broker_cpus.len());
     knobs.retain(|knob| knob.name.contains(&plan.only));
     let scratch = Scratch::new(&plan.out)?;
     let mut testbed = Testbed::open(testbed_plan(&plan, scratch.path().to_owned())?)?;
@@ -52,7 +57,69 @@ pub(crate) fn run(plan: TunePlan) -> anyhow::Result<()> {
             store.put(&record)?;
         }
     }
-    write(&store, &knobs, &configuration, &machine)
+    let advice = recommend(&plan, &knobs, &store.records()?)?;
+    write(&store, &knobs, &configuration, &machine, &advice)?;
+    advice.iter().for_each(|line| println!("\n{line}"));
+    Ok(())
+}
+
+/// Returns the recommendations for those of `--shards` and `--poll` that were swept.
+fn recommend(
+    plan: &TunePlan,
+    knobs: &[Knob],
+    records: &[ScenarioResult],
+) -> anyhow::Result<Vec<String>> {
+    let dedicated = plan
+        .broker_cpus
+        .iter()
+        .filter(|cpu| !plan.client_cpus.contains(cpu));
+    let cpus = CpuCounts {
+        broker: dedicated.count(),
+        client: plan.client_cpus.len(),
+    };
+    let mut lines = Vec::new();
+    for knob in knobs {
+        let rule = match knob.name {
+            "shards" => recommendation::shards,
+            "poll" => recommendation::poll,
+            _ => continue,
+        };
+        for (number, measured) in knob.positions[0].loads.iter().enumerate() {
+            let advice = rule(&candidates(knob, number, records)?, cpus);
+            lines.push(format!(
+                "Recommendation for --{} ({}): {advice}",
+                knob.name, measured.load
+            ));
+        }
+    }
+    Ok(lines)
+}
+
+/// Returns each value of a knob with the result of one load in every round: its scalar metric, or its p50 in µs.
+fn candidates(
+    knob: &Knob,
+    load: usize,
+    records: &[ScenarioResult],
+) -> anyhow::Result<Vec<Candidate>> {
+    let mut candidates = Vec::new();
+    for (at, position) in knob.positions.iter().enumerate() {
+        let (id, mut rounds) = (id(knob, at, load), Vec::new());
+        for record in records.iter().filter(|record| record.id == id) {
+            rounds.extend(match position.loads[load].draws {
+                ChartMetric::Scalar(name) => record.facts.get(name).copied(),
+                ChartMetric::Latency => {
+                    let encoded = record.histograms.get("latency");
+                    let latency = encoded.map(|text| LatencyHistogram::decode(text));
+                    latency.transpose()?.map(|latency| latency.us(0.5))
+                }
+            });
+        }
+        candidates.push(Candidate {
+            value: position.label,
+            rounds,
+        });
+    }
+    Ok(candidates)
 }
 
 fn configuration(plan: &TunePlan) -> anyhow::Result<Configuration> {
@@ -107,6 +174,7 @@ fn write(
     knobs: &[Knob],
     configuration: &Configuration,
     machine: &Machine,
+    advice: &[String],
 ) -> anyhow::Result<()> {
     let merged = store::merge(&store.records()?)?;
     let mut page = Page::new("Tuning knobs");
@@ -132,6 +200,7 @@ fn write(
         "A new broker is started for each value. Latencies are in microseconds from the scheduled send time, with \
          the histograms of all rounds merged. Other metrics are the median of the rounds, with their range.",
     );
+    advice.iter().for_each(|line| page.text(line));
     for knob in knobs {
         page.heading(knob.title);
         let chart = chart(knob, &merged).svg();
@@ -214,7 +283,7 @@ mod tests {
 
     #[test]
     fn curve_has_one_point_per_measured_value() {
-        let all = knobs();
+        let all = knobs(1);
         let of = |name: &str| all.iter().find(|knob| knob.name == name).unwrap();
         let poll = of("poll");
         let rows = [merged(id(poll, 0, 1), 100), merged(id(poll, 2, 1), 30)];
@@ -243,7 +312,7 @@ mod tests {
 
     #[test]
     fn knob_scenario_ids_are_unique() {
-        let mut ids: Vec<String> = knobs()
+        let mut ids: Vec<String> = knobs(1)
             .iter()
             .flat_map(|knob| rows(knob).map(|row| row.id).collect::<Vec<_>>())
             .collect();
