@@ -403,7 +403,7 @@ fn request_flood_does_not_starve_io_polling() {
 #[test]
 fn connections_cannot_exhaust_descriptors_reserved_for_logs() {
     let target = Target::new(|mut options| {
-        options.runner = &["prlimit", "--nofile=600:600"];
+        options.runner = &["prlimit", "--nofile=664:664"];
         options
     });
     Admin::new(&target.broker.bootstrap()).create("t", 2, &[]);
@@ -417,7 +417,7 @@ fn connections_cannot_exhaust_descriptors_reserved_for_logs() {
             Err(_) => rejected += 1,
         }
     }
-    // With two shards, the broker reserves 450 file descriptors for itself.
+    // With two shards, the broker reserves 514 file descriptors for itself.
     assert!(
         (100..=150).contains(&open.len()),
         "{} connections accepted",

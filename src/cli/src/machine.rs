@@ -51,8 +51,9 @@ pub(crate) fn memory_bytes_default(shards: usize) -> u64 {
 /// file.
 const BROKER_RESERVED_FILES: u64 = 64;
 
-/// File descriptors reserved per shard: up to 128 for the read cache, plus files being written.
-const SHARD_RESERVED_FILES: u64 = 192;
+/// File descriptors reserved per shard: up to 128 for the read cache, 64 for the appends that bypass the WAL, and 32 for
+/// other files being written.
+const SHARD_RESERVED_FILES: u64 = 224;
 
 /// The size of a WAL file. Files are larger if the WAL would otherwise have more than seven.
 const WAL_FILE_BYTES: u64 = 64 << 20;
@@ -99,7 +100,7 @@ mod tests {
 
     #[test]
     fn connection_limit_reserves_descriptors_for_shards() {
-        assert_eq!(connections_within(1024, 2, 256 << 20), 1024 - 64 - 2 * 196);
+        assert_eq!(connections_within(1024, 2, 256 << 20), 1024 - 64 - 2 * 228);
         assert_eq!(connections_within(400, 2, 256 << 20), 0);
         // Extreme values must not overflow.
         assert!(connections_within(u64::MAX, 256, u64::MAX) > 0);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{DmaBuf, IoClass, SharedBuf, fatal, footprint, now};
+use tailwater_shards::{DmaBuf, IoClass, SharedBuf, fatal, footprint, now, yield_now};
 
 use super::ROUND_BYTES_MAX;
 use super::queue::{BypassQueue, Queued, QueuedBatch};
@@ -49,6 +49,8 @@ pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueu
             }
             Err(error) => fatal(&format!("cannot append to a segment: {error}")),
         }
+        // Let the WAL write the entry, and let a segment flush that waits for the lock have it.
+        yield_now().await;
     }
 }
 
@@ -107,10 +109,7 @@ impl Writer<'_> {
             return Ok(());
         }
         let from = log.unflushed_segment(base).1;
-        let mut segment = match lock.take_file() {
-            Some(segment) => segment,
-            None => Box::pin(OpenSegment::open(shared, log, name, from)).await?,
-        };
+        let mut segment = lock.open(shared, log, from).await?;
         // More batches may have arrived meanwhile.
         let round = queue.next_round(shared.bypass.round_limits);
         let (span, len) = (span_of(&round), bytes_of(&round));
@@ -140,7 +139,7 @@ impl Writer<'_> {
             self.commit(&round, records, footprint(buf.len()));
             log.record_bypassed(base, from..last_block_position(end));
         }
-        lock.keep_file(segment).await;
+        lock.keep(segment).await;
         Ok(())
     }
 

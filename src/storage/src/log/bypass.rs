@@ -230,6 +230,10 @@ impl Log {
         let path = log_path(&shared.config.data_dir, tp, name);
         let read = async {
             let file = shared.cache.file(tp, name, &path).await?;
+            // The length comes from the disk, so check it before allocating that much.
+            if file.size().await? < position + in_segment {
+                return Err(std::io::ErrorKind::UnexpectedEof.into());
+            }
             read_unaligned(&file, IoClass::TailRead, position, usize_of(in_segment)).await
         };
         let read = read.await;

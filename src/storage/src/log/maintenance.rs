@@ -203,6 +203,8 @@ impl Log {
         let bytes = inner.tail.borrow_mut().drop_below(kept_from);
         inner.txn_index.remove_below(kept_from);
         inner.flush.release(bytes);
+        // Extents that bypassed the WAL may only have been waiting for the removed segments.
+        inner.release_flushed();
         self.mark_changed();
         removed
     }

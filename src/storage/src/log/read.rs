@@ -1,6 +1,7 @@
 //! The read path: recent extents come from memory, evicted extents from the WAL, and older data from segment files.
 //!
-//! Reads return slices that together form whole batches. No records are copied.
+//! Reads return slices that together form whole batches. No records are copied, except that a log's last external extent
+//! is joined from its segment and the WAL.
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -358,11 +359,12 @@ impl Log {
         let shared = self.shared().map_err(|_| ReadError::Dropped)?;
         let key = Key::WalExtent(self.inner.tp, extent.span.timeline, extent.span.base);
         let len = extent.len as usize;
-        if let Some(bytes) = shared.cache.bytes(key, len)
-            && bytes.len() == len
-        {
-            return Ok(Some(bytes));
-        }
+        // An extent can be as large as a batch, so concurrent readers share one read.
+        let _loading = match shared.cache.bytes_or_load(key, len).await {
+            // A truncation may have shortened the extent since it was cached.
+            Ok(bytes) => return Ok(Some(bytes.slice(..len))),
+            Err(loading) => loading,
+        };
         let read = match extent.is_external() {
             true => Box::pin(self.read_external(&shared, extent)).await?,
             false => self.read_from_wal(extent).await?,

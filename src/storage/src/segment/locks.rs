@@ -1,7 +1,7 @@
 //! Exclusive write access to segments, which both the segment flush and the WAL bypass need, and the open files that
 //! the bypass keeps between its writes.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
@@ -17,7 +17,7 @@ use crate::log::Log;
 use crate::storage::StorageShard;
 
 /// Maximum number of idle open files per shard. Beyond it, a file is opened for each write.
-const IDLE_FILES_MAX: usize = 128;
+const IDLE_FILES_MAX: usize = 32;
 
 /// Minimum size by which a file is extended ahead of its writes.
 const EXTENSION_BYTES_MIN: u64 = 1 << 20;
@@ -33,12 +33,14 @@ pub(crate) struct OpenSegment {
 }
 
 impl OpenSegment {
-    /// Opens a segment's file, creating it if `durable_len` is 0, and removes whatever follows its durable part.
-    pub(crate) async fn open(
+    /// Opens a segment's file, creating it if `durable_len` is 0. Unless this process has written the file before and
+    /// knows its `size`, removes whatever follows the durable part.
+    async fn open(
         shared: &StorageShard,
         log: &Log,
         name: SegmentName,
         durable_len: u64,
+        size: Option<u64>,
     ) -> Result<Self, StorageError> {
         let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
         let file = match writer::open(shared, &path, durable_len == 0).await {
@@ -47,12 +49,11 @@ impl OpenSegment {
             }
             other => other?,
         };
-        writer::truncate_uncheckpointed(&file, &path, durable_len).await?;
-        Ok(Self {
-            file,
-            path,
-            size: durable_len,
-        })
+        if size.is_none() {
+            writer::truncate_uncheckpointed(&file, &path, durable_len).await?;
+        }
+        let size = size.unwrap_or(durable_len);
+        Ok(Self { file, path, size })
     }
 
     /// Allocates and extends the file ahead of a write that ends at `end`, if the disk has plenty of space. Linux runs a
@@ -81,8 +82,11 @@ impl OpenSegment {
     }
 }
 
+/// A file that the bypass has written recently.
 struct IdleFile {
-    segment: OpenSegment,
+    /// `None` if too many files were open.
+    segment: Option<OpenSegment>,
+    size: u64,
     /// Whether the file was used since the last call of [`SegmentLocks::close_unused`].
     is_recent: bool,
 }
@@ -93,6 +97,8 @@ pub(crate) struct SegmentLocks {
     locked: RefCell<BTreeSet<Key>>,
     released: Notify,
     idle: RefCell<BTreeMap<Key, IdleFile>>,
+    /// Number of `idle` files that are open.
+    idle_open: Cell<usize>,
 }
 
 /// The right to write one segment's file.
@@ -118,31 +124,78 @@ impl SegmentLocks {
     pub(crate) fn close_unused(&self) {
         let mut idle = self.idle.borrow_mut();
         idle.retain(|_, file| std::mem::take(&mut file.is_recent));
+        let open = idle.values().filter(|file| file.segment.is_some());
+        self.idle_open.set(open.count());
     }
 
     /// Closes all idle files, which releases their file locks.
     pub(crate) async fn close_all(&self) {
-        for file in self.idle.take().into_values() {
-            file.segment.file.close().await;
+        self.idle_open.set(0);
+        for segment in self
+            .idle
+            .take()
+            .into_values()
+            .filter_map(|idle| idle.segment)
+        {
+            segment.file.close().await;
         }
     }
 }
 
 impl SegmentLock<'_> {
-    /// Takes the file that the previous holder of this lock left open.
-    pub(crate) fn take_file(&mut self) -> Option<OpenSegment> {
-        let idle = self.locks.idle.borrow_mut().remove(&self.key);
-        idle.map(|idle| idle.segment)
+    /// Removes the segment's idle file. Returns it if it is open, and its size if that is known.
+    fn take_idle(&mut self) -> (Option<OpenSegment>, Option<u64>) {
+        let Some(idle) = self.locks.idle.borrow_mut().remove(&self.key) else {
+            return (None, None);
+        };
+        let closed = usize::from(idle.segment.is_some());
+        self.locks.idle_open.update(|open| open - closed);
+        (idle.segment, Some(idle.size))
+    }
+
+    /// Returns the segment's file, ready for appending after its first `durable_len` bytes.
+    pub(crate) async fn open(
+        &mut self,
+        shared: &StorageShard,
+        log: &Log,
+        durable_len: u64,
+    ) -> Result<OpenSegment, StorageError> {
+        match self.take_idle() {
+            (Some(segment), _) => Ok(segment),
+            (None, size) => {
+                Box::pin(OpenSegment::open(
+                    shared,
+                    log,
+                    self.key.1,
+                    durable_len,
+                    size,
+                ))
+                .await
+            }
+        }
     }
 
     /// Leaves the file open for the next holder of this lock, or closes it if too many are open.
-    pub(crate) async fn keep_file(&mut self, segment: OpenSegment) {
-        if self.locks.idle.borrow().len() >= IDLE_FILES_MAX {
-            return segment.file.close().await;
+    pub(crate) async fn keep(&mut self, segment: OpenSegment) {
+        let mut idle = IdleFile {
+            segment: None,
+            size: segment.size,
+            is_recent: true,
+        };
+        if self.locks.idle_open.get() < IDLE_FILES_MAX {
+            self.locks.idle_open.update(|open| open + 1);
+            idle.segment = Some(segment);
+        } else {
+            segment.file.close().await;
         }
-        let is_recent = true;
-        let mut idle = self.locks.idle.borrow_mut();
-        idle.insert(self.key, IdleFile { segment, is_recent });
+        self.locks.idle.borrow_mut().insert(self.key, idle);
+    }
+
+    /// Closes and forgets the segment's idle file, for a writer that opens and resizes the file itself.
+    pub(crate) async fn close_idle(&mut self) {
+        if let (Some(segment), _) = self.take_idle() {
+            segment.file.close().await;
+        }
     }
 }
 

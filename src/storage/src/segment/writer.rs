@@ -44,9 +44,7 @@ pub(crate) async fn flush_segments(
     let mut written = 0;
     while let Some(name) = log.next_flush().map(|next| next.name) {
         let mut lock = shared.segment_locks.lock(log, name).await;
-        if let Some(idle) = lock.take_file() {
-            idle.file.close().await;
-        }
+        lock.close_idle().await;
         // The bypass may have written part of the range meanwhile.
         let Some(next) = log.next_flush().filter(|next| next.name == name) else {
             continue;

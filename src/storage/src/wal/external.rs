@@ -19,7 +19,7 @@ use tailwater_codec::disk::Reader;
 use tailwater_record::{BatchHeader, EndTxnMarker, HEADER_BYTES, batches, crc32c};
 use tailwater_shards::BLOCK_BYTES;
 
-use crate::config::BLOCK;
+use crate::config::{BATCH_BYTES_MAX, BLOCK};
 
 /// Maximum number of record batches in one external entry.
 pub(crate) const EXTERNAL_BATCHES_MAX: usize = 512;
@@ -92,8 +92,8 @@ impl<'a> ExternalBody<'a> {
         let batches = (0..count).map(|_| decode_batch(&mut r));
         let batches: Vec<_> = batches.collect::<Option<_>>()?;
         let lengths = batches.iter().map(|(header, _)| header.total_bytes());
-        let len = u32::try_from(lengths.sum::<usize>()).ok()?;
-        let end_position = position.checked_add(u64::from(len))?;
+        let len = Some(lengths.sum::<usize>()).filter(|len| *len <= BATCH_BYTES_MAX)?;
+        let end_position = position.checked_add(len as u64)?;
         let last_block = covered.get(2 + count * BATCH_DESCRIPTION_BYTES..)?;
         let last_block_position = last_block_position(end_position);
         let is_valid = last_block_position > position

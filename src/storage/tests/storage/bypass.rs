@@ -299,3 +299,47 @@ fn segment_file_of_uncommitted_batch_is_removed() {
         assert_eq!(read_all(&log).await.len(), 2);
     });
 }
+
+/// The second segment is complete in its file, but its extents stay in the tail behind those of the first.
+#[test]
+fn flushing_continues_after_incomplete_segment_is_deleted() {
+    let mut sim = Simulation::new(13);
+    let faults = sim.faults();
+    node(&mut sim, &small(), move |started| {
+        let faults = faults.clone();
+        async move {
+            let config = LogConfig {
+                segment_bytes: 50_000,
+                ..LogConfig::default()
+            };
+            let log = started.log_with(0, config);
+            fill(&started, &log, 2, LARGE).await;
+            let first_segment = Matching::kind(IoKind::Write).on("00000000000000000000.log");
+            faults.fail_all(first_segment, ENOSPC);
+            let last = [put(&log, LARGE), put(&log, 10_000)][1];
+            log.wait_durable(last.end_offset()).await.unwrap();
+            assert_eq!(log.truncate_to(3, drop).await.unwrap(), 3);
+            log.advance_log_start(2).unwrap();
+            sleep(3 * SECOND).await;
+            // This is more than the WAL holds.
+            fill(&started, &log, 600, 3000).await;
+            assert_eq!(read_all(&log).await.len(), 601);
+        }
+    });
+}
+
+#[test]
+fn more_logs_than_open_files_survive_power_loss() {
+    let mut sim = Simulation::new(14);
+    solo(&mut sim, &small(), |started| async move {
+        for partition in (0..50).cycle().take(150) {
+            fill(&started, &started.log(partition), 1, 7000).await;
+        }
+    });
+    sim.power_cut();
+    solo(&mut sim, &small(), |started| async move {
+        for partition in 0..50 {
+            assert_eq!(read_all(&started.log(partition)).await.len(), 3);
+        }
+    });
+}
