@@ -3,12 +3,13 @@
 //! Invariant: a creation, rename or removal is durable only after a [`sync`] of the containing directory.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use futures_util::future::LocalBoxFuture;
 
 use crate::context;
-use crate::engine::{EngineHandle, fs_ops};
+use crate::engine::{EngineHandle, fs_ops, syncfs};
+use crate::io_class::IoClass;
 use crate::sim::engine::dir as sim;
 
 /// A directory entry.
@@ -64,6 +65,28 @@ pub fn remove_dir_all(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
 /// Fsyncs the directory, which makes its entries durable.
 pub fn sync(path: &Path) -> LocalBoxFuture<'_, io::Result<()>> {
     Box::pin(async move { dispatch!(sync(path)) })
+}
+
+/// Makes `files` and their directory entries durable with one sync of the whole file system. Returns `false` without
+/// syncing anything if that could be unsafe or slow; the caller must then sync each file and directory.
+///
+/// It needs Linux 5.17, all files on one ext4 or XFS file system, and at most 64 MiB of dirty page cache on the machine.
+pub fn try_sync_file_system(
+    class: IoClass,
+    files: &[PathBuf],
+) -> LocalBoxFuture<'_, io::Result<bool>> {
+    Box::pin(async move {
+        let context = context::current();
+        let _admitted = context.io.admit(class).await;
+        let result = match context.engine {
+            EngineHandle::Glommio(_) | EngineHandle::Native(_) => syncfs::try_sync(files).await,
+            EngineHandle::Sim(_) => sim::sync_files(files).await.map(|()| true),
+        };
+        if !matches!(result, Ok(false)) {
+            context.io.count(class, |stats| stats.syncs += 1);
+        }
+        result
+    })
 }
 
 /// Returns whether a file or directory exists at `path`.

@@ -33,6 +33,7 @@ pub(crate) mod native;
 pub(crate) mod probe;
 pub(crate) mod sockets;
 pub(crate) mod stall;
+pub(crate) mod syncfs;
 pub(crate) mod thread_id;
 pub(crate) mod threads;
 

@@ -67,14 +67,18 @@ pub(crate) fn release() -> String {
     release.trim().to_owned()
 }
 
-/// Returns an error for a kernel that is too old, on which glommio would terminate the process. An unparsable release
-/// is accepted.
-fn kernel_release(release: &str) -> Result<(), BootError> {
+/// Parses the major and minor version of a kernel release.
+pub(super) fn version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
         .map_while(|number| number.parse::<u32>().ok());
-    let version = numbers.next().zip(numbers.next());
-    match version {
+    numbers.next().zip(numbers.next())
+}
+
+/// Returns an error for a kernel that is too old, on which glommio would terminate the process. An unparsable release
+/// is accepted.
+fn kernel_release(release: &str) -> Result<(), BootError> {
+    match version(release) {
         Some(version) if version < KERNEL_MIN => Err(BootError::KernelTooOld {
             release: release.to_owned(),
         }),

@@ -234,3 +234,20 @@ fn abandoned_directory_call_finishes_before_shard_exits() {
     // Shard shutdown must wait for the abandoned blocking call, or glommio's blocking thread would panic.
     assert!(!to_remove.exists());
 }
+
+/// Whether the sync is used depends on the machine, but it is counted exactly if it is.
+#[test]
+fn file_system_sync_is_counted_and_rejects_other_file_systems() {
+    with_dir(|path| async move {
+        let file = create(&path, "log").await;
+        let block = filled(4096, 1).freeze();
+        file.write(IoClass::SegmentFlush, 0, &block).await.unwrap();
+        let files = [path.join("log"), "/proc/version".into()];
+        let sync = |files| dir::try_sync_file_system(IoClass::SegmentFlush, files);
+        assert!(!sync(&files).await.unwrap());
+        assert!(!sync(&files[1..]).await.unwrap());
+        let is_synced = sync(&files[..1]).await.unwrap();
+        let syncs = shards::io_stats().class(IoClass::SegmentFlush).syncs;
+        assert_eq!(syncs, u64::from(is_synced));
+    });
+}

@@ -1,9 +1,13 @@
 //! The simulated engine's directory operations.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use futures_util::future::try_join_all;
 
 use super::Shard;
+use super::file::File;
 use crate::dir::Entry;
 use crate::sim::disk::{Op, Output};
 
@@ -76,6 +80,20 @@ pub(crate) async fn sync(path: &Path) -> io::Result<()> {
         covers,
     })
     .await
+}
+
+async fn sync_file(path: &Path) -> io::Result<()> {
+    File::open(path, false, true).await?.sync().await
+}
+
+/// Syncs the files and all directories above them. Unlike syncfs, it covers nothing else, so that no caller can come to
+/// depend on that.
+pub(crate) async fn sync_files(files: &[PathBuf]) -> io::Result<()> {
+    try_join_all(files.iter().map(PathBuf::as_path).map(sync_file)).await?;
+    let parents = files.iter().flat_map(|path| path.ancestors().skip(1));
+    let parents: BTreeSet<&Path> = parents.collect();
+    try_join_all(parents.into_iter().map(sync)).await?;
+    Ok(())
 }
 
 pub(crate) async fn exists(path: &Path) -> io::Result<bool> {

@@ -1,0 +1,84 @@
+//! Syncs many files with one syncfs(2), where that is as safe as an fsync of each and does not take long.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+
+use super::fs_ops::run_blocking;
+use super::probe;
+
+/// statfs(2) magic numbers of ext4 and XFS. Some other file systems, such as FUSE, ignore syncfs.
+const MAGICS: [u32; 2] = [0xef53, 0x5846_5342];
+
+/// The first Linux version in which syncfs reports a failed journal commit.
+const KERNEL_MIN: (u32, u32) = (5, 17);
+
+/// The most dirty page cache with which syncfs is used, because it also waits for other processes' data.
+const DIRTY_KIB_MAX: u64 = 64 << 10;
+
+/// See [`crate::dir::try_sync_file_system`].
+pub(crate) async fn try_sync(files: &[PathBuf]) -> io::Result<bool> {
+    let files = files.to_vec();
+    run_blocking(move || {
+        let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+        let is_suitable = reports_errors(&probe::release()) && has_little_dirty_data(&meminfo);
+        let Some(first) = files.first().filter(|_| is_suitable) else {
+            return Ok(false);
+        };
+        let first = fs::File::open(first)?;
+        let magic = u32::try_from(rustix::fs::fstatfs(&first)?.f_type);
+        if !magic.is_ok_and(|magic| MAGICS.contains(&magic)) {
+            return Ok(false);
+        }
+        let device = first.metadata()?.dev();
+        for path in &files {
+            if fs::metadata(path)?.dev() != device {
+                return Ok(false);
+            }
+        }
+        rustix::fs::syncfs(&first)?;
+        // Without a journal, ext4 writes some metadata after the device flush that syncfs issues.
+        first.sync_all()?;
+        Ok(true)
+    })
+    .await
+}
+
+fn reports_errors(release: &str) -> bool {
+    probe::version(release).is_some_and(|version| version >= KERNEL_MIN)
+}
+
+fn has_little_dirty_data(meminfo: &str) -> bool {
+    let kib = |name: &str| {
+        let rest = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
+        rest.split_whitespace().next()?.parse::<u64>().ok()
+    };
+    let both = kib("Dirty:").zip(kib("Writeback:"));
+    both.is_some_and(|(dirty, writeback)| dirty.saturating_add(writeback) <= DIRTY_KIB_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requires_kernel_that_reports_errors() {
+        for release in ["5.17.0", "5.19-rc1", "6.8.0-41-generic"] {
+            assert!(reports_errors(release), "{release}");
+        }
+        for release in ["5.14.0-427.el9.x86_64", "5.4.0", "4.19.0", "6", ""] {
+            assert!(!reports_errors(release), "{release}");
+        }
+    }
+
+    #[test]
+    fn requires_little_dirty_data() {
+        let meminfo = |dirty: u64, writeback: u64| {
+            format!("Dirty:   {dirty} kB\nWriteback:   {writeback} kB\nWritebackTmp: 0 kB\n")
+        };
+        assert!(has_little_dirty_data(&meminfo(DIRTY_KIB_MAX, 0)));
+        assert!(!has_little_dirty_data(&meminfo(DIRTY_KIB_MAX, 1)));
+        assert!(!has_little_dirty_data(""));
+    }
+}
