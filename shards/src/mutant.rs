@@ -95,6 +95,8 @@ mutant! {
     SegmentDirectoryNotSynced,
     /// Injected bug (segments): a written chunk is treated as durable without an fsync.
     SegmentNotSynced,
+    /// Injected bug (segments): the files of a group flush are treated as durable without a sync.
+    GroupFlushNotSynced,
     /// Injected bug (segments): an extent (a run of a log's batches in the WAL) is treated as written to its segment
     /// when only its beginning is.
     PartialExtentInSegment,

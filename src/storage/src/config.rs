@@ -41,7 +41,8 @@ pub struct StorageConfig {
     pub wal_first_file_bytes: u64,
     /// Size of all later WAL files, which are zero-filled in the background.
     pub wal_file_bytes: u64,
-    /// Maximum size of a WAL batch. A larger record batch gets a WAL batch of its own.
+    /// Maximum size of a WAL batch. A larger record batch gets a WAL batch of its own, and the appends of
+    /// [one request](crate::Storage::group_appends) may extend a WAL batch to four times this size.
     pub wal_batch_bytes_max: usize,
     /// Maximum number of concurrent WAL writes.
     pub wal_in_flight_max: usize,

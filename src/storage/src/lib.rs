@@ -71,4 +71,4 @@ pub use replica::is_standalone_directory;
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{Storage, WalPressure};
 pub use verify::{VerifyReport, verify, verify_known, verify_with_progress};
-pub use wal::{WalBatchTimes, WalWait};
+pub use wal::{AppendGroup, WalBatchTimes, WalWait};

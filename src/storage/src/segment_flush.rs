@@ -4,6 +4,7 @@
 //! Each shard has one such task. It works sequentially, except that it flushes up to four logs concurrently. As in the
 //! WAL, a failed write or fsync terminates the process, unless the cause is a write to a full disk.
 
+mod group;
 mod previous;
 
 use std::collections::BTreeSet;
@@ -17,6 +18,7 @@ use tailwater_shards::{fatal, yield_now};
 pub(crate) use self::previous::PreviousGenerations;
 use self::previous::{remove_previous_generations, retire_previous_generations};
 use crate::checkpoint::checkpointer::{checkpoint, covers_metadata};
+use crate::config::BLOCK;
 use crate::error::StorageError;
 use crate::ids::TopicPartition;
 use crate::log::{Log, WalExtent};
@@ -224,6 +226,13 @@ async fn clear(
         true => shared.wal.file_bytes() / RESERVE_DIVISOR,
         false => 0,
     };
+    let group_limit = if stop_at_limit {
+        u64::MAX
+    } else {
+        relocate_bytes_max
+    };
+    let group = logs_to_flush_together(shared, logs, group_limit, &is_old);
+    Box::pin(group::flush_in_groups(shared, &group)).await?;
     let mut large = logs.iter().filter(|log| {
         log.unflushed() >= shared.config.relocate_below_bytes && log.has_extents_in(&is_old)
     });
@@ -263,6 +272,32 @@ async fn clear(
     }
     round.relocate(shared).await;
     Ok(())
+}
+
+/// Returns the logs that depend on the WAL files matching `is_old` and have too little data to justify an fsync each.
+/// Those with small ranges are included only if relocating them all would exceed `relocate_bytes_max`, which would
+/// close their segments.
+fn logs_to_flush_together<'a>(
+    shared: &StorageShard,
+    logs: &'a [Log],
+    relocate_bytes_max: u64,
+    is_old: impl Fn(&WalFile) -> bool,
+) -> Vec<&'a Log> {
+    let config = &shared.config;
+    let mut logs: Vec<&Log> = logs
+        .iter()
+        .filter(|log| !log.needs_flush() && log.has_extents_in(&is_old))
+        .collect();
+    let sizes = logs.iter().map(|log| log.unflushed());
+    let small_bytes: u64 = sizes
+        .filter(|bytes| *bytes < config.relocate_below_bytes)
+        .sum();
+    let bytes_min = match small_bytes > relocate_bytes_max {
+        true => BLOCK,
+        false => config.relocate_below_bytes,
+    };
+    logs.retain(|log| log.unflushed() >= bytes_min);
+    logs
 }
 
 /// Relocations (copies of small ranges to the head of the WAL) that are collected and then queued together. If each

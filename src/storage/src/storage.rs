@@ -30,7 +30,7 @@ use crate::segment::locks::SegmentLocks;
 use crate::segment_flush::{PreviousGenerations, WRITERS};
 use crate::wal::file::WalFile;
 use crate::wal::ring::URGENT_FROM_PERCENT;
-use crate::wal::{Wal, WalSeq, WalWait};
+use crate::wal::{AppendGroup, Wal, WalSeq, WalWait};
 
 /// Timeout for each step of a clean shutdown. Unfinished work is recovered from the WAL.
 const SHUTDOWN_STEP: Duration = Duration::from_millis(200);
@@ -117,11 +117,16 @@ impl StorageShard {
         let others =
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
         match self.pressure() {
-            WalPressure::Low if self.writers.waiters() == 0 => {
+            WalPressure::Low if !self.has_flush_waiters() => {
                 WriteStep::of(backlog_bytes + others, self.wal.left_for_appends())
             }
             WalPressure::Low | WalPressure::High | WalPressure::Stopping => WriteStep::URGENT,
         }
+    }
+
+    /// Returns whether a task is waiting for the flush permits.
+    pub(crate) fn has_flush_waiters(&self) -> bool {
+        self.writers.waiters() > 0
     }
 
     /// Acquires a permit to flush one log's segments, waiting for exclusive operations to finish.
@@ -388,6 +393,12 @@ impl Storage {
     #[must_use]
     pub fn has_capacity(&self) -> bool {
         !self.shared.wal.is_pending_full() || self.shared.is_full()
+    }
+
+    /// Keeps the following appends in one WAL batch, so that they share one write and one fsync. That batch may grow to
+    /// four times [`StorageConfig::wal_batch_bytes_max`]. The appends are not atomic.
+    pub fn group_appends(&self) -> AppendGroup {
+        self.shared.wal.group_appends()
     }
 
     /// Returns how many times [`Self::wait_for_capacity`] had to wait.

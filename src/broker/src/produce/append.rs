@@ -144,6 +144,7 @@ impl ShardAppend {
         if self.parts.len() > 1 && acks != Acks::None {
             delayed.reserve(self.count_owned_by(broker.shard));
         }
+        let _group = (self.parts.len() > 1).then(|| broker.storage.group_appends());
         for (index, part) in self.parts.iter_mut().enumerate() {
             let pending = match part {
                 ProducePartition::Open(pending) if pending.owner == broker.shard => pending,

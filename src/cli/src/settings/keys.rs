@@ -242,7 +242,7 @@ pub(crate) const KEYS: &[Key] = &[
         name: "wal-batch-size",
         shape: "SIZE",
         default: Some("512KiB"),
-        doc: "Maximum size of one WAL write, from 16KiB to 512KiB. A larger record batch is written on its own. Appends that arrive while writes are in flight are grouped into the next write.",
+        doc: "Maximum size of one WAL write, from 16KiB to 512KiB. A larger record batch is written on its own, and one request for many partitions may extend a write to four times this size. Appends that arrive while writes are in flight are grouped into the next write.",
     },
     Key {
         name: "wal-max-in-flight",

@@ -96,6 +96,7 @@ struct IdleFile {
 pub(crate) struct SegmentLocks {
     locked: RefCell<BTreeSet<Key>>,
     released: Notify,
+    waits: Cell<u64>,
     idle: RefCell<BTreeMap<Key, IdleFile>>,
     /// Number of `idle` files that are open.
     idle_open: Cell<usize>,
@@ -116,8 +117,14 @@ impl SegmentLocks {
             if self.locked.borrow_mut().insert(key) {
                 return SegmentLock { locks: self, key };
             }
+            self.waits.update(|waits| waits + 1);
             released.await;
         }
+    }
+
+    /// Returns how many times a task had to wait for a lock.
+    pub(crate) fn waits(&self) -> u64 {
+        self.waits.get()
     }
 
     /// Closes the files that were not used since the previous call.

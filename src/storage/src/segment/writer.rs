@@ -70,21 +70,7 @@ async fn write_segment(
         }
         other => other?,
     };
-    truncate_uncheckpointed(&file, &path, next.from).await?;
-    if !next.completes {
-        let ahead = (next.upto / PREALLOCATE_BYTES + 1) * PREALLOCATE_BYTES;
-        let step = ahead.min(next.segment_bytes_max).next_multiple_of(BLOCK);
-        // Preallocation is only an optimization; without it the file grows with each write.
-        let small = next.from == 0 && next.upto < PREALLOCATE_BYTES / 16;
-        let due = next.from == 0 || next.from / PREALLOCATE_BYTES != next.upto / PREALLOCATE_BYTES;
-        let more = step.saturating_sub(next.upto);
-        // On tmpfs it would only use up memory.
-        let is_on_disk = shared.config.in_memory_bytes.is_none();
-        if due && !small && is_on_disk && shared.disk_budget.try_take_optional(more) {
-            drop(file.preallocate(step).await);
-        }
-    }
-    if !write_steps(shared, log, next, &file, &path).await? {
+    if !write_range(shared, log, next, &file, &path).await? {
         file.close().await;
         return Ok(0);
     }
@@ -107,6 +93,32 @@ async fn write_segment(
     }
     log.complete_flush(next);
     Ok(next.upto - next.from)
+}
+
+/// Writes the range to its open segment file, without the final fsync. Returns `false` if the log was trimmed or dropped
+/// concurrently.
+pub(crate) async fn write_range(
+    shared: &StorageShard,
+    log: &Log,
+    next: &FlushRange,
+    file: &File,
+    path: &Path,
+) -> Result<bool, StorageError> {
+    truncate_uncheckpointed(file, path, next.from).await?;
+    if !next.completes {
+        let ahead = (next.upto / PREALLOCATE_BYTES + 1) * PREALLOCATE_BYTES;
+        let step = ahead.min(next.segment_bytes_max).next_multiple_of(BLOCK);
+        // Preallocation is only an optimization; without it the file grows with each write.
+        let small = next.from == 0 && next.upto < PREALLOCATE_BYTES / 16;
+        let due = next.from == 0 || next.from / PREALLOCATE_BYTES != next.upto / PREALLOCATE_BYTES;
+        let more = step.saturating_sub(next.upto);
+        // On tmpfs it would only use up memory.
+        let is_on_disk = shared.config.in_memory_bytes.is_none();
+        if due && !small && is_on_disk && shared.disk_budget.try_take_optional(more) {
+            drop(file.preallocate(step).await);
+        }
+    }
+    write_steps(shared, log, next, file, path).await
 }
 
 /// Writes the range in paced steps. Returns `false` if the log was trimmed or dropped concurrently.
@@ -298,6 +310,22 @@ pub(crate) async fn open(
     path: &Path,
     fresh: bool,
 ) -> Result<File, StorageError> {
+    let file = open_unsynced(shared, path, fresh).await?;
+    if fresh && !mutant::is(Mutant::SegmentDirectoryNotSynced) {
+        // Sync the directories even if the file already existed, because the process that created it may have been
+        // killed before syncing them.
+        let parent = path.parent().expect("file is in a partition directory");
+        sync_upwards(parent, &shared.config.data_dir).await?;
+    }
+    Ok(file)
+}
+
+/// Like [`open`], but leaves it to the caller to sync the directories of a `fresh` file.
+pub(crate) async fn open_unsynced(
+    shared: &StorageShard,
+    path: &Path,
+    fresh: bool,
+) -> Result<File, StorageError> {
     let parent = path.parent().expect("file is in a partition directory");
     let file = match File::open(path, OpenOptions::WRITE).await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && fresh => {
@@ -310,11 +338,6 @@ pub(crate) async fn open(
     };
     let file = file.map_err(StorageError::io("cannot open", path))?;
     lock(shared, &file, path).await?;
-    if fresh && !mutant::is(Mutant::SegmentDirectoryNotSynced) {
-        // Sync the directories even if the file already existed, because the process that created it may have been
-        // killed before syncing them.
-        sync_upwards(parent, &shared.config.data_dir).await?;
-    }
     Ok(file)
 }
 

@@ -8,6 +8,7 @@
 //! [`flusher`] decides to, [`writer`] writes and fsyncs it, and [`progress`] advances the written and durable
 //! positions.
 
+mod append_group;
 pub(crate) mod batch;
 mod cache;
 pub(crate) mod end_marker;
@@ -38,6 +39,8 @@ use tailwater_shards::poll_began;
 use tailwater_shards::sync::Notify;
 use uuid::Uuid;
 
+pub use self::append_group::AppendGroup;
+use self::append_group::{GROUP_SIZE_FACTOR, GroupPosition};
 use self::cache::TailCache;
 use self::end_marker::EndMarkerFile;
 use self::file::{Fill, WalFile, WalName};
@@ -81,6 +84,7 @@ pub(crate) struct Wal {
     dir: PathBuf,
     pub(crate) limits: WalLimits,
     write_queue: RefCell<WriteQueue>,
+    group_position: Cell<GroupPosition>,
     progress: RefCell<Progress>,
     times: BatchTimeHistory,
     ring: RefCell<Ring>,
@@ -149,6 +153,8 @@ struct PlacementState {
 /// The configured limits, adjusted to fit each other and the WAL file size.
 pub(crate) struct WalLimits {
     pub(crate) wal_batch_bytes_max: usize,
+    /// Maximum size to which an [`AppendGroup`] extends a WAL batch.
+    group_bytes_max: usize,
     wal_in_flight_max: usize,
     pub(crate) pending_bytes_max: usize,
     /// Maximum size of an entry's body.
@@ -160,8 +166,13 @@ pub(crate) struct WalLimits {
 impl WalLimits {
     fn of(config: &StorageConfig) -> Self {
         let body_bytes_max = config.wal_body_bytes_max();
+        let wal_batch_bytes_max = config.wal_batch_bytes_max.min(body_bytes_max);
         Self {
-            wal_batch_bytes_max: config.wal_batch_bytes_max.min(body_bytes_max),
+            wal_batch_bytes_max,
+            // A larger batch would be allowed to use the ring's reserves.
+            group_bytes_max: (GROUP_SIZE_FACTOR * wal_batch_bytes_max)
+                .min(body_bytes_max / file::usize_of(ring::RESERVE_DIVISOR))
+                .max(wal_batch_bytes_max),
             wal_in_flight_max: config.wal_in_flight_max.max(1),
             // The write queue must fit in the WAL space that is reserved for writing it out before a checkpoint.
             pending_bytes_max: config
@@ -217,6 +228,7 @@ impl Wal {
             dir,
             limits: WalLimits::of(config),
             write_queue: RefCell::default(),
+            group_position: Cell::default(),
             progress: RefCell::new(Progress::from_lsn(start.durable_lsn)),
             times: BatchTimeHistory::default(),
             ring: RefCell::new(ring),
@@ -260,7 +272,7 @@ impl Wal {
         let seq = self
             .write_queue
             .borrow_mut()
-            .push(item, need, self.limits.wal_batch_bytes_max);
+            .push(item, need, self.next_batch_limit());
         let cached = mutant::mutate(Mutant::CachedNeverFlushed, cached, |_| None);
         if let Some(delay) = cached.filter(|delay| !delay.is_zero()) {
             let due = poll_began() + delay;
@@ -538,7 +550,8 @@ impl Wal {
     /// Returns the maximum tail cache memory used by unwritten batches. The last batch may be as large as a WAL file.
     pub(crate) fn unwritten_bytes_max(&self) -> usize {
         let last = file::usize_of(self.ring.borrow().file_bytes);
-        cache::cost_max(self.ahead_bytes_max()) + cache::cost_of_one(last)
+        let last = cache::cost_of_one(last).max(cache::cost_max(self.limits.group_bytes_max));
+        cache::cost_max(self.ahead_bytes_max()) + last
     }
 
     pub(crate) fn is_staged(&self) -> bool {

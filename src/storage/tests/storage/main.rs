@@ -25,6 +25,7 @@ mod full_disk;
 mod group_commit;
 mod harness;
 mod lifetimes;
+mod many_partitions;
 mod memory;
 mod metadata;
 mod mutants;

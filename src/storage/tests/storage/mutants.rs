@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
-const BUGS: [Mutant; 46] = [
+const BUGS: [Mutant; 47] = [
     Mutant::BypassNotSynced,
     Mutant::CheckpointOvertakesBypass,
     Mutant::MarkOvertakesBypass,
@@ -42,6 +42,7 @@ const BUGS: [Mutant; 46] = [
     Mutant::WrongOwnerAfterReshard,
     Mutant::SegmentDirectoryNotSynced,
     Mutant::SegmentNotSynced,
+    Mutant::GroupFlushNotSynced,
     Mutant::PartialExtentInSegment,
     Mutant::RecordLostAtRoll,
     Mutant::ReadStuckAtRoll,
@@ -106,6 +107,7 @@ fn failure(bug: Mutant, seed: u64) -> Option<String> {
             bypass::check_log_start_does_not_outlive_its_records(seed);
         }
         _ if bug == Mutant::ReturningReplicaReusesTimeline => returning_replicas::history(seed),
+        _ if bug == Mutant::GroupFlushNotSynced => crate::many_partitions::history(seed),
         _ if bug == Mutant::LossMarkNotSet => {
             cluster_node::check_loss_mark_survives_crash(seed, cluster_node::CUTS[0]);
         }

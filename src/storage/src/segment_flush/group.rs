@@ -1,0 +1,150 @@
+//! Group flush: writes the segments of many logs and then syncs them together, because an fsync for each would cost
+//! more than its small write. See docs/decisions/many-partitions.md.
+//!
+//! It only takes work off the ordinary segment flush, which handles every log that is skipped here.
+//!
+//! Invariant: no range counts as flushed before the files and new directory entries of its whole group are durable.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{File, IoClass, OpenOptions, dir};
+
+use super::{WRITERS, ignore_offline};
+use crate::error::StorageError;
+use crate::log::{FlushRange, Log};
+use crate::segment::locks::SegmentLock;
+use crate::segment::log_path;
+use crate::segment::writer::{open_unsynced, write_range};
+use crate::storage::StorageShard;
+
+/// Fewer logs than this are flushed separately, which opens each file only once.
+const GROUP_LOGS_MIN: usize = 16;
+
+/// Maximum number of logs in a group. It bounds the group's memory and the duration of its sync.
+const GROUP_LOGS_MAX: usize = 1024;
+
+/// Number of files from which a group syncs the whole file system, which also writes other processes' data.
+const SYNCFS_FILES_MIN: usize = 64;
+
+/// A range that is written to its segment file but not synced.
+struct UnsyncedRange<'a> {
+    log: &'a Log,
+    range: FlushRange,
+    path: PathBuf,
+    _lock: SegmentLock<'a>,
+}
+
+/// Flushes the durable whole blocks of the logs' open segments, if there are enough logs to form a group.
+pub(super) async fn flush_in_groups(
+    shared: &StorageShard,
+    mut logs: &[&Log],
+) -> Result<(), StorageError> {
+    while logs.len() >= GROUP_LOGS_MIN && !shared.stopping.get() {
+        let handled = flush_group(shared, logs).await?;
+        logs = &logs[handled..];
+    }
+    Ok(())
+}
+
+/// Flushes the first logs as one group, and returns how many. If some writes fail, completes the others before it returns
+/// the first error.
+async fn flush_group(shared: &StorageShard, logs: &[&Log]) -> Result<usize, StorageError> {
+    let _permit = shared.writer().await;
+    let lock_waits = shared.segment_locks.waits();
+    // Truncations and deletions wait for the permit, and appends that bypass the WAL for a segment lock.
+    let is_awaited = || {
+        shared.stopping.get()
+            || shared.has_flush_waiters()
+            || shared.segment_locks.waits() > lock_waits
+    };
+    let group = logs.iter().take(GROUP_LOGS_MAX).enumerate();
+    let mut writes = stream::iter(group.take_while(|(index, _)| *index == 0 || !is_awaited()))
+        .map(|(_, log)| write(shared, log))
+        .buffer_unordered(WRITERS);
+    let (mut handled, mut written, mut result) = (0, Vec::new(), Ok(()));
+    while let Some(next) = writes.next().await {
+        handled += 1;
+        match ignore_offline(next) {
+            Ok(range) => written.extend(range),
+            Err(error) => result = result.and(Err(error)),
+        }
+    }
+    if !mutant::is(Mutant::GroupFlushNotSynced) {
+        sync(&shared.config.data_dir, &written).await?;
+    }
+    for UnsyncedRange { log, range, .. } in &written {
+        log.complete_flush(range);
+    }
+    result.map(|()| handled)
+}
+
+/// Writes a log's next range. Skips a closed segment, which needs index files too, a segment whose file is missing, and
+/// a log that is bypassing the WAL, whose appends would have to wait for the group.
+async fn write<'a>(
+    shared: &'a StorageShard,
+    log: &'a Log,
+) -> Result<Option<UnsyncedRange<'a>>, StorageError> {
+    let next_range = || {
+        log.next_flush()
+            .filter(|range| !range.completes && !log.is_bypassing_wal())
+    };
+    let Some(name) = next_range().map(|range| range.name) else {
+        return Ok(None);
+    };
+    let mut lock = shared.segment_locks.lock(log, name).await;
+    lock.close_idle().await;
+    let Some(range) = next_range().filter(|range| range.name == name) else {
+        return Ok(None);
+    };
+    let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
+    let file = match open_unsynced(shared, &path, range.from == 0).await {
+        Err(error) if error.is_not_found() => return Ok(None),
+        other => other?,
+    };
+    let is_written = write_range(shared, log, &range, &file, &path).await?;
+    file.close().await;
+    Ok(is_written.then_some(UnsyncedRange {
+        log,
+        range,
+        path,
+        _lock: lock,
+    }))
+}
+
+/// Makes the ranges durable, and the directories of new files up to `data_dir`.
+async fn sync(data_dir: &Path, written: &[UnsyncedRange<'_>]) -> Result<(), StorageError> {
+    let files: Vec<PathBuf> = written.iter().map(|next| next.path.clone()).collect();
+    if files.len() >= SYNCFS_FILES_MIN {
+        let synced = dir::try_sync_file_system(IoClass::SegmentFlush, &files).await;
+        if synced.map_err(StorageError::unsynced(data_dir))? {
+            return Ok(());
+        }
+    }
+    stream::iter(files.iter().map(Ok))
+        .try_for_each_concurrent(WRITERS, |path| sync_file(path))
+        .await?;
+    let directories: BTreeSet<&Path> = written
+        .iter()
+        .filter(|next| next.range.from == 0)
+        .flat_map(|next| next.path.ancestors().skip(1))
+        .filter(|path| path.starts_with(data_dir))
+        .collect();
+    for path in directories {
+        let synced = dir::sync(path).await;
+        synced.map_err(StorageError::unsynced(path))?;
+    }
+    Ok(())
+}
+
+/// Reopens and fsyncs a file. Keeping a whole group open would take too many file descriptors, and direct writes have
+/// already reported their errors.
+async fn sync_file(path: &Path) -> Result<(), StorageError> {
+    let file = File::open(path, OpenOptions::WRITE).await;
+    let file = file.map_err(StorageError::io("cannot open", path))?;
+    let synced = file.sync(IoClass::SegmentFlush).await;
+    file.close().await;
+    synced.map_err(StorageError::unsynced(path))
+}

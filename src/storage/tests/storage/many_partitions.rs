@@ -1,0 +1,143 @@
+//! A request with one batch for each of many partitions costs about one sync, including its share of segment flushes.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use tailwater_shards::sim::{CutKind, CutMoment, ProcessExit, Simulation};
+use tailwater_shards::{IoClass, io_stats};
+use tailwater_storage::{Durability, Log, StorageConfig};
+
+use crate::checks::read_all;
+use crate::harness::small;
+use crate::single_shard::{Started, append, boot, both, one, solo, until_files_are_ready};
+
+/// Returns a configuration in which one request is larger than a WAL batch, and no log alone triggers a segment flush.
+fn config(wal_file_bytes: u64) -> StorageConfig {
+    StorageConfig {
+        wal_bytes: 8 * wal_file_bytes,
+        wal_first_file_bytes: wal_file_bytes,
+        wal_file_bytes,
+        pending_bytes_max: 1 << 20,
+        memory_bytes: 8 << 20,
+        segment_flush_bytes: 1 << 20,
+        end_marker_interval_ms: 1_000,
+        ..small()
+    }
+}
+
+fn open_logs(started: &Started, partitions: i32) -> Vec<Log> {
+    (0..partitions).map(|index| started.log(index)).collect()
+}
+
+/// Appends a record to every log as one group, and waits until all are durable. `bytes` maps a log's index to the size.
+async fn request(started: &Started, logs: &[Log], bytes: impl Fn(usize) -> usize) {
+    started.storage.wait_for_capacity().await;
+    let group = started.storage.group_appends();
+    for (index, log) in logs.iter().enumerate() {
+        append(log, one(bytes(index), 0), Durability::Durable).unwrap();
+    }
+    drop(group);
+    for log in logs {
+        log.wait_durable(log.log_end_offset().0).await.unwrap();
+    }
+}
+
+#[test]
+fn group_extends_wal_batch_up_to_limit() {
+    solo(
+        &mut Simulation::new(1),
+        &config(2 << 20),
+        |started| async move {
+            let logs = open_logs(&started, 100);
+            until_files_are_ready().await;
+            // The limit is 32 KiB, or 128 KiB for a group. Each round has 117 KiB with its headers.
+            for (grouped_rounds, wal_batches) in [([true, false], 1 + 4), ([true, true], 2)] {
+                let before = io_stats().class(IoClass::Wal).writes;
+                for is_grouped in grouped_rounds {
+                    let _group = is_grouped.then(|| started.storage.group_appends());
+                    for log in &logs {
+                        append(log, one(1024, 0), Durability::Durable).unwrap();
+                    }
+                }
+                started.storage.sync().await.unwrap();
+                assert_eq!(io_stats().class(IoClass::Wal).writes - before, wal_batches);
+            }
+            let before = io_stats().class(IoClass::Wal).writes;
+            request(&started, &logs, |_| 2048).await;
+            assert_eq!(io_stats().class(IoClass::Wal).writes - before, 2);
+        },
+    );
+}
+
+#[test]
+fn request_for_many_partitions_costs_about_one_sync() {
+    const REQUESTS: u64 = 80;
+    // Between two flushes, each log receives more than the first limit for relocation and less than the second.
+    for relocate_below_bytes in [8 << 10, 64 << 10] {
+        let config = StorageConfig {
+            relocate_below_bytes,
+            ..config(1 << 20)
+        };
+        solo(&mut Simulation::new(2), &config, |started| async move {
+            let logs = open_logs(&started, 100);
+            until_files_are_ready().await;
+            let before = io_stats();
+            for _ in 0..REQUESTS {
+                request(&started, &logs, |_| 1024).await;
+            }
+            let after = io_stats();
+            let syncs = |class| after.class(class).syncs - before.class(class).syncs;
+            let (wal, segments) = (syncs(IoClass::Wal), syncs(IoClass::SegmentFlush));
+            assert!(wal <= REQUESTS + REQUESTS / 10, "{wal} WAL syncs");
+            // Every log is flushed about three times. A few that are out of step with the others are synced separately.
+            assert!((1..100).contains(&segments), "{segments} segment syncs");
+            let all = after.total().syncs - before.total().syncs;
+            assert!(all < 2 * REQUESTS, "{all} syncs");
+        });
+    }
+}
+
+#[test]
+fn group_flush_loses_nothing_in_crashes() {
+    [0, 3, 5, 6].into_iter().for_each(history);
+}
+
+/// Crashes twice while requests are running, and checks that every log has all acknowledged records.
+pub fn history(seed: u64) {
+    // The larger group syncs the file system, and the smaller one each file.
+    let (partitions, bytes) = [(70, 600), (20, 2500)][usize::from(seed % 2 == 1)];
+    let config = StorageConfig {
+        wal_batch_bytes_max: 16 << 10,
+        bypass_bytes_min: 16 << 10,
+        ..config(256 << 10)
+    };
+    let mut sim = Simulation::new(seed);
+    let acknowledged = Rc::new(Cell::new(0));
+    let first = [CutKind::Kill, CutKind::PowerCut][usize::from(seed % 4 < 2)];
+    for (kind, spread) in [(first, 137), (CutKind::PowerCut, 211)] {
+        sim.cut_at_io(200 + (seed + 1) * spread % 900, CutMoment::Completed, kind);
+        let acknowledged = Rc::clone(&acknowledged);
+        let (process, _) = boot(&mut sim, &config, both(), move |started| async move {
+            assert!(started.report.corruption.is_empty(), "{:?}", started.report);
+            let logs = open_logs(&started, partitions);
+            for number in 0..10_000 {
+                // For some seeds, appends that bypass the WAL compete with the group for its segments.
+                let large = (seed % 8 >= 4).then_some(number * 7 % logs.len());
+                let size = |index| if Some(index) == large { 20_000 } else { bytes };
+                request(&started, &logs, size).await;
+                acknowledged.set(acknowledged.get() + 1);
+            }
+        });
+        let exit = sim.run_until_ended(process);
+        assert!(
+            matches!(exit, ProcessExit::Killed | ProcessExit::PowerCut),
+            "{exit:?}"
+        );
+    }
+    solo(&mut sim, &config, move |started| async move {
+        assert!(started.report.corruption.is_empty(), "{:?}", started.report);
+        for log in open_logs(&started, partitions) {
+            assert!(read_all(&log).await.len() >= acknowledged.get());
+        }
+    });
+}
