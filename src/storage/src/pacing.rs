@@ -17,6 +17,9 @@ const STEP_BYTES: u64 = 32 << 10;
 /// Maximum size of a step.
 const STEP_BYTES_MAX: u64 = 1 << 20;
 
+/// Maximum size of a [merged](WriteStep::merged) step. It is moderate, because other shards use the same device.
+const MERGED_STEP_BYTES: u64 = 128 << 10;
+
 /// Longest pause after a step, during which the WAL has the device to itself.
 const PAUSE_MAX: Duration = Duration::from_millis(1);
 const PAUSE_MIN: Duration = Duration::from_micros(250);
@@ -71,6 +74,16 @@ impl WriteStep {
         }
     }
 
+    /// Merges several steps of a range of `range_bytes` into one, at the same rate. This saves CPU time when small steps
+    /// would not shorten any acknowledgement.
+    pub(crate) fn merged(self, range_bytes: u64) -> Self {
+        let steps = (range_bytes.min(MERGED_STEP_BYTES) / self.bytes).max(1);
+        Self {
+            bytes: self.bytes * steps,
+            pause: self.pause * u32::try_from(steps).expect("factor is small"),
+        }
+    }
+
     /// Sleeps for the pause that follows the write.
     pub(crate) async fn pause(self) {
         if !self.pause.is_zero() {
@@ -84,6 +97,15 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn merged_step_keeps_rate_and_fits_range() {
+        let slowest = WriteStep::of(0, 9 * MIB);
+        let merged = slowest.merged(MIB);
+        assert_eq!((merged.bytes, merged.pause), (128 << 10, 4 * PAUSE_MAX));
+        assert_eq!(slowest.merged(40 << 10), slowest);
+        assert_eq!(WriteStep::URGENT.merged(9 * MIB), WriteStep::URGENT);
+    }
 
     #[test]
     fn pacing_scales_with_backlog() {

@@ -118,7 +118,11 @@ impl StorageShard {
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
         match self.pressure() {
             WalPressure::Low if !self.has_flush_waiters() => {
-                WriteStep::of(backlog_bytes + others, self.wal.left_for_appends())
+                let step = WriteStep::of(backlog_bytes + others, self.wal.left_for_appends());
+                match self.wal.is_write_cached_only() {
+                    true => step.merged(backlog_bytes),
+                    false => step,
+                }
             }
             WalPressure::Low | WalPressure::High | WalPressure::Stopping => WriteStep::URGENT,
         }

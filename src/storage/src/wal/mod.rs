@@ -273,6 +273,9 @@ impl Wal {
             .write_queue
             .borrow_mut()
             .push(item, need, self.next_batch_limit());
+        if !need.cached {
+            self.writes.has_new_uncached.set(true);
+        }
         let cached = mutant::mutate(Mutant::CachedNeverFlushed, cached, |_| None);
         if let Some(delay) = cached.filter(|delay| !delay.is_zero()) {
             let due = poll_began() + delay;

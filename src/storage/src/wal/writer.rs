@@ -26,11 +26,14 @@ use super::ring::{FREE_FROM_PERCENT, Placement};
 use super::{Wal, WalSeq};
 
 /// Linger time of a WAL batch that is already in the staging buffer and that no caller needs on disk yet. The wait lets
-/// later batches share its disk write.
-const LINGER: Duration = Duration::from_millis(1);
+/// later batches share its disk write, which costs as much CPU time as several requests.
+const LINGER: Duration = Duration::from_millis(5);
 
 /// Maximum number of lingering batches, because each takes whole blocks of the WAL.
 const LINGERING_MAX: usize = 32;
+
+/// Time without other appends after which a shard counts as serving only write-cached topics.
+const WRITE_CACHED_ONLY_AFTER: Duration = Duration::from_secs(1);
 
 /// WAL batches that are built but not yet written and fsynced.
 pub(super) struct InFlightWrites {
@@ -45,6 +48,10 @@ pub(super) struct InFlightWrites {
     lingers: Cell<bool>,
     /// Deadline for fsyncing the oldest write-cached data.
     pub(super) cached_due: Cell<Option<Instant>>,
+    /// Whether an item that is not write-cached was queued after `uncached_seen`. A flag spares appends a clock read.
+    pub(super) has_new_uncached: Cell<bool>,
+    /// When `has_new_uncached` was last found set.
+    uncached_seen: Cell<Option<Instant>>,
 }
 
 impl InFlightWrites {
@@ -57,6 +64,8 @@ impl InFlightWrites {
             spares: RefCell::default(),
             lingers: Cell::new(false),
             cached_due: Cell::new(None),
+            has_new_uncached: Cell::new(false),
+            uncached_seen: Cell::new(None),
         }
     }
 }
@@ -228,6 +237,19 @@ impl Wal {
             self.sync_if_wanted(ids).await;
         }
         self.writes.group_commit_delay.on_write_completed(began);
+    }
+
+    /// Returns whether the shard is appending, but only write-cached records that are acknowledged from the staging
+    /// buffer. None of its acknowledgements then waits for the disk.
+    pub(crate) fn is_write_cached_only(&self) -> bool {
+        let writes = &self.writes;
+        if writes.has_new_uncached.take() {
+            writes.uncached_seen.set(Some(now()));
+        }
+        let is_old = |seen: Instant| now() - seen >= WRITE_CACHED_ONLY_AFTER;
+        self.is_staged()
+            && writes.cached_due.get().is_some()
+            && writes.uncached_seen.get().is_none_or(is_old)
     }
 
     /// Copies built batches to the staging buffer, if a caller only needs them to survive a process crash.

@@ -138,11 +138,49 @@ fn lingering_batches_are_coalesced_into_one_write() {
         }
         let elapsed_ms = (now() - start).as_millis() as u64;
         let writes = io_stats().class(IoClass::Wal).writes - before;
+        // A write is due after 5 ms or 32 batches.
         assert!(
-            writes <= elapsed_ms + 2,
+            writes <= elapsed_ms / 5 + 200 / 32 + 2,
             "{writes} writes in {elapsed_ms} ms"
         );
     });
+}
+
+/// Appends 4 MB of write-cached records over about 0.2 s, and returns the mean size of the segment writes.
+fn mean_segment_write_bytes(has_durable_appends: bool) -> u64 {
+    let config = StorageConfig {
+        staging_dir: Some(PathBuf::from("/memory")),
+        wal_file_bytes: 8 << 20,
+        disk_reserve_bytes: 0,
+        ..StorageConfig::new(crate::harness::DATA)
+    };
+    solo(
+        &mut Simulation::new(5),
+        &config,
+        move |started| async move {
+            let (cached, durable) = (started.log(0), started.log(1));
+            for number in 0..250 {
+                if has_durable_appends && number % 50 == 0 {
+                    append(&durable, one(100, 0), Durability::Durable).unwrap();
+                }
+                let appended = append(&cached, one(16_000, 0), Durability::Cached).unwrap();
+                cached.wait_written(appended.end_offset()).await.unwrap();
+                sleep(Duration::from_micros(800)).await;
+            }
+            let flushed = io_stats().class(IoClass::SegmentFlush);
+            flushed.bytes_written / flushed.writes
+        },
+    )
+}
+
+#[test]
+fn segment_writes_are_larger_while_no_append_waits_for_disk() {
+    let (cached_only, mixed) = (
+        mean_segment_write_bytes(false),
+        mean_segment_write_bytes(true),
+    );
+    assert!(cached_only > 96 << 10, "{cached_only} bytes");
+    assert!(mixed <= 32 << 10, "{mixed} bytes");
 }
 
 #[test]
