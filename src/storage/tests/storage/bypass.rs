@@ -62,8 +62,10 @@ fn announced_run_of_small_batches_is_written_once() {
             move |started| async move {
                 let log = started.log(0);
                 log.expect_appends(announced_bytes);
-                let last = (0..20).map(|_| put(&log, 1000)).last().unwrap();
-                log.wait_durable(last.end_offset()).await.unwrap();
+                for _ in 0..20 {
+                    put(&log, 1000);
+                }
+                log.wait_durable(20).await.unwrap();
                 io_stats().class(IoClass::Bypass).writes
             },
         )
@@ -118,8 +120,9 @@ fn queued_appends_count_against_the_pending_limit() {
     solo(&mut sim, &small(), |started| async move {
         let (log, storage) = (started.log(0), &started.storage);
         put(&log, LARGE);
-        let accepted = (0..1000).take_while(|_| storage.has_capacity());
-        assert!((1..20).contains(&accepted.map(|_| put(&log, 1000)).count()));
+        while storage.has_capacity() {
+            assert!(put(&log, 1000).end_offset() < 20);
+        }
         assert!(timeout(SECOND, storage.wait_for_capacity()).await.is_err());
         storage.wait_for_capacity().await;
     });
