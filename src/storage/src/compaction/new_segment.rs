@@ -28,6 +28,7 @@ pub(super) struct NewSegment<'a> {
     path: PathBuf,
     /// Created on the first write, so that a segment with no retained batches has no file.
     file: Option<File>,
+    /// The start of the next write, less than [`PIECE_BYTES`].
     pending: Vec<u8>,
     written: u64,
     len: u64,
@@ -69,16 +70,19 @@ impl<'a> NewSegment<'a> {
         };
         *bound = header.max_timestamp.max(*bound);
         self.len += batch.len() as u64;
-        self.pending.extend_from_slice(batch);
-        while self.pending.len() >= PIECE_BYTES {
-            self.write(PIECE_BYTES).await?;
+        let mut rest = batch;
+        while let Some((piece, after)) = rest.split_at_checked(PIECE_BYTES - self.pending.len()) {
+            self.pending.extend_from_slice(piece);
+            self.write().await?;
             self.shared.next_step(0).pause().await;
+            rest = after;
         }
+        self.pending.extend_from_slice(rest);
         Ok(())
     }
 
-    /// Writes the first `len` pending bytes, padded to a whole block.
-    async fn write(&mut self, len: usize) -> Result<(), CleanerError> {
+    /// Writes the pending bytes, padded to a whole block.
+    async fn write(&mut self) -> Result<(), CleanerError> {
         // Dropping a log waits for this permit, and the check below ensures that no file is created once the log is
         // dropped.
         let _step = self.shared.cleaner.writing.acquire(1).await;
@@ -96,13 +100,13 @@ impl<'a> NewSegment<'a> {
                 self.file.insert(file).clone()
             }
         };
-        let mut buf = DmaBuf::zeroed(blocks(len));
-        buf[..len].copy_from_slice(&self.pending[..len]);
-        self.index.note_chunk(&self.pending[..len]);
+        let len = self.pending.len();
+        let buf = DmaBuf::gathered(blocks(len), 0, [self.pending.as_slice()]);
+        self.index.note_chunk(&self.pending);
         file.write(IoClass::Maintenance, self.written, &buf.freeze())
             .await
             .map_err(StorageError::io("cannot write", &self.path))?;
-        self.pending.drain(..len);
+        self.pending.clear();
         self.written += len as u64;
         Ok(())
     }
@@ -116,7 +120,7 @@ impl<'a> NewSegment<'a> {
             return Ok(None);
         }
         if !self.pending.is_empty() {
-            self.write(self.pending.len()).await?;
+            self.write().await?;
         }
         let _step = self.shared.cleaner.writing.acquire(1).await;
         if self.log.is_dropped() {
