@@ -10,6 +10,7 @@ use tailwater_shards::now;
 use tailwater_storage::{Durability, StorageError};
 
 use crate::producer_state::SequenceCheck;
+use crate::replica_context::LARGE_BATCH_BYTES;
 use crate::{
     ActiveProducer, Partition, PartitionError, ProducerError, TxnVerification, VerificationGuard,
 };
@@ -221,6 +222,11 @@ impl Partition {
         let bytes = batch.len();
         let appended = self.log().append(batch, header, durability, now_ms)?;
         self.record_append(appended.end_offset(), bytes);
+        if bytes >= LARGE_BATCH_BYTES
+            && let Some(replica) = self.replica()
+        {
+            replica.context.record_large_batch(bytes);
+        }
         if header.attributes.is_transactional() {
             self.transactional_end.set(appended.end_offset());
         }

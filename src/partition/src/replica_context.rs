@@ -19,6 +19,13 @@ const TIMER_SLEEP_MAX: Duration = Duration::from_secs(1);
 /// The lateness of the ISR timer from which the shard counts as having been paused.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 
+/// The batch size from which followers get more time than `replica.stall.time.max.ms`.
+pub(crate) const LARGE_BATCH_BYTES: usize = 2 << 20;
+/// That extra time per MiB of the batch. It lets a follower receive and store 50 MiB per second.
+const TRANSFER_TIME_PER_MIB: Duration = Duration::from_millis(20);
+/// How long after the batch's append the extra time applies.
+const LARGE_BATCH_HISTORY: Duration = Duration::from_secs(30);
+
 /// Partitions that wait for one task. Each is listed once, so the number of partitions bounds the queue.
 #[derive(Default)]
 pub struct PartitionQueue {
@@ -67,6 +74,8 @@ pub struct ReplicaContext {
     timer_due: Cell<Option<Instant>>,
     /// The total time for which the shard was found to be paused.
     paused: Cell<Duration>,
+    /// The transfer time of the largest recent batch, and when it expires, by [`Self::clock`].
+    large_batch: Cell<(Duration, Duration)>,
 }
 
 impl ReplicaContext {
@@ -85,6 +94,7 @@ impl ReplicaContext {
             earlier_check: Notify::new(),
             timer_due: Cell::new(None),
             paused: Cell::default(),
+            large_batch: Cell::default(),
         })
     }
 
@@ -187,12 +197,32 @@ impl ReplicaContext {
         condition(broker).then_some(broker.epoch)
     }
 
+    /// Records that a leader has appended a batch of at least [`LARGE_BATCH_BYTES`]. Followers may receive it one after
+    /// the other, and it delays all partitions that share their fetches, so the extra time applies to the whole shard.
+    pub(crate) fn record_large_batch(&self, bytes: usize) {
+        let time = TRANSFER_TIME_PER_MIB * u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
+        if time >= self.large_batch_time() {
+            self.large_batch
+                .set((time, self.clock() + LARGE_BATCH_HISTORY));
+        }
+    }
+
+    fn large_batch_time(&self) -> Duration {
+        let (time, expires_at) = self.large_batch.get();
+        match !time.is_zero() && self.clock() < expires_at {
+            true => time,
+            false => Duration::ZERO,
+        }
+    }
+
     pub(crate) fn timeouts(&self) -> IsrTimeouts {
         let image = self.image.borrow();
         let settings = image.settings();
         IsrTimeouts {
             lag_max: settings.replica_lag_max,
-            stall_max: Some(settings.replica_stall_max).filter(|max| !max.is_zero()),
+            stall_max: Some(settings.replica_stall_max)
+                .filter(|max| !max.is_zero())
+                .map(|max| max + self.large_batch_time()),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tailwater_metadata::{ControllerResponse, MetadataError, error_code as code};
+use tailwater_metadata::{ControllerResponse, MetadataError, MetadataRecord, error_code as code};
 use tailwater_partition::{FollowerFetch, PartitionError};
 use tailwater_shards::mutant::Mutant;
 use tailwater_shards::sim::work_for;
@@ -130,6 +130,39 @@ fn stalled_follower_is_removed_fast_and_readmitted_after_keeping_up() {
         assert_eq!(node.take_proposals(), [[1, 2, 3]]);
         has_waited
     });
+}
+
+#[test]
+fn follower_gets_time_to_transfer_a_large_batch_before_fast_removal() {
+    let mut node = settled_leader();
+    let overrides = [
+        ("min.insync.replicas", "2"),
+        ("max.message.bytes", "20000000"),
+    ];
+    node.publish(MetadataRecord::SetTopicOverrides {
+        id: TOPIC_ID,
+        overrides: overrides
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .into(),
+    });
+    let large = batch(&[&"x".repeat(10 << 20)]);
+    node.machine.produce(0, "t", 0, 1, large).unwrap();
+    node.run_for(2 * SECOND);
+    node.fetch(&[2], 1);
+    // The limit is 100 ms, plus 20 ms for each MiB.
+    node.run_for(Duration::from_millis(200));
+    assert!(node.take_proposals().is_empty());
+    node.fetch(&[3], 1);
+
+    node.run_for(30 * SECOND);
+    let _produce = node.begin_produce(-1);
+    node.fetch(&[2], 2);
+    node.run_for(Duration::from_millis(100));
+    assert_eq!(
+        node.take_proposals(),
+        [[1, 2]],
+        "the extra time has expired"
+    );
 }
 
 #[test]

@@ -25,7 +25,7 @@ use follower_progress::{FollowerProgress, JOIN_WAIT_MAX, Membership};
 pub(crate) struct IsrTimeouts {
     /// `replica.lag.time.max.ms`.
     pub(crate) lag_max: Duration,
-    /// `replica.stall.time.max.ms`; `None` disables fast removal.
+    /// `replica.stall.time.max.ms`, plus the time to transfer a recent large batch; `None` disables fast removal.
     pub(crate) stall_max: Option<Duration>,
 }
 
