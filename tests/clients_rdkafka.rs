@@ -435,6 +435,36 @@ fn a_write_cached_topic_survives_a_kill() {
 }
 
 #[test]
+fn a_batch_of_100_mb_survives_a_kill_with_the_default_wal_size() {
+    const LIMIT: &str = "100000000";
+    let dir = scratch();
+    let options = Options::new(dir.path())
+        .flag("--wal-size", "256MiB")
+        .set("message.max.bytes", LIMIT);
+    let broker = options.start();
+    let address = broker.bootstrap();
+    Admin::new(&address).create("t", 1, &[]);
+    let mut records = Record::series(3);
+    records[1].value = Some(common::raw::Numbers(1).bytes(99_999).repeat(1_000));
+    let producer = Producer::new(&address, &[("message.max.bytes", LIMIT)]);
+    producer.send_all("t", 1, &records);
+    broker.kill();
+    let broker = options.start_on(&address);
+
+    let found = read_partition(&address, "t", 0, Offset::Beginning, records.len());
+    // `assert_eq!` would print the records.
+    assert!(found.iter().map(|(_, record)| record).eq(&records));
+    let mut times = TopicPartitionList::new();
+    let time = Offset::Offset(records[1].timestamp);
+    times.add_partition_offset("t", 0, time).expect("a time");
+    let offsets = consumer(&address, &[]).offsets_for_times(times, DEADLINE);
+    let offsets = offsets.expect("a response");
+    assert_eq!(offsets.elements()[0].offset(), Offset::Offset(1));
+    broker.stop_cleanly();
+    common::verify(dir.path());
+}
+
+#[test]
 fn changing_shard_count_keeps_every_record() {
     keeps_every_record(&[("--shards", "1"), ("--shards", "3"), ("--shards", "2")]);
 }

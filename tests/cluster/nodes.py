@@ -75,7 +75,7 @@ class Node:
         cpus = sorted(os.sched_getaffinity(0))
         cpus = ",".join(dict.fromkeys(str(cpus[(self.host + shard) % len(cpus)]) for shard in range(shards)))
         own = ["--node-id", self.id, "--data-dir", self.data, "--engine", engine, "--shards", shards, "--cpus", cpus]
-        sizes = ["--memory", "512MiB", "--wal-size", "64MiB", "--disk-reserve", "64MiB"]
+        sizes = ["--memory", self.cluster.memory, "--wal-size", "64MiB", "--disk-reserve", "64MiB"]
         settings = [word for key, value in self.cluster.settings.items() for word in ("--set", f"{key}={value}")]
         words = [*network.on(self.host), BINARY, command, *own, *sizes, *settings, *self.flags, *flags]
         with self.log.open("a") as log:
@@ -142,6 +142,7 @@ class Cluster:
             "log.cleaner.min.compaction.lag.ms": 86_400_000,
             **self.overrides,
         }
+        self.memory = "512MiB"  # `--memory` of each node
         self.secure = None  # the `secure` directory, if clients must authenticate
         self.monitors = []  # functions that raise if something has failed; called during every wait
 

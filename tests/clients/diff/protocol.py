@@ -238,7 +238,7 @@ class Connection:
             raise Closed from error
 
     def receive(self):
-        data = b""
+        data = bytearray()
         try:
             while len(data) < 4 or len(data) < 4 + struct.unpack(">i", data[:4])[0]:
                 more = self.socket.recv(1 << 20)
@@ -247,7 +247,7 @@ class Connection:
                 data += more
         except (ConnectionError, TimeoutError) as error:
             raise Closed from error
-        return data[4:]
+        return bytes(data[4:])
 
     def call(self, key, version, value, corrupt=None):
         """Sends `value`, with its body modified by `corrupt` if given, and returns the decoded response."""
