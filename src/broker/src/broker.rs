@@ -1,5 +1,6 @@
 //! The per-shard broker: its state and its public entry points.
 
+use crate::clamp_warning::ClampWarning;
 use crate::controller_service::ControllerService;
 use crate::coordinator::{self, CoordinatorMemory, Coordinators};
 use crate::cross_shard::{ShardReply, ShardRequest};
@@ -131,6 +132,8 @@ pub(crate) struct BrokerShard {
     pub(crate) workspace: RefCell<Workspace>,
     /// Serializes appends while the WAL is full; held by the append at the head of the queue.
     pub(crate) append_gate: Semaphore,
+    /// Used on shard 0, which sees every metadata change first.
+    pub(crate) clamp_warning: ClampWarning,
     /// Limits the metadata changes in flight to the controller.
     pub(crate) changes: Semaphore,
     /// Limits the cross-shard requests in flight that may wait for disk I/O.
@@ -193,6 +196,7 @@ impl Broker {
             storage,
             workspace: RefCell::new(Workspace::new()),
             append_gate: Semaphore::new(1),
+            clamp_warning: ClampWarning::default(),
             changes: Semaphore::new(CHANGES_MAX),
             disk_requests: Semaphore::new(DISK_REQUESTS_MAX),
             producer_id_requests: Semaphore::new(1),

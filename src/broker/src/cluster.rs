@@ -80,6 +80,11 @@ impl Broker {
         image: Arc<MetadataImage>,
         changes: Option<Vec<MetadataRecord>>,
     ) {
+        if let Some(changes) = &changes {
+            self.inner.clamp_warning.log_for(&image, changes);
+        } else if let Some(warning) = image.clamped_limits_warning() {
+            tracing::warn!("{warning}");
+        }
         let update = Arc::new(ClusterUpdate::new(&self.image(), image, changes));
         let apply =
             async move |broker: &Rc<BrokerShard>| broker.apply_cluster_update(&update).await;

@@ -7,21 +7,17 @@
 use crate::BrokerError;
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 use tailwater_metadata::{
     Controller, ControllerCall, ControllerRequest, ControllerResponse, Decision, MetadataImage,
     MetadataRecord,
 };
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Instant, ShardId, now, random_uuid, spawn_blocking};
+use tailwater_shards::{ShardId, random_uuid, spawn_blocking};
 use uuid::Uuid;
-
-/// The minimum interval between warnings that a batch size limit was clamped. Clients can trigger this warning at will.
-const CLAMP_WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The most items (topics, configuration entries, ACLs) in a request that is processed directly on shard 0. Larger
 /// requests go to a worker thread, because they could delay shard 0's other work.
@@ -65,7 +61,6 @@ pub(crate) struct MetadataDelta {
 pub(crate) struct ControllerService {
     controller: Rc<RefCell<Controller>>,
     turn: Semaphore,
-    last_clamp_warning: Cell<Option<Instant>>,
 }
 
 impl ControllerService {
@@ -74,7 +69,6 @@ impl ControllerService {
         Self {
             controller: Rc::new(RefCell::new(controller)),
             turn: Semaphore::new(1),
-            last_clamp_warning: Cell::new(None),
         }
     }
 
@@ -125,7 +119,9 @@ async fn handle_controller_request(
     for entry in entries {
         broker.storage.append_metadata(entry);
     }
-    warn_if_clamped(service, &records);
+    broker
+        .clamp_warning
+        .log_for(service.controller.borrow().state().image(), &records);
     if !records.is_empty() {
         if !records.iter().any(responds_early) {
             broker.storage.wait_metadata_durable().await?;
@@ -133,40 +129,6 @@ async fn handle_controller_request(
         publish(broker, service, records).await;
     }
     Ok(response)
-}
-
-/// Logs one warning if the changes set a batch size limit above what storage can hold.
-fn warn_if_clamped(service: &ControllerService, changes: &[MetadataRecord]) {
-    let last_warning = service.last_clamp_warning.get();
-    if last_warning.is_some_and(|last| now() - last < CLAMP_WARNING_INTERVAL) {
-        return;
-    }
-    let controller = service.controller.borrow();
-    let image = controller.state().image();
-    let settings = image.settings();
-    let mut clamped = changes.iter().filter_map(|change| {
-        let (topic, configs) = match change {
-            MetadataRecord::CreateTopic { id, overrides, .. }
-            | MetadataRecord::CreateShadow { id, overrides, .. }
-            | MetadataRecord::SetTopicOverrides { id, overrides } => {
-                (image.topic_by_id(*id), overrides)
-            }
-            MetadataRecord::SetBrokerValues { values, .. } => (None, values),
-            _ => return None,
-        };
-        Some((topic, settings.clamped(configs).next()?))
-    });
-    if let Some((topic, (key, value))) = clamped.next() {
-        service.last_clamp_warning.set(Some(now()));
-        tracing::warn!(
-            topic = topic.map(|topic| &*topic.name),
-            %key,
-            %value,
-            limit = settings.batch_bytes_max,
-            more_topics = clamped.count(),
-            "batch size limit clamped; raise --wal-size for larger batches"
-        );
-    }
 }
 
 /// Returns whether a mutation test has enabled the deliberate bug that responds to this kind of change before it is

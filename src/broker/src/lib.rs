@@ -12,6 +12,7 @@
 mod admin;
 mod apply_metadata;
 mod broker;
+mod clamp_warning;
 mod cluster;
 mod controller_service;
 mod coordinator;

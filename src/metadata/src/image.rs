@@ -11,6 +11,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use uuid::Uuid;
 
+/// The most topics that a warning lists by name.
+const LISTED_TOPICS_MAX: usize = 3;
+
 /// A topic's metadata. Immutable; a change creates a new instance.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Topic {
@@ -282,5 +285,42 @@ impl MetadataImage {
             .topics()
             .map(|topic| config_usage(&topic.overrides).bytes);
         assert_eq!(config_bytes.sum::<usize>(), self.topic_config_bytes);
+    }
+
+    /// Returns a warning that names the batch size limits that are clamped to the largest batch that this broker accepts.
+    pub fn clamped_limits_warning(&self) -> Option<String> {
+        let settings = self.settings();
+        let is_over = |value: Option<&str>| {
+            value
+                .and_then(|value| value.parse::<i32>().ok())
+                .is_some_and(|bytes| bytes > settings.batch_bytes_max)
+        };
+        let has_clamped_override = |topic: &&Arc<Topic>| {
+            is_over(topic.overrides.get("max.message.bytes").map(String::as_str))
+        };
+        let mut topics = self
+            .topics()
+            .filter(has_clamped_override)
+            .map(|topic| &*topic.name);
+        let mut set: Vec<String> = topics
+            .by_ref()
+            .take(LISTED_TOPICS_MAX)
+            .map(|name| format!("max.message.bytes of topic {name}"))
+            .collect();
+        let more = topics.count();
+        if more > 0 {
+            set.push(format!("of {more} more topics"));
+        }
+        if is_over(settings.value("message.max.bytes")) {
+            set.push("message.max.bytes".to_owned());
+        }
+        (!set.is_empty()).then(|| {
+            format!(
+                "{} clamped to {} bytes, the largest batch that fits a shard's request \
+                 memory; raise --memory or lower --shards for batches of up to 1 GiB",
+                set.join(", "),
+                settings.batch_bytes_max
+            )
+        })
     }
 }

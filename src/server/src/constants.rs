@@ -31,6 +31,10 @@ pub(crate) const FRAME_POLL_BYTES_MAX: usize = 512 * 1024;
 /// a timeout.
 pub(crate) const SMALL_FRAME_BYTES_MAX: usize = 16 * 1024;
 
+/// The bytes allowed for the header, IDs and topic name of a Produce request when the batch size limit is derived from
+/// the request memory.
+pub(crate) const PRODUCE_OVERHEAD_BYTES: usize = 4 * 1024;
+
 /// The fraction of request memory reserved for small frames, as a divisor.
 pub(crate) const SMALL_FRAMES_DIVISOR: u64 = 16;
 

@@ -83,7 +83,7 @@ impl Broker {
         }
         let limit = settings.batch_bytes_max;
         left_out.extend(settings.clamped(&overrides).map(|(name, value)| {
-            format!("{name}={value} (clamped to {limit}; raise --wal-size for larger batches)")
+            format!("{name}={value} (clamped to {limit}; raise --memory for larger batches)")
         }));
         (overrides, left_out)
     }

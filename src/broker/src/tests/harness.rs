@@ -72,10 +72,11 @@ impl SimMachine {
         Self::with_settings(seed, shards, BrokerSettings::from_pairs(&pairs).unwrap())
     }
 
-    /// Starts a broker with batch size limits clamped to 420 KiB, as the server clamps them to what storage can hold.
+    /// Starts a broker whose producers and coordinators are limited to small batches.
     pub(super) fn bounded(seed: u64, shards: u16) -> Self {
         let settings = BrokerSettings::from_pairs(&BTreeMap::new()).unwrap();
-        let bounded = settings.with_batches_up_to(420 << 10);
+        let mut bounded = settings.with_batches_up_to(1 << 20);
+        bounded.groups.batch_bytes_max = 336 << 10;
         Self::with_settings(seed, shards, bounded)
     }
 

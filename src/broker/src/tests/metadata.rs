@@ -396,7 +396,7 @@ fn deletes_topic_by_id() {
 }
 
 #[test]
-fn a_shadow_keeps_a_batch_size_limit_above_the_wal_and_notes_the_clamp() {
+fn a_shadow_keeps_a_batch_size_limit_above_the_maximum_and_notes_the_clamp() {
     let configs = [("max.message.bytes".to_owned(), i32::MAX.to_string())];
     let (overrides, notes) =
         SimMachine::bounded(8, 1).on(

@@ -10,6 +10,7 @@ use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_partition::Truncation;
 use tailwater_shards::{Instant, now, sleep, spawn, timeout};
 use tailwater_storage::TopicPartition;
+use tailwater_wire::fetch::RECORD_BYTES_MAX;
 
 use super::Shared;
 use super::assignment::Assignment;
@@ -245,14 +246,9 @@ impl Fetcher {
             partition_bytes_max: config.partition_bytes_max,
             response_bytes_max,
         };
-        let record_bytes_max = response_bytes_max
-            .max(settings.batch_bytes_max)
-            .unsigned_abs() as usize;
+        // The first batch may exceed the requested size, and this node's own limits: the leader may have more memory.
         let overhead_bytes = (self.session.len() + 1) * PARTITION_OVERHEAD_BYTES;
-        Some((
-            params,
-            record_bytes_max.max(settings.request_bytes_max) + overhead_bytes,
-        ))
+        Some((params, RECORD_BYTES_MAX + overhead_bytes))
     }
 
     async fn back_off(&self, error: &FetchError) {

@@ -71,8 +71,8 @@ pub struct BrokerSettings {
     pub mutation_window: Duration,
     /// `group.*`, `offset.metadata.max.bytes` and `offsets.retention.*`.
     pub groups: GroupConfig,
-    /// The largest batch that storage can hold, in bytes. A larger `max.message.bytes` is stored unchanged but clamped
-    /// to this size when used, so the full value takes effect once the WAL is large enough.
+    /// The largest batch that a producer can send to this broker, in bytes. A larger `max.message.bytes` is stored
+    /// unchanged but clamped to this size when used, so the full value takes effect once there is enough memory.
     pub batch_bytes_max: i32,
 }
 
@@ -115,15 +115,13 @@ impl BrokerSettings {
     /// Returns the same settings with batch size limits clamped to `bytes_max`.
     #[must_use]
     pub fn with_batches_up_to(self, bytes_max: usize) -> Self {
-        let mut settings = Self {
+        Self {
             batch_bytes_max: i32::try_from(bytes_max).unwrap_or(i32::MAX),
             ..self
-        };
-        settings.groups = settings.group_config();
-        settings
+        }
     }
 
-    /// Returns the entries of `values` that set a batch size limit above what storage can hold, and are therefore
+    /// Returns the entries of `values` that set a batch size limit above [`Self::batch_bytes_max`], and are therefore
     /// clamped.
     pub fn clamped<'a>(
         &self,
@@ -239,8 +237,8 @@ impl BrokerSettings {
         }
     }
 
-    /// Returns the effective form of a configured value: batch size limits are clamped to the largest batch that
-    /// storage can hold.
+    /// Returns the effective form of a configured value: batch size limits are clamped to
+    /// [`Self::batch_bytes_max`].
     pub(super) fn effective_value(&self, key: &Key, value: String) -> String {
         if key.is_over(&value, self.batch_bytes_max) {
             self.batch_bytes_max.to_string()
@@ -385,12 +383,7 @@ impl BrokerSettings {
 
     fn group_config(&self) -> GroupConfig {
         let retention_minutes: i64 = self.number("offsets.retention.minutes");
-        let defaults = GroupConfig::default();
-        // A group coordinator's batch can reach twice its configured limit, and must still fit in the WAL with its
-        // headers.
-        let batch_bytes_max = u64::try_from(self.batch_bytes_max).unwrap_or(0) / 3;
         GroupConfig {
-            batch_bytes_max: defaults.batch_bytes_max.min(batch_bytes_max),
             session_timeout_min_ms: self.number("group.min.session.timeout.ms"),
             session_timeout_max_ms: self.number("group.max.session.timeout.ms"),
             initial_rebalance_delay_ms: self.number("group.initial.rebalance.delay.ms"),
@@ -406,7 +399,7 @@ impl BrokerSettings {
             offset_metadata_max: self.number("offset.metadata.max.bytes"),
             offsets_retention_ms: retention_minutes * 60_000,
             offsets_retention_check_ms: self.number("offsets.retention.check.interval.ms"),
-            ..defaults
+            ..GroupConfig::default()
         }
     }
 

@@ -26,7 +26,7 @@ pub struct TopicConfig {
     pub segment_bytes: i32,
     /// `segment.ms`: the age at which a segment is rolled.
     pub segment_ms: i64,
-    /// `max.message.bytes`, clamped to the largest batch that storage can hold.
+    /// `max.message.bytes`, clamped to the largest batch that this broker accepts.
     pub max_message_bytes: i32,
     /// Whether `message.timestamp.type` is `LogAppendTime`.
     pub log_append_time: bool,

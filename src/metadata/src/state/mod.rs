@@ -24,9 +24,6 @@ const WITHOUT_ORIGINS: u8 = 2;
 /// The last snapshot version without security metadata.
 const WITHOUT_SECURITY: u8 = 1;
 
-/// The most topics that a warning lists by name.
-const LISTED_TOPICS_MAX: usize = 3;
-
 /// The encoded size of a topic with an empty name and no overrides.
 const TOPIC_BYTES_MIN: usize = 16 + 4 + 4 + 8 + 4;
 
@@ -64,44 +61,6 @@ impl MetadataState {
             state.apply(&MetadataRecord::decode(entry.as_ref())?)?;
         }
         Ok(state)
-    }
-
-    /// Returns a warning that names the batch size limits that are clamped to what storage can hold.
-    pub fn clamped_limits_warning(&self) -> Option<String> {
-        let settings = self.image.settings();
-        let is_over = |value: Option<&str>| {
-            value
-                .and_then(|value| value.parse::<i32>().ok())
-                .is_some_and(|bytes| bytes > settings.batch_bytes_max)
-        };
-        let has_clamped_override = |topic: &&Arc<Topic>| {
-            is_over(topic.overrides.get("max.message.bytes").map(String::as_str))
-        };
-        let mut topics = self
-            .image
-            .topics()
-            .filter(has_clamped_override)
-            .map(|topic| &*topic.name);
-        let mut set: Vec<String> = topics
-            .by_ref()
-            .take(LISTED_TOPICS_MAX)
-            .map(|name| format!("max.message.bytes of topic {name}"))
-            .collect();
-        let more = topics.count();
-        if more > 0 {
-            set.push(format!("of {more} more topics"));
-        }
-        if is_over(settings.value("message.max.bytes")) {
-            set.push("message.max.bytes".to_owned());
-        }
-        (!set.is_empty()).then(|| {
-            format!(
-                "{} clamped to {} bytes, the largest batch that fits one file of the write-ahead \
-                 log; raise --wal-size for larger batches",
-                set.join(", "),
-                settings.batch_bytes_max
-            )
-        })
     }
 
     /// Returns the current image.

@@ -18,6 +18,7 @@ use tailwater_shadow::ShadowConfig;
 use tailwater_shards::{Engine, PollMode};
 
 use crate::config::advertised_brokers::host_and_port;
+use crate::constants::PRODUCE_OVERHEAD_BYTES;
 use crate::memory::plan::MemoryPlan;
 use crate::memory::request_memory::large_frames_bytes;
 use crate::observability::series_limits::SeriesLimits;
@@ -236,9 +237,17 @@ impl ServerConfig {
 
     /// Returns the maximum request size: the configured value, capped by a shard's memory pool for large frames.
     pub(crate) fn request_bytes_max(&self) -> usize {
-        let held = large_frames_bytes(self.memory_plan().requests_bytes);
-        let held = usize::try_from(held).unwrap_or(usize::MAX);
-        self.limits.request_bytes_max.min(held)
+        self.limits.request_bytes_max.min(self.frame_memory_bytes())
+    }
+
+    /// Returns the size of the largest batch whose Produce request fits in a shard's memory pool for large frames.
+    pub(crate) fn batch_bytes_max(&self) -> usize {
+        self.frame_memory_bytes() - PRODUCE_OVERHEAD_BYTES
+    }
+
+    fn frame_memory_bytes(&self) -> usize {
+        let bytes = large_frames_bytes(self.memory_plan().requests_bytes);
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// Logs a warning if `socket.request.max.bytes` was set above what a shard's memory allows.

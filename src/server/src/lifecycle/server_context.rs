@@ -84,7 +84,7 @@ impl ServerContext {
         let settings = BrokerSettings::from_pairs(&config.broker_pairs())
             .map(|settings| {
                 let bytes_max = startup::storage_config(&config, &settings).batch_bytes_max();
-                settings.with_batches_up_to(bytes_max)
+                settings.with_batches_up_to(bytes_max.min(config.batch_bytes_max()))
             })
             .map_err(|error| StartError::Config(error.to_string()))?;
         let listener_securities = config.listeners.iter().map(ListenerSecurity::new);

@@ -70,7 +70,7 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
     let mut summary = describe_recovery(&recovered.report);
     if let Some(error_message) = state
         .as_ref()
-        .and_then(MetadataState::clamped_limits_warning)
+        .and_then(|state| state.image().clamped_limits_warning())
     {
         tracing::warn!("{error_message}");
         summary += &format!("; {error_message}");

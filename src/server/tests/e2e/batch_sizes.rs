@@ -1,4 +1,4 @@
-//! Tests of configured and effective batch size limits: a batch must fit in one WAL file.
+//! Tests of configured and effective batch size limits: a batch must fit in a shard's request memory.
 
 use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::incremental_alter_configs_request::{
@@ -12,15 +12,17 @@ use crate::client::Client;
 use crate::cluster::{Cluster, config};
 use crate::requests::*;
 
-/// The largest batch with a WAL of 64 MiB, and with one of 32 MiB.
-const LARGE: usize = 8_372_224;
-const SMALL: usize = 3_575_808;
+/// The largest batch with 64 MiB of memory for two shards, and with 32 MiB.
+const LARGE: usize = 7_335_936;
+const SMALL: usize = 3_665_920;
 
 const MESSAGE_TOO_LARGE: i16 = 10;
 
-fn with_wal(mib: u64) -> ServerConfig {
+fn with_memory(mib: u64) -> ServerConfig {
     ServerConfig {
-        wal_bytes: mib << 20,
+        memory_bytes: mib << 20,
+        // Its files are smaller than the batches.
+        wal_bytes: 32 << 20,
         ..config(2)
     }
 }
@@ -67,8 +69,8 @@ async fn described_max_bytes(client: &Client, topic: &str) -> String {
 }
 
 #[test]
-fn batch_size_limits_above_what_the_log_can_hold_are_clamped() {
-    let mut cluster = Cluster::start(1, with_wal(64));
+fn batch_size_limits_above_what_memory_can_hold_are_clamped() {
+    let mut cluster = Cluster::start(1, with_memory(64));
     cluster.client(|client| async move {
         assert_eq!(create_for(&client, "t", LARGE + 1).await.0, 0);
         assert_eq!(described_max_bytes(&client, "t").await, LARGE.to_string());
@@ -89,33 +91,33 @@ fn batch_size_limits_above_what_the_log_can_hold_are_clamped() {
 
 #[test]
 fn a_static_batch_size_limit_is_clamped_and_reported_at_startup() {
-    let mut config = with_wal(64);
+    let mut config = with_memory(64);
     let pair = ("message.max.bytes".to_owned(), i32::MAX.to_string());
     config.broker.extend([pair]);
-    let (simulation, _) = Cluster::start(1, with_wal(64)).stop();
+    let (simulation, _) = Cluster::start(1, with_memory(64)).stop();
     let mut cluster = Cluster::boot(simulation, config);
     let report = cluster
         .wait_for_start()
         .expect("the server starts")
         .recovery;
-    for word in ["message.max.bytes", "8372224", "--wal-size"] {
+    for word in ["message.max.bytes", "7335936", "--memory"] {
         assert!(report.contains(word), "{word} is missing in: {report}");
     }
 }
 
 #[test]
-fn smaller_wal_clamps_and_reports_topic_batch_limits() {
-    let mut cluster = Cluster::start(1, with_wal(64));
+fn less_memory_clamps_and_reports_topic_batch_limits() {
+    let mut cluster = Cluster::start(1, with_memory(64));
     cluster.client(|client| async move {
         assert_eq!(create_for(&client, "t", LARGE).await.0, 0);
     });
     let (simulation, _) = cluster.stop();
-    let mut cluster = Cluster::boot(simulation, with_wal(32));
+    let mut cluster = Cluster::boot(simulation, with_memory(32));
     let message = cluster
         .wait_for_start()
         .expect("the server starts")
         .recovery;
-    for word in ["max.message.bytes of topic t", "3575808", "--wal-size"] {
+    for word in ["max.message.bytes of topic t", "3665920", "--memory"] {
         assert!(message.contains(word), "{word} is missing in: {message}");
     }
     cluster.client(|client| async move {
@@ -127,7 +129,7 @@ fn smaller_wal_clamps_and_reports_topic_batch_limits() {
         assert_eq!(alter(&client, 2, "t", "retention.ms", "5000").await, 0);
     });
     let (simulation, _) = cluster.stop();
-    let mut cluster = Cluster::boot(simulation, with_wal(64));
+    let mut cluster = Cluster::boot(simulation, with_memory(64));
     let message = cluster
         .wait_for_start()
         .expect("the server starts")

@@ -1,0 +1,49 @@
+//! The warning that a new batch size limit exceeds the largest batch that this broker accepts.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use tailwater_metadata::{MetadataImage, MetadataRecord};
+use tailwater_shards::{Instant, now};
+
+/// The minimum interval between warnings. Clients can trigger them at will.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// A rate-limited warning about clamped batch size limits.
+#[derive(Default)]
+pub(crate) struct ClampWarning {
+    last: Cell<Option<Instant>>,
+}
+
+impl ClampWarning {
+    /// Logs one warning if `changes`, which resulted in `image`, set a limit that is clamped.
+    pub(crate) fn log_for(&self, image: &MetadataImage, changes: &[MetadataRecord]) {
+        if self.last.get().is_some_and(|last| now() - last < INTERVAL) {
+            return;
+        }
+        let settings = image.settings();
+        let mut clamped = changes.iter().filter_map(|change| {
+            let (topic, configs) = match change {
+                MetadataRecord::CreateTopic { id, overrides, .. }
+                | MetadataRecord::CreateShadow { id, overrides, .. }
+                | MetadataRecord::SetTopicOverrides { id, overrides } => {
+                    (image.topic_by_id(*id), overrides)
+                }
+                MetadataRecord::SetBrokerValues { values, .. } => (None, values),
+                _ => return None,
+            };
+            Some((topic, settings.clamped(configs).next()?))
+        });
+        if let Some((topic, (key, value))) = clamped.next() {
+            self.last.set(Some(now()));
+            tracing::warn!(
+                topic = topic.map(|topic| &*topic.name),
+                %key,
+                %value,
+                limit = settings.batch_bytes_max,
+                more_topics = clamped.count(),
+                "batch size limit clamped; raise --memory or lower --shards for larger batches"
+            );
+        }
+    }
+}
