@@ -201,10 +201,10 @@ impl ReplicaContext {
     /// the other, and it delays all partitions that share their fetches, so the extra time applies to the whole shard.
     pub(crate) fn record_large_batch(&self, bytes: usize) {
         let time = TRANSFER_TIME_PER_MIB * u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
-        if time >= self.large_batch_time() {
-            self.large_batch
-                .set((time, self.clock() + LARGE_BATCH_HISTORY));
-        }
+        // A smaller batch also renews the time, which could otherwise expire during its transfer.
+        let time = time.max(self.large_batch_time());
+        self.large_batch
+            .set((time, self.clock() + LARGE_BATCH_HISTORY));
     }
 
     fn large_batch_time(&self) -> Duration {

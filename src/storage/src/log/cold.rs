@@ -153,6 +153,10 @@ impl<'a> SegmentWindow<'a> {
         let (tp, path) = (self.log.topic_partition(), self.path());
         let file = self.shared.cache.file(tp, self.source.name, &path).await;
         let file = file.map_err(|error| self.io_error(&error))?;
+        if self.log.is_dropped() || !self.log.has_segment(self.source.name) {
+            // A cached handle would keep the deleted file's space allocated.
+            self.shared.cache.forget(tp, Some(self.source.name));
+        }
         let whole = len.next_multiple_of(tailwater_shards::BLOCK_BYTES);
         let bytes = file.read(IoClass::ColdRead, begin, whole).await;
         let bytes = bytes.map_err(|error| self.io_error(&error))?;
