@@ -254,7 +254,7 @@ pub(crate) const KEYS: &[Key] = &[
         name: "wal-bypass-size",
         shape: "SIZE",
         default: Some("96KiB"),
-        doc: "Record batches of at least this size are written once, directly to their segment, instead of to the WAL first. That halves the bytes written, but their acknowledgement takes two fsyncs, also with acks=1. Raise it if --wal-dir is much faster than the data directory. A batch that does not fit in a WAL file always bypasses the WAL.",
+        doc: "Record batches of at least this size are written once, directly to their segment, instead of to the WAL first. That nearly halves the bytes written, but their acknowledgement waits for the segment's fsync, even with acks=1. Raise it if --wal-dir is much faster than the data directory. A batch that does not fit in a WAL file always bypasses the WAL.",
     },
     Key {
         name: "staging-dir",

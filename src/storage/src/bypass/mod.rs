@@ -50,7 +50,7 @@ pub(crate) struct Bypass {
     open: RefCell<BTreeMap<u64, Rc<BypassQueue>>>,
     opened: Cell<u64>,
     writes: Semaphore,
-    /// Whether shutdown has discarded appends. The logs in memory are then ahead of the disk for good.
+    /// Whether shutdown has discarded appends. The logs in memory then stay ahead of the disk.
     has_abandoned: Cell<bool>,
     /// Memory of the external entries that are not durable yet, which the tail cache may be unable to evict.
     pub(crate) uncommitted_bytes: Cell<usize>,
@@ -69,8 +69,8 @@ impl Bypass {
     pub(crate) fn new(config: &StorageConfig, wal: &WalLimits) -> Self {
         let descriptions = wal.wal_batch_bytes_max / 4 / BATCH_DESCRIPTION_BYTES;
         Self {
-            // An external entry needs a whole block in the segment, and a batch that is too large for the WAL has no
-            // other way.
+            // An external entry needs a whole block in the segment, and a batch that is too large for the WAL must
+            // bypass it.
             bytes_min: config
                 .bypass_bytes_min
                 .clamp(BLOCK_BYTES + 1, wal.body_bytes_max),

@@ -1,4 +1,4 @@
-//! A log's appends on their way around the WAL. This module does no I/O.
+//! A log's queue of appends that bypass the WAL. This module does no I/O.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -45,7 +45,7 @@ pub(super) struct RoundLimits {
     pub(super) batches: usize,
 }
 
-/// What became of queued items.
+/// The outcome of queued items.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum HandOver {
     /// They are in the WAL batches up to this one.
@@ -221,7 +221,7 @@ impl BypassQueue {
         }
     }
 
-    /// Records that the external entry for `span` is on its way through the WAL.
+    /// Records that the external entry for `span` is in flight in the WAL.
     pub(super) fn add_uncommitted(&self, span: LogSpan, charge: usize, memory_bytes: usize) {
         self.uncommitted.borrow_mut().push_back(Uncommitted {
             span,
