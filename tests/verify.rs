@@ -121,7 +121,10 @@ fn reports_bit_flips_in_wal_after_kill() {
 fn reports_bit_flips_in_non_final_checkpoint() {
     let dir = scratch();
     let data = dir.path();
-    let broker = Options::new(data).flag("--wal-size", "32MiB").start();
+    let broker = Options::new(data)
+        .flag("--wal-size", "32MiB")
+        .flag("--wal-bypass-size", "1GiB")
+        .start();
     let bootstrap = broker.bootstrap();
     Admin::new(&bootstrap).create("t", 4, &[]);
     let producer = Producer::new(&bootstrap, &[("batch.num.messages", "100")]);
