@@ -54,7 +54,7 @@ pub(crate) enum ShadowError {
         "compaction on the source removed the marker of the transaction at offset {0}; delete the local topic to mirror it again"
     )]
     MarkerMissed(i64),
-    #[error("{0}; restart with a larger --wal-size")]
+    #[error("{0}")]
     TooLarge(String),
     #[error("cannot commit the offsets of group {group} locally: {error}")]
     Group { group: String, error: GroupError },

@@ -313,6 +313,7 @@ fn flushing_continues_after_incomplete_segment_is_deleted() {
         async move {
             let config = LogConfig {
                 segment_bytes: 50_000,
+                retention_ms: -1,
                 ..LogConfig::default()
             };
             let log = started.log_with(0, config);

@@ -94,12 +94,9 @@ fn compacted_abort_marker_does_not_become_commit() {
 }
 
 #[test]
-fn oversized_batch_stalls_until_wal_is_enlarged() {
+fn mirrors_batch_larger_than_a_wal_file() {
     let mut lab = caught_up();
     lab.change(|source| source.partitions[0].produce(1, 1_300_000, None));
-    assert_stalled(&mut lab, "--wal-size");
-    lab.config.wal_bytes *= 2;
-    lab.restart();
     lab.catch_up().unwrap();
 }
 
