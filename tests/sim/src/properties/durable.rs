@@ -2,6 +2,7 @@
 //! response. The check inspects the simulated disk directly.
 
 use memchr::memmem;
+use tailwater_shards::BLOCK_BYTES;
 
 use super::Property;
 use crate::event::Event;
@@ -30,8 +31,25 @@ fn is_durable(model: &Model, batch: &[u8]) -> bool {
         .iter()
         .rposition(|byte| *byte != 0)
         .map_or(0, |at| at + 1);
-    let finder = memmem::Finder::new(sent.get(..upto).unwrap_or_default());
+    let sent = sent.get(..upto).unwrap_or_default();
+    is_on_disk(model, sent) || is_on_disk_in_two_parts(model, sent)
+}
+
+fn is_on_disk(model: &Model, bytes: &[u8]) -> bool {
+    let finder = memmem::Finder::new(bytes);
     model.disk.any_run(|run| finder.find(run).is_some())
+}
+
+/// Returns whether a durable range ends with the start of `sent`, and the rest, at most one block, is durable elsewhere.
+/// That is the state of a batch that bypassed the WAL while the last block of its segment is written again.
+fn is_on_disk_in_two_parts(model: &Model, sent: &[u8]) -> bool {
+    let splits = sent.len().saturating_sub(BLOCK_BYTES).max(1)..sent.len();
+    let mut found = Vec::new();
+    model.disk.any_run(|run| {
+        found.extend(splits.clone().filter(|at| run.ends_with(&sent[..*at])));
+        false
+    });
+    found.into_iter().any(|at| is_on_disk(model, &sent[at..]))
 }
 
 impl Property for Durable {
