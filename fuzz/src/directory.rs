@@ -202,7 +202,7 @@ impl Start {
 async fn read_all(log: &Log) {
     let (mut at, end) = (log.log_start(), log.written_offset().0);
     while at < end {
-        let Ok(read) = log.read(at, end, 64 << 10, true).await else {
+        let Ok(read) = log.read(at, end, 64 << 10, usize::MAX).await else {
             break;
         };
         let bytes = read.slices.concat();

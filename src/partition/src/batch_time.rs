@@ -26,7 +26,7 @@ impl Partition {
         upto: i64,
     ) -> Result<Option<BatchTime>, PartitionError> {
         while from < upto {
-            let read = self.log().read(from, upto, 1, true).await?;
+            let (read, _memory) = self.log().read_for_lookup(from, upto, 1).await?;
             if read.bytes == 0 {
                 break;
             }

@@ -218,7 +218,10 @@ impl Partition {
         }
         let mut at = self.log().replay_from(offset);
         while at < offset {
-            let read = self.log().read(at, offset, REPLAY_STEP_BYTES, true).await?;
+            let read = self
+                .log()
+                .read(at, offset, REPLAY_STEP_BYTES, usize::MAX)
+                .await?;
             if read.next == at {
                 break;
             }

@@ -137,12 +137,12 @@ impl Partition {
         &self,
         range: &ReadRange,
         bytes_max: usize,
-        at_least_one_batch: bool,
+        first_batch_max: usize,
     ) -> Option<Result<Records, PartitionError>> {
         let log = self.log();
-        let read = match log.try_read(range.from, range.upto, bytes_max, at_least_one_batch) {
+        let read = match log.try_read(range.from, range.upto, bytes_max, first_batch_max) {
             Some(read) => read,
-            None if bytes_max == 0 && !at_least_one_batch => Ok(Read::default()),
+            None if bytes_max == 0 && first_batch_max == 0 => Ok(Read::default()),
             None => return None,
         };
         let aborted = match &read {
@@ -154,8 +154,8 @@ impl Partition {
         Some(self.finish_read(range, read.map(|read| (read, aborted))))
     }
 
-    /// Reads whole batches from the start of `range`, at most `bytes_max` bytes. With `at_least_one_batch`, the first
-    /// batch is returned regardless of its size (KIP-74).
+    /// Reads whole batches from the start of `range`, at most `bytes_max` bytes. The first batch may exceed that
+    /// (KIP-74), up to `first_batch_max` bytes.
     ///
     /// # Errors
     /// Fails if the records were deleted or truncated since the range was validated, or if they are corrupt.
@@ -163,16 +163,16 @@ impl Partition {
         &self,
         range: &ReadRange,
         bytes_max: usize,
-        at_least_one_batch: bool,
+        first_batch_max: usize,
     ) -> Result<Records, PartitionError> {
         let (log, from, upto) = (self.log(), range.from, range.upto);
         let result = match range.isolation {
             Isolation::ReadCommitted => {
-                log.read_committed(from, upto, bytes_max, at_least_one_batch)
+                log.read_committed(from, upto, bytes_max, first_batch_max)
                     .await
             }
             Isolation::ReadUncommitted => {
-                let read = log.read(from, upto, bytes_max, at_least_one_batch).await;
+                let read = log.read(from, upto, bytes_max, first_batch_max).await;
                 read.map(|read| (read, Vec::new()))
             }
         };
@@ -232,7 +232,7 @@ impl Partition {
         upto: i64,
         bytes_max: usize,
     ) -> Result<Read, PartitionError> {
-        Ok(self.log().read(from, upto, bytes_max, true).await?)
+        Ok(self.log().read(from, upto, bytes_max, usize::MAX).await?)
     }
 
     /// Opens the coordinator snapshot, or returns `None` if there is none that matches the log.

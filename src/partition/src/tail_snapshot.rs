@@ -120,7 +120,7 @@ impl TailPublisher {
         let end = offsets.high_watermark;
         let read =
             match (offsets.log_start..end).contains(&from) && bytes <= RECORD_BYTES_MAX as u64 {
-                true => log.try_read(from, end, RECORD_BYTES_MAX, false),
+                true => log.try_read(from, end, RECORD_BYTES_MAX, 0),
                 false => None,
             };
         let read = read.and_then(Result::ok);

@@ -9,7 +9,9 @@
 //!
 //! Invariant: between read rounds, a fetch holds neither records nor response memory.
 
-use super::read::{ReadMode, ReadOutcome, ReadResults, prefetch_partitions, read_partitions};
+use super::read::{
+    PassLimits, ReadMode, ReadOutcome, ReadResults, Retry, prefetch_partitions, read_partitions,
+};
 use super::replica::ReplicaParams;
 use super::session::{FetchPartitions, SlotIndexes};
 use super::{FetchParams, FetchedPartition};
@@ -25,8 +27,7 @@ use tailwater_shards::{now, timeout};
 
 /// The read mode, byte limit and memory reservation of one round.
 struct ReadPlan {
-    mode: ReadMode,
-    bytes_max: usize,
+    limits: PassLimits,
     /// The reserved response memory; `None` for [`ReadMode::SmallCached`].
     reservation: Option<ResponseReservation>,
 }
@@ -60,19 +61,20 @@ pub(super) async fn read_until_complete(
     let mut results = ReadResults::default();
     loop {
         let plan = ReadPlan::new(memory, params, needed.take(), lags(), mode).await;
-        let decision =
-            match read_partitions(broker, partitions, params, plan.bytes_max, watch, plan.mode)
-                .await
-            {
-                None if plan.mode == ReadMode::Prefetched => FetchDecision::Prefetch,
-                // The first batch is too large to read without a reservation, or is on disk.
-                None => FetchDecision::Reserve(memory.reservation(params.bytes_max)),
-                Some(found) => {
-                    results.update(found);
-                    let may_wait = may_wait(broker, &partitions.borrow(), params, &results);
-                    try_complete(&results, params, plan.record_bytes_max(memory), may_wait)
-                }
-            };
+        let decision = match read_partitions(broker, partitions, params, plan.limits, watch).await {
+            Ok(found) => {
+                results.update(found);
+                let may_wait = may_wait(broker, &partitions.borrow(), params, &results);
+                try_complete(&results, params, may_wait)
+            }
+            Err(Retry::NeedsReservation) => {
+                FetchDecision::Reserve(memory.reservation(params.bytes_max))
+            }
+            Err(Retry::OversizedBatch(bytes)) => {
+                FetchDecision::Reserve((bytes + SLACK_BYTES) as u64)
+            }
+            Err(Retry::NeedsPrefetch) => FetchDecision::Prefetch,
+        };
         match decision {
             FetchDecision::Respond => {
                 let reservation = plan.into_reservation(&mut results);
@@ -80,7 +82,7 @@ pub(super) async fn read_until_complete(
             }
             FetchDecision::Reserve(bytes) => needed = Some(bytes),
             FetchDecision::Prefetch => {
-                let bytes_max = plan.bytes_max;
+                let bytes_max = plan.limits.bytes_max;
                 needed = plan.reservation.as_ref().map(ResponseReservation::bytes);
                 drop(plan);
                 Box::pin(prefetch_partitions(broker, partitions, params, bytes_max)).await;
@@ -117,25 +119,21 @@ impl ReadPlan {
             true => Some(memory.reserve(bytes, lags).await),
             false => memory.try_reserve(bytes, lags),
         };
-        let (mode, record_bytes_max) = match &reservation {
-            Some(reservation) => (mode, reservation.record_bytes()),
-            None => (ReadMode::SmallCached, FETCH_BYTES_FREE),
+        let (mode, record_bytes_max, first_batch_max) = match &reservation {
+            // A batch that is larger than the budget is read while no other fetch holds any of it.
+            Some(all) if memory.is_all(all) => (mode, all.record_bytes(), usize::MAX),
+            Some(part) => (mode, part.record_bytes(), part.record_bytes()),
+            None => (ReadMode::SmallCached, FETCH_BYTES_FREE, 0),
         };
-        Self {
+        let limits = PassLimits {
             mode,
             bytes_max: params.bytes_max.min(record_bytes_max),
+            first_batch_max,
+        };
+        Self {
+            limits,
             reservation,
         }
-    }
-
-    /// Returns how many record bytes the reservation covers. Only an oversized first batch can exceed this, and it then
-    /// needs a larger reservation.
-    fn record_bytes_max(&self, memory: &ResponseMemory) -> usize {
-        let part = self
-            .reservation
-            .as_ref()
-            .filter(|reservation| !memory.is_all(reservation));
-        part.map_or(usize::MAX, ResponseReservation::record_bytes)
     }
 
     /// Shrinks the reservation to fit the response's records and returns it. Without a reservation, copies the records.
@@ -164,16 +162,8 @@ fn may_wait(
     partitions.len() > 0 && !broker.is_stopping() && !params.replica.as_ref().is_some_and(has_news)
 }
 
-fn try_complete(
-    results: &ReadResults,
-    params: &FetchParams,
-    record_bytes_max: usize,
-    may_wait: bool,
-) -> FetchDecision {
+fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> FetchDecision {
     let bytes = results.bytes();
-    if bytes > record_bytes_max {
-        return FetchDecision::Reserve((bytes + SLACK_BYTES) as u64);
-    }
     let missing = params.bytes_min.saturating_sub(bytes as u64);
     // Respond at once if the available data did not all fit in the response, so that the client fetches the rest.
     let cannot_wait = |outcome: &ReadOutcome| outcome.is_rejected() || (outcome.more && bytes > 0);

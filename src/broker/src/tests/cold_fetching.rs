@@ -1,5 +1,6 @@
 //! Fetches that read segment files.
 
+use tailwater_shards::io_stats;
 use tailwater_shards::sim::{IoKind, Matching};
 
 use super::harness::*;
@@ -81,4 +82,29 @@ fn forwarded_fetch_shares_the_buffers_of_the_read_cache() {
     };
     assert_eq!(batch_count(&forwarded), BATCHES - 2);
     assert_eq!(addresses(&first), addresses(&forwarded));
+}
+
+#[test]
+fn huge_batch_is_not_read_before_its_memory_is_reserved() {
+    const BATCH_BYTES: u64 = 12 << 20;
+    let mut machine = SimMachine::new(1, 1);
+    machine.create("t", 1, &[("max.message.bytes", "20000000")]);
+    let huge = batch(&[&"x".repeat(BATCH_BYTES as usize)]);
+    machine.produce(0, "t", 0, -1, huge).unwrap();
+    machine.restart_cleanly(1);
+    let bytes_read =
+        |machine: &mut SimMachine| machine.on(0, |_| async { io_stats().total().bytes_read });
+    let held = machine.on(0, |broker| async move {
+        let memory = broker.inner.fetches.memory();
+        memory
+            .reserve(memory.reply_bytes_max() - BATCH_BYTES / 2, false)
+            .await
+    });
+    let before = bytes_read(&mut machine);
+    let fetch = machine.begin_fetch(0, fetch_request(&[("t", 0, 0)]));
+    machine.sim.run_for(SECOND);
+    assert!(!fetch.is_done());
+    assert!(bytes_read(&mut machine) - before < BATCH_BYTES / 2);
+    drop(held);
+    assert!(machine.finish(fetch).partitions[0].bytes() as u64 > BATCH_BYTES);
 }

@@ -36,7 +36,7 @@ use crate::wal::external::{BATCH_DESCRIPTION_BYTES, EXTERNAL_BATCHES_MAX};
 const WRITES_MAX: u64 = 16;
 
 /// Maximum size of the appends that share one write and fsync, unless a single batch is larger.
-const ROUND_BYTES_MAX: usize = 4 << 20;
+pub(crate) const ROUND_BYTES_MAX: usize = 4 << 20;
 
 /// A shard's bypass.
 pub(crate) struct Bypass {

@@ -412,15 +412,12 @@ pub(super) async fn read_segment(
         None => window.seek(from).await?,
     };
     window.release_before(first.position);
-    let mut taken = Read {
-        bytes: read.bytes,
-        ..Read::default()
-    };
+    let mut taken_bytes = 0;
     let (mut next, mut end_offset, mut more) = (first, from, true);
     while next.position < source.limit {
         let header = window.header(next).await?;
         next.batch_bytes = header.total_bytes();
-        if !limits.admits(&taken, header.next_offset(), next.batch_bytes) {
+        if !limits.admit(read, taken_bytes, header.next_offset(), next.batch_bytes) {
             // Compaction may have removed every record up to the requested end offset.
             if header.base_offset >= limits.upto {
                 end_offset = limits.upto;
@@ -429,7 +426,7 @@ pub(super) async fn read_segment(
             break;
         }
         window.check(next.position, &header).await?;
-        taken.bytes += next.batch_bytes;
+        taken_bytes += next.batch_bytes;
         next.skip(&header);
         end_offset = next.offset;
     }

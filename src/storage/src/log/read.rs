@@ -8,11 +8,13 @@ use futures_util::future::LocalBoxFuture;
 use tailwater_record::batches;
 use tailwater_shards::IoClass;
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::sync::Permit;
 
 use super::txn_index::{self, AbortedLookup};
 use super::{AbortedTransaction, Log, Read, WalExtent, cold};
+use crate::bypass::ROUND_BYTES_MAX;
 use crate::error::{Corrupt, ReadError};
-use crate::segment::cache::Key;
+use crate::segment::cache::{CHUNK_BYTES, Key};
 use crate::segment::{Lease, SegmentName, aborted_path};
 use crate::wal::file::usize_of;
 use crate::wal::listener::WalPosition;
@@ -22,14 +24,37 @@ pub(super) struct ReadLimits {
     /// Exclusive upper bound. A batch that contains this offset or a higher one is not returned.
     pub(super) upto: i64,
     pub(super) max_bytes: usize,
-    pub(super) at_least_one: bool,
+    /// The size up to which the first batch may exceed `max_bytes`.
+    pub(super) first_batch_max: usize,
 }
 
 impl ReadLimits {
-    /// Returns whether a batch of `len` bytes that ends at offset `end` may be added to `read`.
-    pub(super) fn admits(&self, read: &Read, end: i64, len: usize) -> bool {
-        let first = self.at_least_one && read.bytes == 0;
-        end <= self.upto && (first || read.bytes + len <= self.max_bytes)
+    /// Returns whether a batch of `len` bytes that ends at offset `end` may be added to `read`, after `pending_bytes`
+    /// that are not in it yet. Records the size of a first batch that is too large.
+    pub(super) fn admit(
+        &self,
+        read: &mut Read,
+        pending_bytes: usize,
+        end: i64,
+        len: usize,
+    ) -> bool {
+        if end > self.upto {
+            return false;
+        }
+        let bytes = read.bytes + pending_bytes;
+        let fits = len <= self.bytes_left(bytes);
+        if !fits && bytes == 0 {
+            read.oversized_bytes = len;
+        }
+        fits
+    }
+
+    /// Returns the size of the largest batch that may follow `bytes`.
+    fn bytes_left(&self, bytes: usize) -> usize {
+        match bytes {
+            0 => self.max_bytes.max(self.first_batch_max),
+            _ => self.max_bytes.saturating_sub(bytes),
+        }
     }
 }
 
@@ -58,8 +83,9 @@ pub(super) struct SegmentSource {
 }
 
 impl Log {
-    /// Reads whole batches, starting with the one that contains `from` and ending below `upto`, up to `max_bytes`. With
-    /// `at_least_one`, the first batch is returned regardless of its size.
+    /// Reads whole batches, starting with the one that contains `from` and ending below `upto`, up to `max_bytes`. The
+    /// first batch may exceed that, up to `first_batch_max` bytes. A still larger one is not loaded, and its size is
+    /// returned in [`Read::oversized_bytes`].
     ///
     /// # Errors
     /// Fails if `from` is out of range, the data is corrupt, the log is dropped or truncated during the read, or I/O
@@ -69,20 +95,20 @@ impl Log {
         from: i64,
         upto: i64,
         max_bytes: usize,
-        at_least_one: bool,
+        first_batch_max: usize,
     ) -> LocalBoxFuture<'_, Result<Read, ReadError>> {
         Box::pin(async move {
             let upto = upto.min(self.inner.readable());
             let limits = ReadLimits {
                 upto,
                 max_bytes,
-                at_least_one,
+                first_batch_max,
             };
             let mut read = Read::default();
             let mut at = from;
             let timeline = self.timeline();
             self.check_range(from)?;
-            while at < upto && (read.bytes < max_bytes || (at_least_one && read.bytes == 0)) {
+            while at < upto && limits.bytes_left(read.bytes) > 0 {
                 let before = at;
                 self.check_timeline(timeline)?;
                 if read.bytes == 0 {
@@ -93,6 +119,17 @@ impl Log {
                 let step = match self.source(at) {
                     ReadSource::Memory(extent, mem) => {
                         self.read_batches(&mut read, &mut at, &extent, &mem, &limits)
+                    }
+                    ReadSource::Wal(extent)
+                        if is_one_huge_batch(&extent)
+                            && !limits.admit(
+                                &mut read,
+                                0,
+                                extent.span.end,
+                                extent.len as usize,
+                            ) =>
+                    {
+                        break;
                     }
                     ReadSource::Wal(extent) => match self.read_extent(&extent).await {
                         Ok(Some(mem)) => {
@@ -132,6 +169,30 @@ impl Log {
         })
     }
 
+    /// Reads at least one batch like [`Self::read`], for a lookup that has no memory budget of its own. Waits for the
+    /// shard's lookup memory, and returns the permit that must be held as long as the records. A batch that is larger
+    /// than that memory takes all of it. The caller must not hold an earlier permit.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`].
+    pub async fn read_for_lookup(
+        &self,
+        from: i64,
+        upto: i64,
+        max_bytes: usize,
+    ) -> Result<(Read, Permit), ReadError> {
+        let shared = self.shared().map_err(|_| ReadError::Dropped)?;
+        let mut reserved = max_bytes.max(usize_of(CHUNK_BYTES));
+        loop {
+            let permit = shared.lookup_memory.acquire(reserved as u64).await;
+            let read = self.read(from, upto, max_bytes, reserved).await?;
+            if read.oversized_bytes == 0 {
+                return Ok((read, permit));
+            }
+            reserved = read.oversized_bytes;
+        }
+    }
+
     /// Reads like [`Self::read`], but only from memory. Returns `None` if a disk read is needed.
     #[must_use]
     pub fn try_read(
@@ -139,7 +200,7 @@ impl Log {
         from: i64,
         upto: i64,
         max_bytes: usize,
-        at_least_one: bool,
+        first_batch_max: usize,
     ) -> Option<Result<Read, ReadError>> {
         if let Err(error) = self.check_range(from) {
             return Some(Err(error));
@@ -148,7 +209,7 @@ impl Log {
         let limits = ReadLimits {
             upto,
             max_bytes,
-            at_least_one,
+            first_batch_max,
         };
         let mut read = Read::default();
         let mut at = from;
@@ -188,12 +249,12 @@ impl Log {
         from: i64,
         upto: i64,
         max_bytes: usize,
-        at_least_one: bool,
+        first_batch_max: usize,
     ) -> Result<(Read, Vec<AbortedTransaction>), ReadError> {
         let timeline = self.timeline();
         loop {
             let removals = self.inner.txn_index.removals();
-            let read = self.read(from, upto, max_bytes, at_least_one).await?;
+            let read = self.read(from, upto, max_bytes, first_batch_max).await?;
             let aborted = self.aborted(from, read.next).await?;
             self.check_timeline(timeline)?;
             // Retry if records were deleted concurrently: their aborted transaction entries may have been deleted with
@@ -316,10 +377,7 @@ impl Log {
             return Ok(true);
         }
         let (mut begin, mut end) = (None, 0);
-        let mut taken = Read {
-            bytes: read.bytes,
-            ..Read::default()
-        };
+        let mut taken_bytes = 0;
         let mut more = true;
         for batch in batches(mem) {
             let Ok(batch) = batch else {
@@ -328,13 +386,18 @@ impl Log {
             if batch.header.next_offset() <= *at {
                 continue;
             }
-            if !limits.admits(&taken, batch.header.next_offset(), batch.range.len()) {
+            if !limits.admit(
+                read,
+                taken_bytes,
+                batch.header.next_offset(),
+                batch.range.len(),
+            ) {
                 more = false;
                 break;
             }
             begin.get_or_insert(batch.range.start);
             end = batch.range.end;
-            taken.bytes += batch.range.len();
+            taken_bytes += batch.range.len();
             *at = batch.header.next_offset();
         }
         if let Some(begin) = begin {
@@ -413,6 +476,11 @@ impl Log {
         }
         Ok(has_moved)
     }
+}
+
+/// Returns whether an extent is larger than any that the bypass writes with several batches.
+fn is_one_huge_batch(extent: &WalExtent) -> bool {
+    extent.is_external() && extent.len as usize > ROUND_BYTES_MAX
 }
 
 /// Returns whether `bytes` are the extent's batches, with valid CRCs and the expected leader epochs, which the CRC does

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_record::{BatchHeader, Limits, RecordError, Workspace, batches, first_at_or_after};
+use tailwater_shards::sync::Permit;
 use tailwater_shards::{offload, yield_now};
 
 use super::cold::offset_before_timestamp;
@@ -96,7 +97,7 @@ impl Log {
         let mut at = from;
         let log_start = self.log_start();
         while at < upto {
-            let bytes = self.read_chunk(at, upto).await?;
+            let (bytes, _memory) = self.read_chunk(at, upto).await?;
             if bytes.is_empty() {
                 break;
             }
@@ -127,7 +128,7 @@ impl Log {
         let mut at = from;
         let mut best = -1;
         while at < upto {
-            let bytes = self.read_chunk(at, upto).await?;
+            let (bytes, _memory) = self.read_chunk(at, upto).await?;
             if bytes.is_empty() {
                 break;
             }
@@ -146,14 +147,15 @@ impl Log {
         }
     }
 
-    /// Reads the next few batches into one contiguous buffer.
-    async fn read_chunk(&self, at: i64, upto: i64) -> Result<Bytes, ReadError> {
-        let read = self.read(at, upto, STEP_BYTES, true).await?;
-        Ok(match read.slices.as_slice() {
+    /// Reads the next few batches into one contiguous buffer, and returns it with the permit for its memory.
+    async fn read_chunk(&self, at: i64, upto: i64) -> Result<(Bytes, Permit), ReadError> {
+        let (read, memory) = self.read_for_lookup(at, upto, STEP_BYTES).await?;
+        let bytes = match read.slices.as_slice() {
             [] => Bytes::new(),
             [one] => one.clone(),
             many => many.concat().into(),
-        })
+        };
+        Ok((bytes, memory))
     }
 
     async fn record_in(

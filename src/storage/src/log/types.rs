@@ -42,6 +42,8 @@ pub struct Read {
     /// Offset at which the next read starts: after the last record, or after the gap that follows it. Equals the start
     /// offset if nothing was read.
     pub next: i64,
+    /// The size of the first batch if it exceeds the read's limits, so that nothing was read. Otherwise 0.
+    pub oversized_bytes: usize,
 }
 
 impl Read {

@@ -247,7 +247,7 @@ fn corruption_in_the_last_large_batch_is_reported() {
     let files: Vec<_> = problems.into_iter().map(|problem| problem.file).collect();
     assert_eq!(files, [segment(0, 0)]);
     solo(&mut sim, &small(), |started| async move {
-        let read = started.log(0).read(0, 1, usize::MAX, true).await;
+        let read = started.log(0).read(0, 1, usize::MAX, usize::MAX).await;
         assert!(matches!(read, Err(ReadError::Corrupt(found)) if found.file == segment(0, 0)));
     });
 }
@@ -265,7 +265,7 @@ fn closed_segment_contains_exactly_its_batches() {
             fill(&started, &log, 1, bytes).await;
         }
         sleep(SECOND).await;
-        let first_segment = log.read(0, 4, usize::MAX, true).await.unwrap();
+        let first_segment = log.read(0, 4, usize::MAX, usize::MAX).await.unwrap();
         first_segment.slices.concat()
     });
     let file = sim.read_file(&segment(0, 0)).unwrap();

@@ -183,7 +183,7 @@ async fn try_read_all(log: &Log, bytes_max: usize) -> Result<Vec<(i64, i64, u32,
     let end = log.log_end_offset().0;
     let mut found = Vec::new();
     while at < end {
-        let read = log.read(at, end, bytes_max, true).await?;
+        let read = log.read(at, end, bytes_max, usize::MAX).await?;
         assert!(
             read.bytes > 0,
             "{}: nothing at {at} below {end}",

@@ -425,8 +425,14 @@ fn followers_read_batch_while_its_write_stalls() {
             append(&log, one(100, 0), Durability::Durable).unwrap();
             sleep(Duration::from_millis(500)).await;
             assert_eq!(*replica.seen.borrow(), [(1, 0)]);
-            assert_eq!(log.try_read(0, 1, 1 << 20, true).unwrap().unwrap().next, 1);
-            assert_eq!(log.read(0, 1, 1 << 20, true).await.unwrap().next, 1);
+            assert_eq!(
+                log.try_read(0, 1, 1 << 20, usize::MAX)
+                    .unwrap()
+                    .unwrap()
+                    .next,
+                1
+            );
+            assert_eq!(log.read(0, 1, 1 << 20, usize::MAX).await.unwrap().next, 1);
             assert!(started.storage.wal_stall() > Duration::from_millis(400));
             log.wait_durable(1).await.unwrap();
             assert_eq!(started.storage.wal_stall(), Duration::ZERO);

@@ -60,7 +60,7 @@ async fn offsets(log: &Log) -> Vec<i64> {
     let (mut at, end) = (log.log_start(), log.durable_offset().0);
     let mut found = Vec::new();
     while at < end {
-        let read = log.read(at, end, 1 << 20, true).await.unwrap();
+        let read = log.read(at, end, 1 << 20, usize::MAX).await.unwrap();
         let bytes = read.slices.concat();
         found.extend(batches(&bytes).map(|batch| batch.unwrap().header.base_offset));
         at = read.next;
@@ -162,7 +162,7 @@ fn read_ending_in_offset_gap_terminates() {
         for upto in start + 1..=end {
             let (mut at, mut found) = (start, Vec::new());
             while at < upto {
-                let read = log.read(at, upto, 200, true).await.unwrap();
+                let read = log.read(at, upto, 200, usize::MAX).await.unwrap();
                 assert!(read.next > at, "stuck at {at} below {upto}");
                 let bytes = read.slices.concat();
                 found.extend(batches(&bytes).map(|batch| batch.unwrap().header.base_offset));
@@ -251,7 +251,7 @@ fn corrupt_segment_is_neither_compacted_nor_served() {
         assert!(exists("00000000000000000075.log"), "{names:?}");
         assert!(!exists("00000000000000000075.1.log"), "{names:?}");
         let end = log.durable_offset().0;
-        let read = log.read(75, end, 1 << 20, true).await;
+        let read = log.read(75, end, 1 << 20, usize::MAX).await;
         assert!(
             matches!(read, Err(ReadError::Corrupt(_))),
             "{:?}",
@@ -295,7 +295,9 @@ fn corrupt_offset_inside_gap_is_neither_compacted_nor_served() {
                 fill(&started, &log, 60, |number| Some((number % 5) as u8)).await;
                 sleep(Duration::from_secs(3)).await;
             }
-            let read = log.read(0, log.durable_offset().0, 1 << 20, true).await;
+            let read = log
+                .read(0, log.durable_offset().0, 1 << 20, usize::MAX)
+                .await;
             assert!(matches!(read, Err(ReadError::Corrupt(_))));
         });
     }

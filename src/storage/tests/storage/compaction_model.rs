@@ -135,7 +135,7 @@ fn compare(model: &RefCell<Model>, log: &Log, bytes: &Bytes, from: i64, held: &m
 pub async fn read_some(model: &Rc<RefCell<Model>>, log: &Log, at: i64) {
     let end = log.durable_offset().0;
     // The log start offset may advance past `at` during the read.
-    let Ok(read) = log.read(at, end, 20_000, true).await else {
+    let Ok(read) = log.read(at, end, 20_000, usize::MAX).await else {
         assert!(at < log.log_start(), "a read at {at} fails");
         return;
     };
@@ -148,7 +148,7 @@ async fn read_all(model: &Rc<RefCell<Model>>, log: &Log) -> Option<(Held, i64)> 
     let (mut at, end) = (log.log_start(), log.durable_offset().0);
     let mut held = Held::default();
     while at < end {
-        let read = match log.read(at, end, 30_000, true).await {
+        let read = match log.read(at, end, 30_000, usize::MAX).await {
             Ok(read) => read,
             Err(error) => {
                 assert!(at < log.log_start(), "a read at {at} fails: {error}");
@@ -263,7 +263,7 @@ async fn check_times(log: &Log, held: &Held, end: i64) {
 async fn still_present(log: &Log, end: i64, found: &RefCell<Vec<(i64, i64)>>) -> bool {
     let (from, mut at) = (log.log_start(), log.log_start());
     while at < end {
-        let Ok(read) = log.read(at, end, 30_000, true).await else {
+        let Ok(read) = log.read(at, end, 30_000, usize::MAX).await else {
             return false;
         };
         let bytes = read.slices.concat();

@@ -63,7 +63,7 @@ fn corrupt_record_takes_only_its_partition_offline() {
             let corrupted = started.log(1);
             corrupted.health().unwrap_err();
             assert!(matches!(
-                corrupted.read(0, 9, 100, true).await,
+                corrupted.read(0, 9, 100, usize::MAX).await,
                 Err(ReadError::Corrupt(_))
             ));
             let rejected = append(&corrupted, one(10, 0), Durability::Durable);

@@ -378,7 +378,10 @@ impl Boot {
                     let span = (log.written_offset().0 - from).max(1) as u64;
                     let at = from + below(span) as i64;
                     // The log start offset may advance past `at` during the read.
-                    drop(log.read(at, log.written_offset().0, 20_000, true).await);
+                    drop(
+                        log.read(at, log.written_offset().0, 20_000, usize::MAX)
+                            .await,
+                    );
                 }
             }
             if tailwater_shards::shard().0 == 0 && below(1000) < self.load.metadata {

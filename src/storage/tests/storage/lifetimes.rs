@@ -144,7 +144,7 @@ fn dropped_topic_is_removed_and_new_id_starts_empty() {
         }
         started.storage.drop_log(tp(0)).await;
         assert!(matches!(
-            log.read(0, 9, 100, true).await,
+            log.read(0, 9, 100, usize::MAX).await,
             Err(ReadError::Dropped)
         ));
         let rejected = append(&log, one(10, 0), Durability::Durable);
@@ -328,7 +328,7 @@ fn retention_by_size_and_time_removes_whole_segments() {
         );
         let before = log.log_start();
         assert!(matches!(
-            log.read(before - 1, 300, 100, true).await,
+            log.read(before - 1, 300, 100, usize::MAX).await,
             Err(ReadError::OffsetOutOfRange { .. })
         ));
         let first = names(directory(0)).await.into_iter().next().unwrap();

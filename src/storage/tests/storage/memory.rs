@@ -118,7 +118,7 @@ fn small_batches_are_cached_without_block_padding() {
         }
         // If each cached batch kept a whole block of memory, these batches would take 8 MiB.
         let all = log
-            .try_read(0, 2000, 1 << 20, true)
+            .try_read(0, 2000, 1 << 20, usize::MAX)
             .expect("in memory")
             .unwrap();
         assert_eq!(all.next, 2000);
@@ -131,8 +131,8 @@ fn small_batches_are_cached_without_block_padding() {
         }
         let held = started.storage.cached_bytes();
         assert!(held <= 2 << 20, "{held} bytes");
-        assert!(log.try_read(0, 6000, 1, true).is_none());
-        assert!(log.try_read(5000, 6000, 1, true).is_some());
+        assert!(log.try_read(0, 6000, 1, usize::MAX).is_none());
+        assert!(log.try_read(5000, 6000, 1, usize::MAX).is_some());
         assert_eq!(read_all(&log).await.len(), 6000);
     });
 }

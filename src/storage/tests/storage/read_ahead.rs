@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tailwater_shards::sim::Simulation;
-use tailwater_shards::{IoClass, io_stats, now, sleep};
+use tailwater_shards::{IoClass, io_stats, now, sleep, timeout};
 use tailwater_storage::{Log, LogConfig, ReadError, StorageConfig};
 
 use crate::harness::{DATA, small};
@@ -59,7 +59,11 @@ fn sequential_reader_does_not_wait_at_segment_boundaries() {
         let (log, mut next) = (open(&started), 0);
         for round in 0..35 {
             let (began, needs_prefetch) = (now(), log.needs_prefetch(next, READ_BYTES));
-            next = log.read(next, 200, READ_BYTES, true).await.unwrap().next;
+            next = log
+                .read(next, 200, READ_BYTES, usize::MAX)
+                .await
+                .unwrap()
+                .next;
             assert_eq!(
                 (needs_prefetch, now() > began),
                 (round < 2, round < 2),
@@ -80,7 +84,7 @@ fn window_grows_only_for_a_reader_that_waits() {
             move |started| async move {
                 let (log, mut next, mut served) = (open(&started), 0, 0);
                 for _ in 0..20 {
-                    let read = log.read(next, 300, READ_BYTES, true).await.unwrap();
+                    let read = log.read(next, 300, READ_BYTES, usize::MAX).await.unwrap();
                     (next, served) = (read.next, served + read.bytes as u64);
                     sleep(pause).await;
                 }
@@ -102,7 +106,10 @@ fn fast_reader_does_not_evict_the_windows_of_slow_readers() {
         let (mut next, mut served) = ([0, 30, 60, 90, 120], 0);
         for _ in 0..4 {
             for reader in [0, 1, 2, 3].into_iter().chain([4; 13]) {
-                let read = log.read(next[reader], 400, READ_BYTES, true).await.unwrap();
+                let read = log
+                    .read(next[reader], 400, READ_BYTES, usize::MAX)
+                    .await
+                    .unwrap();
                 (next[reader], served) = (read.next, served + read.bytes as u64);
                 assert!(started.storage.cached_bytes() <= 4 << 20);
             }
@@ -120,7 +127,7 @@ fn batch_larger_than_the_read_cache_is_read_once() {
         &mut sim,
         &with_read_cache(256 << 10),
         |started| async move {
-            let read = open(&started).read(0, 1, 1, true).await.unwrap();
+            let read = open(&started).read(0, 1, 1, usize::MAX).await.unwrap();
             assert!(tailwater_record::crc_is_valid(&read.slices.concat()));
             assert!(disk_bytes() < 1_600_000, "{}", disk_bytes());
         },
@@ -140,7 +147,43 @@ fn prefetched_batches_are_validated_by_the_read() {
         log.wait_prefetched(prefetch).await;
         assert!(!log.needs_prefetch(0, 1 << 20));
         log.health().unwrap();
-        let read = log.read(0, 50, 1 << 20, true).await;
+        let read = log.read(0, 50, 1 << 20, usize::MAX).await;
         assert!(matches!(read, Err(ReadError::Corrupt(_))), "{read:?}");
+    });
+}
+
+const HUGE_BYTES: usize = 9 << 20;
+
+#[test]
+fn oversized_first_batch_is_not_loaded() {
+    let (mut sim, config) = (Simulation::new(1), with_read_cache(1 << 20));
+    // Without a clean shutdown, the last batch ends in the WAL.
+    solo(&mut sim, &config, |started| async move {
+        fill(&started, &open(&started), 2, HUGE_BYTES).await;
+    });
+    solo(&mut sim, &config, |started| async move {
+        let log = open(&started);
+        for offset in [1, 0] {
+            let before = io_stats().total().bytes_read;
+            let empty = log.read(offset, 2, READ_BYTES, 1 << 20).await.unwrap();
+            assert_eq!((empty.bytes, empty.next), (0, offset));
+            assert!(io_stats().total().bytes_read - before < 1 << 20);
+            let read = log.read(offset, 2, 1, empty.oversized_bytes).await.unwrap();
+            assert_eq!((read.bytes, read.next), (empty.oversized_bytes, offset + 1));
+        }
+    });
+}
+
+#[test]
+fn lookups_hold_one_huge_batch_at_a_time() {
+    let mut sim = with_history(2, HUGE_BYTES);
+    solo(&mut sim, &with_read_cache(1 << 20), |started| async move {
+        let log = open(&started);
+        let held = log.read_for_lookup(1, 2, 1).await.unwrap();
+        assert_eq!(held.0.next, 2);
+        let mut lookup = log.offset_for_timestamp(0, 2);
+        assert!(timeout(100 * PAUSE, &mut lookup).await.is_err());
+        drop(held);
+        assert_eq!(lookup.await.unwrap().unwrap().offset, 0);
     });
 }

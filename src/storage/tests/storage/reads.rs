@@ -32,7 +32,7 @@ fn rolling() -> LogConfig {
 async fn check_bounds(log: &Log) {
     let end = log.log_end_offset().0;
     for from in (0..end).step_by(37) {
-        let first = log.read(from, end, 1, true).await.unwrap();
+        let first = log.read(from, end, 1, usize::MAX).await.unwrap();
         let bytes = first.slices.concat();
         let header = BatchHeader::parse(&bytes).unwrap();
         assert_eq!(
@@ -41,9 +41,9 @@ async fn check_bounds(log: &Log) {
             "the first batch must be returned even above the size limit"
         );
         assert!(header.base_offset <= from && from < header.next_offset());
-        assert_eq!(log.read(from, end, 1, false).await.unwrap().bytes, 0);
+        assert_eq!(log.read(from, end, 1, 0).await.unwrap().bytes, 0);
         let some = log
-            .read(from, (from + 5).min(end), 1 << 20, true)
+            .read(from, (from + 5).min(end), 1 << 20, usize::MAX)
             .await
             .unwrap();
         let some = some.slices.concat();
@@ -52,12 +52,12 @@ async fn check_bounds(log: &Log) {
             last.next_offset() <= from + 5,
             "read must not pass the end offset"
         );
-        let bounded = log.read(from, end, 10_000, false).await.unwrap();
+        let bounded = log.read(from, end, 10_000, 0).await.unwrap();
         assert!(bounded.bytes <= 10_000);
     }
-    assert_eq!(log.read(end, end, 100, true).await.unwrap().bytes, 0);
+    assert_eq!(log.read(end, end, 100, usize::MAX).await.unwrap().bytes, 0);
     assert!(matches!(
-        log.read(end + 1, end + 1, 100, true).await,
+        log.read(end + 1, end + 1, 100, usize::MAX).await,
         Err(ReadError::OffsetOutOfRange { .. })
     ));
 }
@@ -88,8 +88,8 @@ fn tail_reads_are_zero_copy() {
         fill(&started, &log, 10, 1000).await;
         let before = io_stats().total().reads;
         let end = log.durable_offset().0;
-        let read = log.try_read(0, end, 1 << 20, true).unwrap().unwrap();
-        let again = log.read(0, end, 1 << 20, true).await.unwrap();
+        let read = log.try_read(0, end, 1 << 20, usize::MAX).unwrap().unwrap();
+        let again = log.read(0, end, 1 << 20, usize::MAX).await.unwrap();
         assert_eq!(io_stats().total().reads, before);
         assert_eq!(read.slices.len(), again.slices.len());
         for (a, b) in read.slices.iter().zip(&again.slices) {
@@ -110,7 +110,7 @@ fn consecutive_batches_are_read_as_one_slice() {
             last = Some(append(&b, one(100, 0), Durability::Durable).unwrap());
         }
         b.wait_durable(last.unwrap().end_offset()).await.unwrap();
-        let read = a.try_read(0, 10, 1 << 20, true).unwrap().unwrap();
+        let read = a.try_read(0, 10, 1 << 20, usize::MAX).unwrap().unwrap();
         assert_eq!(
             read.slices.len(),
             1,
@@ -129,8 +129,8 @@ fn only_first_batch_of_an_extent_exceeds_the_limit() {
             append(&log, one(100, 0), Durability::Durable).unwrap();
         }
         log.wait_durable(10).await.unwrap();
-        assert_eq!(log.try_read(0, 10, 1, true).unwrap().unwrap().next, 1);
-        assert_eq!(log.read(0, 10, 1, true).await.unwrap().next, 1);
+        assert_eq!(log.try_read(0, 10, 1, usize::MAX).unwrap().unwrap().next, 1);
+        assert_eq!(log.read(0, 10, 1, usize::MAX).await.unwrap().next, 1);
     });
 }
 
@@ -188,7 +188,7 @@ fn sequential_cold_read_reads_each_chunk_once() {
         let before = io_stats().class(IoClass::ColdRead).bytes_read;
         let (mut next, mut came) = (0, 0);
         while came < 4 << 20 {
-            let read = log.read(next, i64::MAX, 1 << 20, true).await.unwrap();
+            let read = log.read(next, i64::MAX, 1 << 20, usize::MAX).await.unwrap();
             (next, came) = (read.next, came + read.bytes as u64);
         }
         let read = io_stats().class(IoClass::ColdRead).bytes_read - before;
@@ -249,7 +249,7 @@ fn corrupt_leader_epoch_is_never_served() {
     );
     solo(&mut sim, &tiny_memory(), move |started| async move {
         let log = started.log_with(0, rolling());
-        let read = log.read(0, log.durable_offset().0, 2000, true).await;
+        let read = log.read(0, log.durable_offset().0, 2000, usize::MAX).await;
         assert!(
             matches!(&read, Err(ReadError::Corrupt(corruption)) if corruption.file == path && corruption.position == 0),
             "{read:?}"
@@ -283,7 +283,7 @@ fn corrupt_segment_is_never_served_and_takes_log_offline() {
             let end = log.durable_offset().0;
             let mut at = 0;
             let error = loop {
-                match log.read(at, end, 2000, true).await {
+                match log.read(at, end, 2000, usize::MAX).await {
                     Ok(read) => {
                         let bytes = read.slices.concat();
                         for batch in batches(&bytes) {
@@ -326,10 +326,10 @@ fn read_of_concurrently_deleted_records_is_out_of_range() {
         // Evict the four batches from memory, so that they are only in the WAL.
         fill(&started, &started.log(1), 100, 1500).await;
         sleep(Duration::from_secs(1)).await;
-        assert!(log.try_read(0, 4, 1 << 20, true).is_none());
+        assert!(log.try_read(0, 4, 1 << 20, usize::MAX).is_none());
         let slow = Matching::kind(IoKind::Read).on(".wal");
         faults.slow(slow, 1, Duration::from_secs(2));
-        let (read, ()) = join!(log.read(0, 4, 1 << 20, true), async {
+        let (read, ()) = join!(log.read(0, 4, 1 << 20, usize::MAX), async {
             log.advance_log_start(4).unwrap();
             log.wait_log_start_durable(4).await.unwrap();
         });

@@ -114,7 +114,10 @@ fn shortened_segment_keeps_its_index_and_aborted_transactions() {
     node(&mut sim, &small(), move |started| async move {
         let log = open(&started, 0);
         assert_eq!(log.aborted(0, 55).await.unwrap(), [9, 19].map(aborted));
-        assert_eq!(log.read(20, 55, usize::MAX, true).await.unwrap().next, 55);
+        assert_eq!(
+            log.read(20, 55, usize::MAX, usize::MAX).await.unwrap().next,
+            55
+        );
     });
     assert_verifies(&mut sim);
 }
@@ -145,7 +148,10 @@ fn truncations_during_shutdown_leave_logs_that_recover() {
             for log in (0..LOGS).map(|partition| open(&started, partition)) {
                 let end = log.log_end_offset().0;
                 assert!([5, 14].contains(&end), "{end}");
-                assert_eq!(log.read(4, 5, usize::MAX, true).await.unwrap().next, 5);
+                assert_eq!(
+                    log.read(4, 5, usize::MAX, usize::MAX).await.unwrap().next,
+                    5
+                );
             }
         });
         assert_verifies(&mut sim);

@@ -41,7 +41,9 @@ fn open(started: &Started, partition: i32) -> Result<Log, StorageError> {
 
 /// Checks the log against the model, and resets the model to it.
 async fn check(log: &Log, model: &RefCell<Model>) {
-    let read = log.read(0, log.log_end_offset().0, usize::MAX, true).await;
+    let read = log
+        .read(0, log.log_end_offset().0, usize::MAX, usize::MAX)
+        .await;
     let bytes = Bytes::from(read.unwrap().slices.concat());
     let found = tailwater_record::batches(&bytes).map(|batch| batch.unwrap().header.crc);
     let found: Vec<u32> = found.collect();

@@ -110,7 +110,7 @@ fn open(started: &Started, partition: i32) -> Log {
 async fn content(log: &Log) -> Result<Content, ReadError> {
     let (start, end) = (log.log_start(), log.durable_offset().0);
     let bytes = Bytes::from(
-        log.read(start, end, usize::MAX, true)
+        log.read(start, end, usize::MAX, usize::MAX)
             .await?
             .slices
             .concat(),

@@ -25,8 +25,8 @@ pub(crate) struct ReadRequest {
     pub(crate) isolation: Isolation,
     /// The byte limit over all partitions.
     pub(crate) bytes_max: usize,
-    /// Whether the first batch is returned regardless of its size.
-    pub(crate) first_batch: bool,
+    /// The size up to which the first batch may exceed the byte limits.
+    pub(crate) first_batch_max: usize,
     pub(crate) mode: ReadMode,
     /// The memory that the records may keep alive beyond their own bytes.
     pub(crate) slack_max: usize,
@@ -80,6 +80,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) is_caught_up: bool,
     /// Whether data is available but not even one batch fit.
     pub(crate) starved: bool,
+    /// If `starved`, the size of that batch, or 0 if it is unknown.
+    pub(crate) oversized_bytes: usize,
     /// Whether more data is available that did not fit in the fetch's overall byte limit.
     pub(crate) more: bool,
     /// Whether nothing was read because [`ReadMode::Prefetched`] found data missing from the read cache.
@@ -127,6 +129,7 @@ impl ReadOutcome {
             retained_bytes: 0,
             next_offset: offsets.high_watermark,
             starved: false,
+            oversized_bytes: 0,
             more: false,
             needs_prefetch: false,
         }
@@ -162,8 +165,8 @@ struct Readable {
 /// The results so far and the byte budget for the remaining partitions.
 struct ReadProgress {
     outcomes: Parts<ReadOutcome>,
-    /// Whether the next batch is returned regardless of its size, because it would be the response's first.
-    at_least_one_batch: bool,
+    /// The size up to which the next batch may exceed the byte limits. It is 0 once the response has records.
+    first_batch_max: usize,
     retained: RetainedBuffers,
 }
 
@@ -184,7 +187,7 @@ impl ReadProgress {
         let bytes_max = self.bytes_max(&part);
         let Some(result) = part
             .partition
-            .try_read(&part.range, bytes_max, self.at_least_one_batch)
+            .try_read(&part.range, bytes_max, self.first_batch_max)
         else {
             return Some(part);
         };
@@ -216,7 +219,7 @@ impl ReadProgress {
                 });
                 continue;
             }
-            let read = partition.read(&part.range, bytes_max, self.at_least_one_batch);
+            let read = partition.read(&part.range, bytes_max, self.first_batch_max);
             let result = read.await;
             let bytes = result.as_ref().map_or(0, |records| records.read.bytes);
             self.push(&part, result);
@@ -235,6 +238,7 @@ impl ReadProgress {
                 has_more,
             }) => ReadOutcome {
                 starved: read.bytes == 0,
+                oversized_bytes: read.oversized_bytes,
                 more: has_more && self.retained.bytes_left() < part.bytes_max,
                 bytes: read.bytes,
                 next_offset: read.next,
@@ -247,7 +251,9 @@ impl ReadProgress {
             },
             Err(error) => ReadOutcome::failed(error.into()),
         };
-        self.at_least_one_batch &= outcome.bytes == 0;
+        if outcome.bytes > 0 {
+            self.first_batch_max = 0;
+        }
         self.outcomes.push(outcome);
     }
 }
@@ -261,7 +267,7 @@ pub(crate) type PendingReads =
 pub(crate) fn read(partitions: &RefCell<PartitionTable>, request: ReadRequest) -> PendingReads {
     let mut progress = ReadProgress {
         outcomes: Parts::with_capacity(request.parts.len()),
-        at_least_one_batch: request.first_batch,
+        first_batch_max: request.first_batch_max,
         retained: RetainedBuffers::new(request.bytes_max, request.slack_max),
     };
     let mut parts = Parts::with_capacity(request.parts.len());

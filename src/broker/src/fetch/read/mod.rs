@@ -28,7 +28,7 @@ pub(super) use results::ReadResults;
 /// The mode of a read pass, which decides how much it may return and whether it may read from disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadMode {
-    /// Reads up to the reserved memory. The first partition with data returns one batch regardless of its size.
+    /// Reads up to the reserved memory. The first batch may exceed the client's limits.
     Reserved,
     /// Like [`Self::Reserved`], but gives up instead of waiting for a segment file.
     Prefetched,
@@ -39,21 +39,40 @@ pub(crate) enum ReadMode {
     SmallCached,
 }
 
+/// The mode and limits of a read pass.
+#[derive(Clone, Copy)]
+pub(super) struct PassLimits {
+    pub(super) mode: ReadMode,
+    /// The byte limit over all partitions.
+    pub(super) bytes_max: usize,
+    /// The size up to which the first batch may exceed `bytes_max` and its partition's limit.
+    pub(super) first_batch_max: usize,
+}
+
+/// The reason why a read pass must be repeated.
+pub(super) enum Retry {
+    /// [`ReadMode::SmallCached`] cannot serve the first partition that has data.
+    NeedsReservation,
+    /// The first batch, of this many bytes, exceeds [`PassLimits::first_batch_max`].
+    OversizedBatch(usize),
+    /// [`ReadMode::Prefetched`] found data missing from the read cache.
+    NeedsPrefetch,
+}
+
 /// The reads of one pass, each with its slot index, grouped by owning shard.
 type ReadsByShard = ByShard<(usize, ReadPart)>;
 
 /// Reads the ready partitions: local ones directly, and remote ones from their tail snapshots (shared copies of the
-/// newest batches) or with one message per shard. Returns `None` if [`ReadMode::SmallCached`] cannot serve the first
-/// partition that has data. That partition has waited longest and must not be starved by the others. Also returns
-/// `None` if [`ReadMode::Prefetched`] gives up.
+/// newest batches) or with one message per shard. The pass must be repeated if it cannot serve the first partition that
+/// has data, which has waited longest and must not be starved by the others.
 pub(super) async fn read_partitions(
     broker: &Rc<BrokerShard>,
     partitions: &RefCell<FetchPartitions>,
     params: &FetchParams,
-    bytes_max: usize,
+    limits: PassLimits,
     watch: bool,
-    mode: ReadMode,
-) -> Option<ReadResults> {
+) -> Result<ReadResults, Retry> {
+    let (mode, bytes_max) = (limits.mode, limits.bytes_max);
     let image = broker.image();
     let ready = partitions.borrow_mut().take_ready();
     let mut found = Parts::with_capacity(ready.len());
@@ -74,7 +93,11 @@ pub(super) async fn read_partitions(
     let request = |parts, bytes_max, first_batch, slack_max| ReadRequest {
         isolation: params.isolation,
         bytes_max,
-        first_batch,
+        first_batch_max: if first_batch {
+            limits.first_batch_max
+        } else {
+            0
+        },
         mode,
         slack_max,
         set,
@@ -113,7 +136,7 @@ pub(super) async fn read_partitions(
         .await;
     }
     if results.needs_prefetch() {
-        return None;
+        return Err(Retry::NeedsPrefetch);
     }
     let found = results.bytes();
     assert!(
@@ -121,7 +144,7 @@ pub(super) async fn read_partitions(
         "read exceeded the fetch's byte limit"
     );
     if mode == ReadMode::SmallCached && starved_first(&ready, &results).is_some() {
-        return None;
+        return Err(Retry::NeedsReservation);
     }
     // A partition whose next batch exceeded its share of the response's byte limit returned nothing. Reread the
     // first one alone, so that the fetch makes progress. If it has been deleted meanwhile, move on to the next
@@ -143,7 +166,10 @@ pub(super) async fn read_partitions(
         };
         let outcome = outcome.unwrap_or_else(|| ReadOutcome::failed(BrokerError::ShuttingDown));
         if outcome.needs_prefetch {
-            return None;
+            return Err(Retry::NeedsPrefetch);
+        }
+        if outcome.oversized_bytes > 0 {
+            return Err(Retry::OversizedBatch(outcome.oversized_bytes));
         }
         let starved = false;
         if let Some(before) = results.get_mut(slot_index) {
@@ -151,7 +177,7 @@ pub(super) async fn read_partitions(
         }
     }
     keep_within(&ready, &mut results, bytes_max);
-    Some(results)
+    Ok(results)
 }
 
 /// Has the owning shards load what a read of `bytes_max` bytes needs from segment files, and waits for that.
@@ -169,7 +195,7 @@ pub(super) async fn prefetch_partitions(
         isolation: params.isolation,
         // A shard's even part may be too small, in which case the read is repeated with more.
         bytes_max: (bytes_max / owners).max(bytes_max.min(FETCH_BYTES_MIN)),
-        first_batch: false,
+        first_batch_max: 0,
         mode: ReadMode::Prefetch,
         slack_max: 0,
         set,
