@@ -275,10 +275,7 @@ pub(crate) async fn fetch(
         && session_shard != broker.shard
         && routing.covers(broker.shard, session_shard)
     {
-        // The limit on forwarded fetches bounds the records that are being returned without a reservation.
-        let (outcome, bytes) = forward(broker, session_shard, request).await;
-        let reservation = broker.fetches.memory().reserve(bytes, lags()).await;
-        return (outcome, Some(reservation));
+        return forward(broker, session_shard, request, lags).await;
     }
     let (partition_count, mut work) = (request.partitions.len(), YieldBudget::default());
     let scope = match FetchScope::open(broker, &mut request).await {
@@ -306,21 +303,26 @@ pub(crate) async fn fetch(
     (outcome, reservation)
 }
 
-/// Runs a fetch on its session's shard. Returns the response and the memory that was reserved for it there.
+/// Runs a fetch on its session's shard. Returns the response and the memory reserved for it on this shard.
+///
+/// Waiting for that memory would keep the records outside any budget. If it is not free, the fetch therefore fails with
+/// FETCH_SESSION_ID_NOT_FOUND, and the client repeats it with a new session on this shard.
 async fn forward(
     broker: &Rc<BrokerShard>,
     session_shard: ShardId,
     request: FetchRequest,
-) -> (FetchOutcome, u64) {
+    lags: &dyn Fn() -> bool,
+) -> (FetchOutcome, Option<ResponseReservation>) {
+    let id = request.session_id;
+    let not_found = || (BrokerError::FetchSessionIdNotFound { id }.into(), None);
     let Some(_permit) = broker.fetches.forwarded.try_acquire(1) else {
-        let id = request.session_id;
-        return (BrokerError::FetchSessionIdNotFound { id }.into(), 0);
+        return not_found();
     };
     let sent = now();
     let timed_fetch = async move |broker: &Rc<BrokerShard>| {
         let started = now();
         let (outcome, reservation) = fetch(broker, Routing::AnyShard, request, &|| false).await;
-        let reserved = reservation.map_or(0, |reservation| reservation.bytes());
+        let reserved = reservation.map(|reservation| reservation.bytes());
         (outcome, reserved, now() - started)
     };
     let reply = broker
@@ -330,8 +332,14 @@ async fn forward(
         // Subtract the time spent on the other shard, so that only the round trip counts as cross-shard time.
         Ok((mut outcome, reserved, elapsed)) => {
             outcome.cross_shard_time += (now() - sent).saturating_sub(elapsed);
-            (outcome, reserved)
+            let Some(bytes) = reserved else {
+                return (outcome, None);
+            };
+            match broker.fetches.memory().try_reserve(bytes, lags()) {
+                Some(reservation) => (outcome, Some(reservation)),
+                None => not_found(),
+            }
         }
-        Err(stopped) => (BrokerError::from(stopped).into(), 0),
+        Err(stopped) => (BrokerError::from(stopped).into(), None),
     }
 }

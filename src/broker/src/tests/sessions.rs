@@ -405,6 +405,22 @@ fn forwarded_fetch_above_limit_gets_session_not_found() {
     }
 }
 
+#[test]
+fn forwarded_fetch_does_not_hold_records_while_response_memory_is_full() {
+    let mut machine = SimMachine::new(10, 2);
+    machine.create("t", 4, &[]);
+    let (mut consumer, _) = Consumer::begin(&mut machine, 0, &ALL);
+    consumer.shard = 1;
+    let _held = machine.on(1, |broker| async move {
+        let memory = broker.inner.fetches.memory();
+        memory.reserve(memory.reply_bytes_max(), false).await
+    });
+    assert_eq!(code_of(&consumer.fetch(&mut machine, &[])), 0);
+    machine.produce(0, "t", 0, -1, batch(&["x"])).unwrap();
+    let outcome = consumer.fetch(&mut machine, &[]);
+    assert_eq!(code_of(&outcome), code::FETCH_SESSION_ID_NOT_FOUND);
+}
+
 /// Creates a session for `t-0` on the shard that does not own it.
 fn consumer_elsewhere(machine: &mut SimMachine) -> Consumer {
     let owner = machine.on(0, |broker| async move {
