@@ -256,9 +256,21 @@ impl<S: Stream> Connection<S> {
         self.sent.pop_back();
     }
 
-    /// Raises the limit on the size of a response to at least `bytes`.
-    pub fn accept_responses_up_to(&mut self, bytes: usize) {
-        self.response_bytes_max = self.response_bytes_max.max(bytes);
+    /// Replaces [`Config::response_bytes_max`] for the following responses.
+    pub fn set_response_limit(&mut self, bytes: usize) {
+        self.response_bytes_max = bytes;
+    }
+
+    /// Waits for the length prefix of the next response and returns it, so that the caller can reserve memory before
+    /// [`Connection::receive`]. The length is not validated.
+    ///
+    /// # Errors
+    /// After an error, or if the future is dropped, the connection must not be used again.
+    pub async fn next_response_bytes(&mut self, at_most: Duration) -> Result<usize, Error> {
+        let (mut length, arrived) = self.length_prefix;
+        self.fill(&mut length[arrived..], at_most).await?;
+        self.length_prefix = (length, length.len());
+        Ok(u32::from_be_bytes(length) as usize)
     }
 
     /// Waits until the next response begins to arrive. Unlike [`Connection::receive`], this can be cancelled, for example

@@ -6,10 +6,12 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use tailwater_client::kafka_protocol::messages::{ApiVersionsRequest, FetchRequest, FetchResponse};
 use tailwater_client::{OnShard, Runtime};
+use tailwater_shards::sync::Permit;
 
 use super::Shared;
 use super::assignment::FetcherId;
 use super::error::FetchError;
+use super::memory::FetcherMemory;
 use crate::PeerConnection;
 
 /// The first Fetch version with the follower's broker epoch (KIP-903).
@@ -17,6 +19,17 @@ const FETCH_VERSION: i16 = 15;
 
 /// The time after the request's maximum wait within which the response must begin to arrive.
 const RESPONSE_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// The size limit of ApiVersions and SASL responses.
+const OTHER_RESPONSE_BYTES_MAX: usize = 64 << 10;
+
+/// The size limits of a fetch response.
+#[derive(Clone, Copy)]
+pub(super) struct ResponseLimits {
+    pub(super) record_bytes_max: usize,
+    /// An upper bound on everything but the records.
+    pub(super) overhead_bytes: usize,
+}
 
 /// A connection to one incarnation of a leader.
 pub(super) struct LeaderConnection(Box<PeerConnection>);
@@ -34,7 +47,7 @@ impl LeaderConnection {
         Ok(Self(Box::new(connecting.await?)))
     }
 
-    /// Sends a fetch and returns its response, which may have `frame_bytes_max` bytes. If `interrupt` completes first,
+    /// Sends a fetch and returns its response with the `memory` that it holds. If `interrupt` completes first,
     /// sends a second request, which makes the leader respond to the fetch at once.
     ///
     /// # Errors
@@ -42,12 +55,12 @@ impl LeaderConnection {
     pub(super) async fn fetch(
         &mut self,
         request: &FetchRequest,
-        frame_bytes_max: usize,
+        limits: ResponseLimits,
+        memory: &FetcherMemory,
         interrupt: impl Future<Output = ()>,
-    ) -> Result<FetchResponse, FetchError> {
+    ) -> Result<(FetchResponse, Option<Permit>), FetchError> {
         let connection = &mut *self.0;
         let wait = Duration::from_millis(request.max_wait_ms.unsigned_abs().into());
-        connection.accept_responses_up_to(frame_bytes_max);
         connection.reauthenticate_if_due(OnShard.now()).await?;
         connection.send(FETCH_VERSION, request, wait).await?;
         let is_interrupted = {
@@ -57,15 +70,25 @@ impl LeaderConnection {
                 Either::Right(_) => true,
             }
         };
-        if !is_interrupted {
-            return Ok(connection.receive::<FetchRequest>().await?);
+        if is_interrupted {
+            connection
+                .send(0, &ApiVersionsRequest::default(), Duration::ZERO)
+                .await?;
         }
-        connection
-            .send(0, &ApiVersionsRequest::default(), Duration::ZERO)
-            .await?;
-        connection.wait_for_response(RESPONSE_DELAY_MAX).await?;
+        let bytes = connection.next_response_bytes(RESPONSE_DELAY_MAX).await?;
+        let limit = limits.record_bytes_max + limits.overhead_bytes;
+        if bytes > limit {
+            return Err(FetchError::ResponseTooLarge { bytes, limit });
+        }
+        let permit = memory
+            .reserve(bytes.saturating_sub(limits.overhead_bytes))
+            .await;
+        connection.set_response_limit(limit);
         let response = connection.receive::<FetchRequest>().await?;
-        connection.receive::<ApiVersionsRequest>().await?;
-        Ok(response)
+        connection.set_response_limit(OTHER_RESPONSE_BYTES_MAX);
+        if is_interrupted {
+            connection.receive::<ApiVersionsRequest>().await?;
+        }
+        Ok((response, permit))
     }
 }

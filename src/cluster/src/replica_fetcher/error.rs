@@ -24,6 +24,10 @@ pub(super) enum FetchError {
     ErrorCode(i16),
     #[error("the leader's response is invalid: {0}")]
     InvalidResponse(String),
+    #[error(
+        "the leader's response has {bytes} bytes and this node's limit is {limit}; give each of its shards as much --memory as the leader's"
+    )]
+    ResponseTooLarge { bytes: usize, limit: usize },
     #[error("the leader did not respond in time")]
     TimedOut,
     #[error("the leader or the replica has changed")]

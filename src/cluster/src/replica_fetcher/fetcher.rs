@@ -8,13 +8,14 @@ use futures_util::future::{Either, select};
 use tailwater_broker::fetch::{ReplicaId, ThrottleSide};
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_partition::Truncation;
+use tailwater_shards::sync::Permit;
 use tailwater_shards::{Instant, now, sleep, spawn, timeout};
 use tailwater_storage::TopicPartition;
 use tailwater_wire::fetch::RECORD_BYTES_MAX;
 
 use super::Shared;
 use super::assignment::Assignment;
-use super::connection::LeaderConnection;
+use super::connection::{LeaderConnection, ResponseLimits};
 use super::error::{Backoff, FetchError};
 use super::replica::{Replica, ReplicaState};
 use super::response::{Action, action_for};
@@ -32,6 +33,10 @@ const DISK_FULL_DELAY: Duration = Duration::from_millis(500);
 /// An upper bound on the bytes of a response per partition, apart from records.
 const PARTITION_OVERHEAD_BYTES: usize = 256;
 
+/// The batch size that a follower accepts even if its own limit for producers is lower, because the leader may have more
+/// memory. It covers every batch that the default `socket.request.max.bytes` allows, also after recompression.
+const BATCH_LIMIT_BYTES_MIN: usize = 160 << 20;
+
 /// The response for one partition, with the position at which it was requested.
 type Fetched = (Rc<Replica>, Position, PartitionData);
 
@@ -42,6 +47,8 @@ pub(super) struct Fetcher {
     session: FetchSession<Rc<Replica>>,
     /// The connection, and the broker epoch of the leader when it was opened.
     connection: Option<(LeaderConnection, i64)>,
+    /// The memory of the last response beyond this fetcher's share, until its records are stored.
+    response_memory: Option<Permit>,
     backoff: Backoff,
     repeat_at: Instant,
     /// While the replication throttle is exceeded, the time at which to check it again.
@@ -55,6 +62,7 @@ impl Fetcher {
             assignment,
             session: FetchSession::new(),
             connection: None,
+            response_memory: None,
             backoff: Backoff::default(),
             repeat_at: now() + REPEAT_INTERVAL,
             throttled_until: None,
@@ -72,6 +80,7 @@ impl Fetcher {
                 self.charge_throttle(0).await;
             }
             self.update_session().await;
+            self.response_memory = None;
             if self.session.len() == 0 {
                 _ = timeout(
                     self.wait_max(REPEAT_INTERVAL),
@@ -181,7 +190,7 @@ impl Fetcher {
 
     /// Sends one fetch. Gives up at once if the assignment becomes empty or the leader registers again.
     async fn fetch(&mut self) -> Result<Vec<Fetched>, FetchError> {
-        let (params, frame_bytes_max) = self.request_params().ok_or(FetchError::Stale)?;
+        let (params, limits) = self.request_params().ok_or(FetchError::Stale)?;
         let (shared, assignment) = (&*self.shared, &*self.assignment);
         let leader_id = assignment.id.leader_id;
         let leader_epoch = || Some(shared.broker.image().cluster()?.broker(leader_id)?.epoch);
@@ -200,18 +209,19 @@ impl Fetcher {
                 None => LeaderConnection::open(shared, assignment.id).await?,
             };
             let response = connection
-                .fetch(&request, frame_bytes_max, assignment.new_replicas())
+                .fetch(&request, limits, &shared.memory, assignment.new_replicas())
                 .await?;
             Ok::<_, FetchError>((connection, response))
         };
         let exchange = pin!(timeout(params.wait_max + EXCHANGE_TIMEOUT, exchange));
         let obsolete =
             assignment.wait_until(|| assignment.is_empty() || leader_epoch() != Some(broker_epoch));
-        let (connection, response) = match select(pin!(obsolete), exchange).await {
+        let (connection, (response, permit)) = match select(pin!(obsolete), exchange).await {
             Either::Left(_) => return Err(FetchError::Stale),
             Either::Right((result, _)) => result.map_err(|_| FetchError::TimedOut)??,
         };
         let fetched = self.session.accept(&request, response);
+        self.response_memory = permit.filter(|_| fetched.is_ok());
         if !matches!(fetched, Err(FetchError::InvalidResponse(_))) {
             self.connection = Some((connection, broker_epoch));
         }
@@ -220,14 +230,13 @@ impl Fetcher {
 
     /// Returns the parameters of the next request and the size limit of its response, or `None` if this broker is not
     /// registered.
-    fn request_params(&self) -> Option<(RequestParams, usize)> {
+    fn request_params(&self) -> Option<(RequestParams, ResponseLimits)> {
         let (shared, image) = (&self.shared, self.shared.broker.image());
         let (settings, broker_id) = (image.settings(), shared.broker.local_broker_id());
-        let share = shared.memory_bytes / shared.fetcher_count.get().max(1);
         let share = if shared.broker.is_disk_full() {
             0
         } else {
-            share
+            shared.memory.share_bytes()
         };
         let config = &settings.replica_fetch;
         // A response counts against the throttle only afterwards, so limit it to one second's worth.
@@ -246,9 +255,15 @@ impl Fetcher {
             partition_bytes_max: config.partition_bytes_max,
             response_bytes_max,
         };
-        // The first batch may exceed the requested size, and this node's own limits: the leader may have more memory.
-        let overhead_bytes = (self.session.len() + 1) * PARTITION_OVERHEAD_BYTES;
-        Some((params, RECORD_BYTES_MAX + overhead_bytes))
+        let own_limit = settings
+            .batch_bytes_max
+            .max(response_bytes_max)
+            .unsigned_abs() as usize;
+        let limits = ResponseLimits {
+            record_bytes_max: own_limit.clamp(BATCH_LIMIT_BYTES_MIN, RECORD_BYTES_MAX),
+            overhead_bytes: (self.session.len() + 1) * PARTITION_OVERHEAD_BYTES,
+        };
+        Some((params, limits))
     }
 
     async fn back_off(&self, error: &FetchError) {

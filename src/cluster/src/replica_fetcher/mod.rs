@@ -7,6 +7,7 @@
 //! - `fetcher` runs the rounds: wait for the disk, send a fetch, apply the response.
 //! - `session` builds incremental requests, and matches responses to them.
 //! - `connection` sends a fetch, and interrupts it when the partitions change.
+//! - `memory` limits the responses that the fetchers hold.
 //! - `response` validates what the leader returned for a partition, and `replica` applies it to the log.
 //!
 //! # Invariants
@@ -18,13 +19,13 @@ mod assignment;
 mod connection;
 mod error;
 mod fetcher;
+mod memory;
 mod replica;
 mod response;
 mod session;
 #[cfg(test)]
 mod tests;
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -36,10 +37,11 @@ use tailwater_storage::{TopicPartition, owner};
 
 use self::assignment::{Assignment, FetcherId};
 use self::fetcher::Fetcher;
+use self::memory::FetcherMemory;
 use crate::{PeerConnection, PeerConnector, PeerError};
 
 /// Replicates the partitions that the current shard follows, until the future is dropped. Fetched records that are not
-/// yet appended use at most `memory_bytes`, plus one batch per fetcher.
+/// yet stored use at most `memory_bytes`, plus one larger response.
 pub async fn run_replica_fetchers(broker: Broker, peers: PeerConnector, memory_bytes: u64) {
     let local = broker.clone();
     let connect = move |leader: BrokerRegistration, shard| {
@@ -60,8 +62,7 @@ async fn run(broker: Broker, connect: Box<Connect>, memory_bytes: u64) {
         shared: Rc::new(Shared {
             broker,
             connect,
-            memory_bytes,
-            fetcher_count: Cell::new(0),
+            memory: FetcherMemory::new(memory_bytes),
         }),
         running: BTreeMap::new(),
         assigned: BTreeMap::new(),
@@ -78,9 +79,7 @@ async fn run(broker: Broker, connect: Box<Connect>, memory_bytes: u64) {
 struct Shared {
     broker: Broker,
     connect: Box<Connect>,
-    memory_bytes: u64,
-    /// The number of fetchers that share `memory_bytes`.
-    fetcher_count: Cell<u64>,
+    memory: FetcherMemory,
 }
 
 /// The fetchers of one shard.
@@ -131,6 +130,6 @@ impl Fetchers {
         for (_, (_, task)) in unused {
             task.detach();
         }
-        self.shared.fetcher_count.set(self.running.len() as u64);
+        self.shared.memory.set_fetcher_count(self.running.len());
     }
 }

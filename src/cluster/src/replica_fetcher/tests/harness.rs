@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::FutureExt;
 use tailwater_broker::{Broker, BrokerConfig, RecoveredMetadata, broker_mesh};
 use tailwater_client::{Address, Config, Connection, OnShard};
+use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     BrokerIdentity, BrokerRegistration, Endpoint, MetadataRecord, MetadataState, Nodes,
     PartitionState,
@@ -91,7 +92,9 @@ impl Node {
         let storage = Storage::start(recovered.shard_states.remove(0), &config)
             .await
             .unwrap();
-        let empty = MetadataState::new(Arc::default());
+        let empty = MetadataState::new(Arc::new(
+            BrokerSettings::default().with_batches_up_to(1 << 20),
+        ));
         let seed = RecoveredMetadata {
             generation: recovered.generation,
             cluster_id: recovered.cluster_id,
@@ -234,6 +237,12 @@ impl Leader {
             ..FetchResponse::default()
         };
         self.send(fetch.header, Response::Fetch(response)).await;
+    }
+
+    /// Sends only the length prefix of a response.
+    pub(super) async fn announce(&self, bytes: u32) {
+        let prefix = Bytes::copy_from_slice(&bytes.to_be_bytes());
+        self.0.write_vectored_all(&[prefix]).await.unwrap();
     }
 
     /// Waits for the ApiVersions request that interrupts a fetch.

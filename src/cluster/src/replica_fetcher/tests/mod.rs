@@ -2,13 +2,14 @@
 
 mod harness;
 
+use std::pin::pin;
 use std::time::Duration;
 
 use tailwater_metadata::error_code::{NONE, OFFSET_OUT_OF_RANGE, UNKNOWN_LEADER_EPOCH};
-use tailwater_record::BatchHeader;
+use tailwater_record::{BatchBuilder, BatchHeader, NewRecord};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::now;
 use tailwater_shards::sim::Matching;
+use tailwater_shards::{now, sleep, timeout};
 use tailwater_wire::fetch::{DivergingEpoch, FetchPartitionResponse};
 
 use self::harness::{FOLLOWER, LEADER, Leader, Node, simulate};
@@ -211,5 +212,60 @@ fn replica_outside_the_isr_has_its_own_connection_and_a_silent_leader_times_out(
         let start = now();
         in_sync.closed().await;
         assert!(now() - start < Duration::from_secs(6));
+    });
+}
+
+#[test]
+fn rejects_a_response_above_the_batch_limit_by_its_length() {
+    simulate(async |node| {
+        let leader = replicate(node, &[]).await;
+        leader.fetch().await;
+        leader.announce(200 << 20).await;
+        timeout(Duration::from_secs(1), leader.closed())
+            .await
+            .unwrap();
+    });
+}
+
+#[test]
+fn receives_one_huge_response_at_a_time_without_delaying_small_ones() {
+    simulate(async |node| {
+        let in_sync = replicate(node, &[]).await;
+        let fetch = in_sync.fetch().await;
+        node.elect(1, 1, &[LEADER]).await;
+        let stalled = node.accept().await;
+        stalled.fetch().await;
+        stalled.announce(100 << 20).await;
+        sleep(DISK_DELAY).await;
+
+        in_sync.respond(fetch, vec![data(0, 0, &[(0, 5)])]).await;
+        let fetch = timeout(DISK_DELAY, in_sync.fetch()).await.unwrap();
+        assert_eq!(fetch.listed(), [(0, 2, 5)]);
+
+        let value = vec![0; 2 << 20];
+        let record = NewRecord {
+            value: Some(&value),
+            ..NewRecord::default()
+        };
+        let batch = BatchBuilder::new()
+            .base_offset(2)
+            .leader_epoch(5)
+            .record(record)
+            .build();
+        let huge = FetchPartitionResponse {
+            records: [batch].into(),
+            ..data(0, 0, &[])
+        };
+        let mut next_fetch = pin!(async {
+            in_sync.respond(fetch, vec![huge]).await;
+            in_sync.fetch().await
+        });
+        assert!(
+            timeout(Duration::from_secs(10), &mut next_fetch)
+                .await
+                .is_err()
+        );
+        drop(stalled);
+        assert_eq!(next_fetch.await.listed(), [(0, 3, 5)]);
     });
 }
