@@ -20,17 +20,22 @@ use bytes::Bytes;
 use glommio::io::DmaBuffer;
 
 mod arena;
+mod builder;
 mod pool;
 pub(crate) mod remote_free;
 #[cfg(test)]
 mod tests;
 
 pub use arena::{Arena, ArenaSlice};
+use builder::DmaBufBuilder;
 pub use pool::BufferPool;
 use remote_free::{BufferOwner, Payload};
 
 /// The direct I/O block size. File positions and lengths must be multiples of it.
 pub const BLOCK_BYTES: usize = 4096;
+
+/// The bytes that [`DmaBuf::gathered_in_steps`] copies without yielding.
+const COPY_STEP_BYTES: usize = 1 << 20;
 
 /// Returns the process memory used by a [`DmaBuf`] of `len` bytes, including one block for alignment. Accurate from 128
 /// KiB up. With heavy churn, fragmentation can make a smaller buffer cost twice its size, or three times below 16 KiB;
@@ -51,13 +56,7 @@ impl DmaBuf {
     /// # Panics
     /// If `len` is 0 or allocation fails.
     pub fn zeroed(len: usize) -> DmaBuf {
-        assert!(len > 0, "a buffer has at least one byte");
-        let mut buffer = glommio::allocate_dma_buffer_global(len);
-        assert_eq!(buffer.len(), len);
-        // SAFETY: the buffer is exclusively ours and holds `len` bytes from `as_mut_ptr`. It is
-        // written through the pointer, as no slice of uninitialised bytes may exist.
-        unsafe { std::ptr::write_bytes(buffer.as_mut_ptr(), 0, len) };
-        DmaBuf { buffer }
+        DmaBufBuilder::new(len).finish()
     }
 
     /// Allocates a buffer of `len` bytes that contains `head` zeros, the concatenated `pieces`, and zero padding.
@@ -70,36 +69,32 @@ impl DmaBuf {
         head: usize,
         pieces: impl IntoIterator<Item = &'a [u8]>,
     ) -> DmaBuf {
-        assert!(len > 0, "a buffer has at least one byte");
-        let mut buffer = glommio::allocate_dma_buffer_global(len);
-        assert_eq!(buffer.len(), len);
-        let begin = buffer.as_mut_ptr();
-        let zero = |from: usize, upto: usize| {
-            assert!(
-                from <= upto && upto <= len,
-                "contents must fit in the buffer"
-            );
-            // SAFETY: the buffer holds `len` bytes from `begin`, and `from <= len`.
-            let at = unsafe { begin.add(from) };
-            // SAFETY: the range `from..upto` is exclusively ours. No slice of the buffer exists until all of it is
-            // initialized.
-            unsafe { std::ptr::write_bytes(at, 0, upto - from) };
-        };
-        zero(0, head);
-        let mut filled = head;
+        let mut builder = DmaBufBuilder::new(len);
+        builder.push_zeros(head);
+        pieces.into_iter().for_each(|piece| builder.push(piece));
+        builder.finish()
+    }
+
+    /// Like [`DmaBuf::gathered`] without a head, but yields to the shard's other tasks after each MiB.
+    ///
+    /// # Panics
+    /// As [`DmaBuf::gathered`].
+    pub async fn gathered_in_steps<'a>(
+        len: usize,
+        pieces: impl IntoIterator<Item = &'a [u8]>,
+    ) -> DmaBuf {
+        let (mut builder, mut copied) = (DmaBufBuilder::new(len), 0);
         for piece in pieces {
-            assert!(
-                piece.len() <= len - filled,
-                "contents must fit in the buffer"
-            );
-            // SAFETY: the buffer holds `len` bytes from `begin`, and `filled <= len`.
-            let at = unsafe { begin.add(filled) };
-            // SAFETY: the piece fits, as just asserted, and cannot overlap the newly allocated buffer.
-            unsafe { std::ptr::copy_nonoverlapping(piece.as_ptr(), at, piece.len()) };
-            filled += piece.len();
+            for step in piece.chunks(COPY_STEP_BYTES) {
+                if copied >= COPY_STEP_BYTES {
+                    copied = 0;
+                    crate::yield_now().await;
+                }
+                builder.push(step);
+                copied += step.len();
+            }
         }
-        zero(filled, len);
-        DmaBuf { buffer }
+        builder.finish()
     }
 
     /// Wraps the first `len` bytes of `buffer`, which a read has filled. Returns `None` if `len` is 0.

@@ -169,3 +169,18 @@ fn pool_reuses_only_unreferenced_buffers_and_clears_them() {
         assert_eq!((read[8], written.as_bytes()[8]), (2, 3));
     });
 }
+
+#[test]
+fn large_copy_yields_after_each_step() {
+    crate::sim::Simulation::new(1).run(async {
+        let large = vec![7; 3 * COPY_STEP_BYTES];
+        let (len, pieces) = (large.len() + BLOCK_BYTES, [&[1, 2][..], &large]);
+        let (mut copy, mut polls) = (std::pin::pin!(DmaBuf::gathered_in_steps(len, pieces)), 0);
+        let counted = std::future::poll_fn(|cx| {
+            polls += 1;
+            copy.as_mut().poll(cx)
+        });
+        assert!(*counted.await == *DmaBuf::gathered(len, 0, pieces));
+        assert_eq!(polls, 3);
+    });
+}

@@ -72,11 +72,11 @@ fn span_of(round: &[QueuedBatch]) -> LogSpan {
 
 /// Copies the batches into an aligned buffer, after `prefix`, and patches their base offsets and leader epochs. This is
 /// their only copy between the request frame and the disk. Returns the buffer, and the batches within it.
-fn assemble(prefix: &[Bytes], round: &[QueuedBatch]) -> (SharedBuf, Bytes) {
+async fn assemble(prefix: &[Bytes], round: &[QueuedBatch]) -> (SharedBuf, Bytes) {
     let begin: usize = prefix.iter().map(Bytes::len).sum();
     let end = begin + bytes_of(round);
     let pieces = prefix.iter().chain(round.iter().map(|batch| &batch.body));
-    let mut buf = DmaBuf::gathered(blocks(end), 0, pieces.map(|piece| &piece[..]));
+    let mut buf = DmaBuf::gathered_in_steps(blocks(end), pieces.map(|piece| &piece[..])).await;
     let mut at = begin;
     for QueuedBatch { body, stamp, .. } in round {
         stamp.apply(&mut buf[at..at + body.len()]);
@@ -127,7 +127,7 @@ impl Writer<'_> {
             self.assert_cannot_continue();
             return Ok(());
         };
-        let (buf, records) = assemble(&prefix, &round);
+        let (buf, records) = assemble(&prefix, &round).await;
         let (file, class) = (&segment.file, IoClass::Bypass);
         let written = file.write(class, first_block, &buf).await;
         written.map_err(StorageError::io("cannot write", &segment.path))?;

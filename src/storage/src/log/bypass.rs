@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_shards::IoClass;
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{DmaBuf, IoClass};
 
 use super::read::extent_is_valid;
 use super::{Log, LogInner, WalExtent};
@@ -234,21 +234,21 @@ impl Log {
             if file.size().await? < position + in_segment {
                 return Err(std::io::ErrorKind::UnexpectedEof.into());
             }
-            read_unaligned(&file, IoClass::TailRead, position, usize_of(in_segment)).await
+            let blocks =
+                read_unaligned(&file, IoClass::TailRead, position, usize_of(in_segment)).await?;
+            let len = blocks.len() + decoded.last_block.len();
+            let joined = DmaBuf::gathered_in_steps(len, [&blocks, decoded.last_block]).await;
+            let mut bytes = joined.freeze().bytes();
+            bytes.truncate(extent.len as usize);
+            Ok(extent_is_valid(&bytes, extent, self).await.then_some(bytes))
         };
-        let read = read.await;
+        let read: std::io::Result<_> = read.await;
         if self.has_moved(extent)? {
             return Ok(None);
         }
         let what = match read {
-            Ok(blocks) => {
-                let mut bytes = Bytes::from([&blocks, decoded.last_block].concat());
-                bytes.truncate(extent.len as usize);
-                if extent_is_valid(&bytes, extent, self) {
-                    return Ok(Some(bytes));
-                }
-                "segment does not contain the expected record batches"
-            }
+            Ok(Some(bytes)) => return Ok(Some(bytes)),
+            Ok(None) => "segment does not contain the expected record batches",
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
                 "segment file is shorter than expected"
             }

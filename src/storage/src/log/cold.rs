@@ -9,7 +9,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tailwater_record::{BatchHeader, HEADER_BYTES, crc32c, crc32c_append};
-use tailwater_shards::IoClass;
+use tailwater_shards::{IoClass, yield_now};
 
 use super::read::{ReadLimits, SegmentSource};
 use super::read_ahead::SegmentRead;
@@ -27,6 +27,9 @@ const CRC_FROM: u64 = 21;
 
 /// The most chunks of one large batch that are requested at a time.
 const CONCURRENT_CHUNKS_MAX: u64 = 8;
+
+/// The chunks of one large batch that are validated without yielding.
+const CRC_STEP_CHUNKS: u32 = 8;
 
 /// A batch boundary in a segment file.
 #[derive(Debug, Clone, Copy)]
@@ -268,8 +271,13 @@ impl<'a> SegmentWindow<'a> {
         self.hold_until(end).await?;
         let parts = self.parts(position + CRC_FROM..end);
         let mut parts = parts.map(|(chunk, part)| &chunk[part]);
-        let first = parts.next().map_or(0, crc32c);
-        let computed = parts.fold(first, crc32c_append);
+        let mut computed = parts.next().map_or(0, crc32c);
+        for (count, part) in (1..).zip(parts) {
+            if count % CRC_STEP_CHUNKS == 0 {
+                yield_now().await;
+            }
+            computed = crc32c_append(computed, part);
+        }
         if computed != header.crc {
             return Err(self.corrupted(position, "record batch CRC mismatch"));
         }

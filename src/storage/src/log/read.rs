@@ -5,10 +5,10 @@
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use tailwater_record::batches;
-use tailwater_shards::IoClass;
+use tailwater_record::{batches, crc_is_valid_in_steps};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Permit;
+use tailwater_shards::{IoClass, yield_now};
 
 use super::txn_index::{self, AbortedLookup};
 use super::{AbortedTransaction, Log, Read, WalExtent, cold};
@@ -433,7 +433,10 @@ impl Log {
             false => self.read_from_wal(extent).await?,
         };
         let Some(bytes) = read else { return Ok(None) };
-        if !extent.is_external() && !extent_is_valid(&bytes, extent, self) {
+        if !extent.is_external() && !extent_is_valid(&bytes, extent, self).await {
+            if self.has_moved(extent)? {
+                return Ok(None);
+            }
             return Err(self.corrupt_extent(
                 extent,
                 "WAL extent does not contain the expected record batches",
@@ -484,8 +487,8 @@ fn is_one_huge_batch(extent: &WalExtent) -> bool {
 }
 
 /// Returns whether `bytes` are the extent's batches, with valid CRCs and the expected leader epochs, which the CRC does
-/// not cover.
-pub(super) fn extent_is_valid(bytes: &Bytes, extent: &WalExtent, log: &Log) -> bool {
+/// not cover. Yields within a large batch, so the extent may have been truncated by the time that this returns.
+pub(super) async fn extent_is_valid(bytes: &Bytes, extent: &WalExtent, log: &Log) -> bool {
     let mut next = extent.span.base;
     for batch in batches(bytes) {
         let Ok(batch) = batch else { return false };
@@ -495,7 +498,7 @@ pub(super) fn extent_is_valid(bytes: &Bytes, extent: &WalExtent, log: &Log) -> b
         let header = &batch.header;
         let epoch = log.epoch_at(header.last_offset());
         if !(next..=log.gaps_upto().max(next)).contains(&header.base_offset)
-            || !tailwater_record::crc_is_valid(body)
+            || !crc_is_valid_in_steps(body, yield_now).await
             || epoch.is_some_and(|epoch| epoch != header.partition_leader_epoch)
         {
             return false;

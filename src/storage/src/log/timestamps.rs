@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_record::{BatchHeader, Limits, RecordError, Workspace, batches, first_at_or_after};
 use tailwater_shards::sync::Permit;
-use tailwater_shards::{offload, yield_now};
+use tailwater_shards::{DmaBuf, offload, yield_now};
 
 use super::cold::offset_before_timestamp;
 use super::{Log, TimestampHit};
@@ -153,7 +153,11 @@ impl Log {
         let bytes = match read.slices.as_slice() {
             [] => Bytes::new(),
             [one] => one.clone(),
-            many => many.concat().into(),
+            many => {
+                let pieces = many.iter().map(|piece| &piece[..]);
+                let joined = DmaBuf::gathered_in_steps(read.bytes, pieces).await;
+                joined.freeze().bytes()
+            }
         };
         Ok((bytes, memory))
     }
