@@ -22,6 +22,7 @@ mod histogram;
 mod host_pauses;
 mod load;
 mod machine;
+mod metrics_page;
 mod parts;
 mod peers;
 mod poller;

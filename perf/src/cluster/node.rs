@@ -1,17 +1,15 @@
 //! One process of a cluster.
 
 use std::fs::{self, OpenOptions};
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{ClusterPlan, System};
-use crate::{machine, peers};
+use crate::{machine, metrics_page, peers};
 
 /// The addresses of a node's listeners.
 #[derive(Clone, Copy)]
@@ -171,16 +169,7 @@ impl Node {
 
     /// Returns the text of a Tailwater node's `/metrics` page.
     pub(super) fn metrics(&self) -> anyhow::Result<String> {
-        let addr = self.listeners.admin;
-        let mut stream = TcpStream::connect(addr)?;
-        stream.set_read_timeout(Some(Duration::from_secs(10)))?;
-        let request = format!("GET /metrics HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes())?;
-        let mut text = String::new();
-        stream
-            .read_to_string(&mut text)
-            .context("reading /metrics")?;
-        Ok(text)
+        metrics_page::get(self.listeners.admin)
     }
 }
 

@@ -17,6 +17,7 @@ mod idle;
 mod loads;
 mod members;
 mod responses;
+mod scrape;
 mod start;
 mod target;
 mod transaction_frames;
@@ -51,6 +52,7 @@ const PARTS: &[(&str, Part)] = &[
     ("start", start::measure),
     ("restart", start::restart),
     ("compaction", compaction::measure),
+    ("scrape", scrape::measure),
     ("groups", groups::measure),
     ("transactions", transactions::measure),
     ("loads", loads::measure),

@@ -73,7 +73,7 @@ fn end(mut child: Child, signal: Signal) -> Duration {
     asked.elapsed()
 }
 
-fn free_addr() -> SocketAddr {
+pub fn free_addr() -> SocketAddr {
     let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a port");
     listener.local_addr().expect("an address")
 }
