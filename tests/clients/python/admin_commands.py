@@ -72,6 +72,9 @@ def spellings(cli):
     [row] = cli.rows("group", "--describe", "--group", "spelled")
     assert (row["state"], row["committed_offset"], row["log_end_offset"], row["lag"], row["client"]) == ("Empty", 2, 3, 1, None), row
     assert row in cli.rows("groups", "describe", "--all-groups")
+    assert [row] == cli.rows("groups", "--describe", "--group", "spelled", "--offsets")
+    [state] = cli.rows("groups", "--describe", "--group", "spelled", "--state")
+    assert (state["group"], state["state"], state["members"]) == ("spelled", "Empty", 0), state
     for flag, lag in (("--shift-by -1", 2), ("--to-latest", 0), ("--to-datetime 2020-01-01T00:00:00.000", 3)):
         run(f"groups --reset-offsets --group spelled --all-topics {flag} --execute", says="reset the offsets of group spelled in 1 partition")
         assert [row["lag"] for row in cli.rows("groups", "lag") if row["group"] == "spelled"] == [lag], flag
@@ -86,6 +89,32 @@ def spellings(cli):
         principals = lambda: [row["principal"] for row in cli.rows("connections") if row["client"] == "connected"]  # noqa: E731
         wait_until("the connection has a principal", lambda: "User:ANONYMOUS" in principals())
         idle.communicate(b"")
+
+
+def several_topics(cli):
+    cli.run("topic", "create", "m1", "m2", says="created topic m1\ncreated topic m2")
+    rows = cli.rows("topic", "create", "m1", "m3", status=1, says=r"created topic m3\n.*failed to create 1 of 2 topics \(m1\).*ALREADY_EXISTS")
+    assert rows == [{"name": "m3", "changed": True}], rows
+    assert cli.text("topic", "create", "m1", "--format", "json", status=1) == ""
+    wait_for_topic(cli, "m3")
+    cli.run("topic", "delete", "m1", "none", "-y", status=1, says="UNKNOWN_TOPIC")
+    cli.run("topic", "delete", "m1", "m2", "m3", "-y", says="deleted topic m1\ndeleted topic m2\ndeleted topic m3")
+
+
+def console_properties(cli):
+    run = lambda line, **options: cli.text(*line.split(), **options)  # noqa: E731
+    run("topic create keyed -p 1 -c message.timestamp.type=LogAppendTime")
+    wait_for_topic(cli, "keyed")
+    run("produce --topic keyed --property parse.key=true --reader-property key.separator=: -H h=1", stdin=b"a:b:c\n")
+    run("produce keyed --property parse.key=true", stdin=b"k\tv\nno key\n", status=1, says="line 2.*key.separator")
+    run("produce keyed --null")
+    assert run("consume --topic keyed --property print.key=true") == "a\tb:c\nk\tv\nnull\tnull\n"
+    fields = " ".join(f"--formatter-property print.{field}=true" for field in ("key", "headers", "offset", "partition", "timestamp"))
+    timestamp = run("consume keyed -n 1 -f %T")
+    assert run(f"consume keyed -n 1 {fields} --property key.separator=|") == f"LogAppendTime:{timestamp}|Partition:0|Offset:0|h:1|a|b:c\n"
+    run("consume keyed --property no=1", status=2, says="`no`.*print.key")
+    run("produce keyed --property no=1", status=2, says="`no`.*parse.key")
+    run("topic delete keyed -y")
 
 
 def broker_configs(cli):
@@ -277,4 +306,4 @@ def apply_as_user(cli):
 
 
 # `apply_file` deletes all other topics, so these run last.
-CASES = [spellings, broker_configs, transactions, acls, apply_file, apply_as_user]
+CASES = [spellings, several_topics, console_properties, broker_configs, transactions, acls, apply_file, apply_as_user]

@@ -49,6 +49,12 @@ pub(crate) struct Describe {
     /// Show one row per member instead of one per partition
     #[arg(long)]
     members: bool,
+    /// Show one row per group, with its state and member count
+    #[arg(long, conflicts_with = "members")]
+    state: bool,
+    /// Show one row per partition, which is the default
+    #[arg(long, hide = true, conflicts_with_all = ["members", "state"])]
+    offsets: bool,
     #[command(flatten)]
     cluster_args: ClusterArgs,
 }
@@ -149,6 +155,13 @@ const MEMBERS: [Column; 7] = [
     Column("partitions", "assigned partitions"),
     Column("state", "group state"),
     Column("assignor", "partition assignment strategy"),
+];
+
+const STATE: [Column; 4] = [
+    GROUP,
+    Column("assignor", "partition assignment strategy"),
+    Column("state", "group state: Stable, Empty, ..."),
+    Column("members", "member count"),
 ];
 
 const LAG: [Column; 6] = [
@@ -304,7 +317,15 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
 impl Describe {
     fn rows(&self, client: &mut BlockingClient, name: &str) -> anyhow::Result<Vec<Row>> {
         let group = block_on(client.describe_group(name))?;
-        if !self.members {
+        if self.state {
+            return Ok(vec![vec![
+                json!(group.group),
+                json!(group.assignor),
+                json!(group.state),
+                json!(group.members.len()),
+            ]]);
+        }
+        if self.offsets || !self.members {
             return partition_rows(client, &group);
         }
         if group.members.is_empty() {
@@ -314,7 +335,13 @@ impl Describe {
     }
 
     fn run(&self) -> anyhow::Result<()> {
-        let columns: &[Column] = if self.members { &MEMBERS } else { &DESCRIBED };
+        let columns: &[Column] = if self.state {
+            &STATE
+        } else if self.members {
+            &MEMBERS
+        } else {
+            &DESCRIBED
+        };
         self.cluster_args.show(columns, |client| {
             if self.all_groups {
                 return rows_of_all_groups(client, |client, name| self.rows(client, name));

@@ -39,6 +39,11 @@ pub(crate) struct Output {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Column(pub(super) &'static str, pub(super) &'static str);
 
+const CHANGED: [Column; 2] = [
+    Column("name", "name of the affected resource"),
+    Column("changed", "whether the command changed it"),
+];
+
 /// The connection and output options shared by commands that query a cluster.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ClusterArgs {
@@ -104,6 +109,24 @@ impl ClusterArgs {
         self.output.change(name, || change(&self.target))
     }
 
+    /// Like [`ClusterArgs::change`], for several resources. `change` adds the name of each resource that succeeded, and
+    /// whether it was changed. Those rows are printed even if it then fails.
+    pub(super) fn change_many(
+        &self,
+        change: impl FnOnce(&Target, &mut Vec<Row>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let mut rows = Vec::new();
+        if self.output.is_help() {
+            return self.print(&CHANGED, rows);
+        }
+        let result = change(&self.target, &mut rows);
+        if rows.is_empty() || !self.output.is_non_default() {
+            return result;
+        }
+        let printed = self.print(&CHANGED, rows);
+        result.and(printed)
+    }
+
     /// Rejects output formats that cannot be printed repeatedly, like [`Output::check_repeatable`].
     pub(super) fn check_repeatable(&self) -> Result<(), Usage> {
         self.output.check_repeatable()
@@ -148,15 +171,11 @@ impl Output {
         name: &str,
         change: impl FnOnce() -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
-        const COLUMNS: [Column; 2] = [
-            Column("name", "name of the affected resource"),
-            Column("changed", "whether the command changed it"),
-        ];
         match self.format {
-            Format::Help => self.print(&COLUMNS, Vec::new()),
+            Format::Help => self.print(&CHANGED, Vec::new()),
             Format::Table => change().map(drop),
             Format::Json | Format::Jsonl => {
-                self.print(&COLUMNS, vec![vec![name.into(), change()?.into()]])
+                self.print(&CHANGED, vec![vec![name.into(), change()?.into()]])
             }
         }
     }

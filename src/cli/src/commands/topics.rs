@@ -14,6 +14,7 @@ use super::offset_range::RangeReader;
 use super::offsets::{OffsetSpec, Range};
 use super::output::{ClusterArgs, Column, Row};
 use super::target::BlockingClient;
+use super::topic_changes::change_each;
 use super::{Usage, completions, configs, export};
 use crate::escape::notice;
 use crate::plural::counted;
@@ -26,7 +27,7 @@ pub(crate) enum Topics {
     List(List),
     /// Show a topic's partitions or configuration
     Describe(Describe),
-    /// Create a topic
+    /// Create topics
     Create(Create),
     /// Change a topic's configuration
     #[command(alias = "alter-config")]
@@ -78,8 +79,9 @@ pub(crate) struct Describe {
 
 #[derive(Debug, Args)]
 pub(crate) struct Create {
-    /// Topic name
-    topic: String,
+    /// Topics to create
+    #[arg(required = true)]
+    topics: Vec<String>,
     /// Number of partitions [default: the broker's setting]
     #[arg(short, long)]
     partitions: Option<i32>,
@@ -348,33 +350,41 @@ impl Describe {
 
 impl Create {
     fn run(&self) -> anyhow::Result<()> {
-        const ALREADY_EXISTS: i16 = 36;
-        let topic = NewTopic {
-            name: self.topic.clone(),
-            partitions: self.partitions,
-            replicas: self.replicas,
-            configs: pairs(&self.config)?,
-        };
-        self.cluster_args.change(&self.topic, |target| {
-            match block_on(target.connect()?.create_topic(&topic, self.dry_run)) {
-                Err(error) if self.if_not_exists && error.code() == Some(ALREADY_EXISTS) => {
-                    notice!("topic {} already exists, nothing was changed", self.topic);
-                    Ok(false)
-                }
-                done => {
-                    done?;
-                    let partitions = self
-                        .partitions
-                        .map(|count| format!(" with {}", counted(count, "partition")));
-                    let done = format!(
-                        "created topic {}{}",
-                        self.topic,
-                        partitions.unwrap_or_default()
-                    );
-                    Ok(report_change(self.dry_run, &done))
-                }
-            }
+        let configs = pairs(&self.config)?;
+        self.cluster_args.change_many(|target, rows| {
+            let mut client = target.connect()?;
+            change_each("create", &self.topics, |name| {
+                let topic = NewTopic {
+                    name: name.to_owned(),
+                    partitions: self.partitions,
+                    replicas: self.replicas,
+                    configs: configs.clone(),
+                };
+                let is_created = self.create(&mut client, &topic)?;
+                rows.push(vec![json!(name), json!(is_created)]);
+                Ok(())
+            })
         })
+    }
+
+    /// Creates one topic and confirms it. Returns whether it was created.
+    fn create(&self, client: &mut BlockingClient, topic: &NewTopic) -> anyhow::Result<bool> {
+        const ALREADY_EXISTS: i16 = 36;
+        let name = &topic.name;
+        match block_on(client.create_topic(topic, self.dry_run)) {
+            Err(error) if self.if_not_exists && error.code() == Some(ALREADY_EXISTS) => {
+                notice!("topic {name} already exists, nothing was changed");
+                Ok(false)
+            }
+            done => {
+                done?;
+                let partitions = self
+                    .partitions
+                    .map(|count| format!(" with {}", counted(count, "partition")));
+                let done = format!("created topic {name}{}", partitions.unwrap_or_default());
+                Ok(report_change(self.dry_run, &done))
+            }
+        }
     }
 }
 
@@ -416,10 +426,11 @@ impl Delete {
             return Ok(());
         };
         if self.execute.is_confirmed() {
-            for name in &self.topics {
+            change_each("delete", &self.topics, |name| {
                 block_on(client.delete_topic(name))?;
                 notice!("deleted topic {name}");
-            }
+                Ok(())
+            })?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The kcat-compatible format strings of `consume -f`.
+//! The kcat-compatible format strings of `consume -f`, and the Kafka-compatible output of `consume --property`.
 
 use std::io::{self, Write};
 
@@ -8,6 +8,18 @@ use tailwater_client::Record;
 use crate::commands::Usage;
 use crate::commands::escapes::unescape;
 use crate::commands::terminal::TerminalSafe;
+use crate::commands::tool_properties::ToolProperties;
+
+/// The supported properties of Kafka's `DefaultMessageFormatter`.
+const PROPERTIES: [&str; 7] = [
+    "print.key",
+    "print.value",
+    "print.timestamp",
+    "print.offset",
+    "print.partition",
+    "print.headers",
+    "key.separator",
+];
 
 /// A literal or placeholder in a format string.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,6 +34,12 @@ enum Part {
     Partition,
     Offset,
     Timestamp,
+    /// The key, or `null`.
+    KafkaKey,
+    /// The value, or `null`.
+    KafkaValue,
+    /// `name:value` pairs, or `NO_HEADERS`.
+    KafkaHeaders,
 }
 
 /// A parsed format string.
@@ -60,6 +78,36 @@ impl Template {
         Ok(Self(parts))
     }
 
+    /// Builds the line that Kafka's `DefaultMessageFormatter` prints with these `KEY=VALUE` properties. Calls
+    /// `timestamp_type` only if timestamps are printed.
+    pub(super) fn from_properties(
+        arguments: &[String],
+        timestamp_type: impl FnOnce() -> anyhow::Result<&'static str>,
+    ) -> anyhow::Result<Self> {
+        let properties = ToolProperties::parse(arguments, &PROPERTIES)?;
+        let mut parts: Vec<Part> = Vec::new();
+        for (key, label, part) in [
+            ("print.timestamp", ":", Part::Timestamp),
+            ("print.partition", "Partition:", Part::Partition),
+            ("print.offset", "Offset:", Part::Offset),
+            ("print.headers", "", Part::KafkaHeaders),
+            ("print.key", "", Part::KafkaKey),
+            ("print.value", "", Part::KafkaValue),
+        ] {
+            if properties.flag(key, part == Part::KafkaValue)? {
+                let separator = Part::Literal(properties.key_separator().to_vec());
+                parts.extend([Part::Literal(label.into()), part, separator]);
+            }
+        }
+        if let Some(last_separator) = parts.last_mut() {
+            *last_separator = Part::Literal(vec![b'\n']);
+        }
+        if parts.contains(&Part::Timestamp) {
+            parts.insert(0, Part::Literal(timestamp_type()?.into()));
+        }
+        Ok(Self(parts))
+    }
+
     pub(super) fn write(
         &self,
         out: &mut TerminalSafe<impl Write>,
@@ -80,18 +128,31 @@ impl Template {
                 Part::Partition => write!(out, "{partition}")?,
                 Part::Offset => write!(out, "{}", record.offset)?,
                 Part::Timestamp => write!(out, "{}", record.timestamp)?,
-                Part::Headers => {
-                    for (at, header) in record.headers.iter().enumerate() {
-                        out.write_all(if at == 0 { b"" } else { b"," })?;
-                        out.write_all(&header.key)?;
-                        out.write_all(b"=")?;
-                        out.write_all(header.value.as_deref().unwrap_or(b"NULL"))?;
-                    }
-                }
+                Part::KafkaKey => out.write_all(record.key.as_deref().unwrap_or(b"null"))?,
+                Part::KafkaValue => out.write_all(record.value.as_deref().unwrap_or(b"null"))?,
+                Part::KafkaHeaders if record.headers.is_empty() => out.write_all(b"NO_HEADERS")?,
+                Part::KafkaHeaders => write_headers(out, record, b":", b"null")?,
+                Part::Headers => write_headers(out, record, b"=", b"NULL")?,
             }
         }
         Ok(())
     }
+}
+
+/// Writes comma-separated headers, with `separator` after each name and `null` for a null value.
+fn write_headers(
+    out: &mut impl Write,
+    record: &Record,
+    separator: &[u8],
+    null: &[u8],
+) -> io::Result<()> {
+    for (at, header) in record.headers.iter().enumerate() {
+        out.write_all(if at == 0 { b"" } else { b"," })?;
+        out.write_all(&header.key)?;
+        out.write_all(separator)?;
+        out.write_all(header.value.as_deref().unwrap_or(null))?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -99,6 +160,32 @@ mod tests {
     use tailwater_client::Header;
 
     use super::*;
+
+    #[test]
+    fn properties_select_fields_in_kafka_order() {
+        let record = Record {
+            offset: 7,
+            timestamp: 99,
+            ..Record::new("v")
+        };
+        for (properties, expected) in [
+            ("print.key=true", "null\tv\n"),
+            ("print.value=false", ""),
+            ("print.key=true print.value=false", "null\n"),
+            ("print.headers=true key.separator=%", "NO_HEADERS%v\n"),
+            (
+                "print.offset=true print.partition=true print.timestamp=true",
+                "CreateTime:99\tPartition:3\tOffset:7\tv\n",
+            ),
+        ] {
+            let arguments: Vec<String> = properties.split(' ').map(String::from).collect();
+            let template = Template::from_properties(&arguments, || Ok("CreateTime")).unwrap();
+            let mut out: Vec<u8> = Vec::new();
+            let mut pipe = TerminalSafe::new(&mut out, false);
+            template.write(&mut pipe, "t", 3, &record).unwrap();
+            assert_eq!(out, expected.as_bytes(), "{properties}");
+        }
+    }
 
     #[test]
     fn formats_every_record_field() {

@@ -108,6 +108,10 @@ pub(crate) struct Consume {
     /// length, %K key length
     #[arg(short = 'f', value_name = "FORMAT", conflicts_with = "format")]
     template: Option<String>,
+    /// kafka-console-consumer property: print.key, print.value, print.timestamp, print.offset, print.partition,
+    /// print.headers or key.separator; may be repeated
+    #[arg(long, alias = "formatter-property", value_name = "KEY=VALUE", conflicts_with_all = ["format", "template", "jq"])]
+    property: Vec<String>,
     #[command(flatten)]
     target: Target,
 }
@@ -201,7 +205,7 @@ impl Consume {
         let mut printer = Printer {
             out: TerminalSafe::stdout(BufWriter::with_capacity(64 << 10, std::io::stdout())),
             filter: self.filters.compile()?,
-            template: self.template.as_deref().map(Template::parse).transpose()?,
+            template: self.output_template()?,
             format: self.format,
             left: self.count,
             printed: 0,
@@ -243,6 +247,28 @@ impl Consume {
             0 => Ok(()),
             failed => anyhow::bail!("the jq expression failed on {}", counted(failed, "record")),
         }
+    }
+
+    /// Returns the format selected by `-f` or `--property`, if any.
+    fn output_template(&self) -> anyhow::Result<Option<Template>> {
+        if self.property.is_empty() {
+            return Ok(self.template.as_deref().map(Template::parse).transpose()?);
+        }
+        Template::from_properties(&self.property, || self.timestamp_type()).map(Some)
+    }
+
+    /// Returns the topic's timestamp type, since a [`Record`] does not carry its own. Assumes Kafka's default if the
+    /// configuration cannot be read, because consumers often lack that permission.
+    fn timestamp_type(&self) -> anyhow::Result<&'static str> {
+        let mut client = self.target.connect()?;
+        let configs = block_on(client.configs(&self.topic)).unwrap_or_default();
+        let entry = configs
+            .iter()
+            .find(|it| it.name == "message.timestamp.type");
+        Ok(match entry.and_then(|it| it.value.as_deref()) {
+            Some("LogAppendTime") => "LogAppendTime",
+            _ => "CreateTime",
+        })
     }
 
     fn range(&self) -> anyhow::Result<Range> {

@@ -14,6 +14,7 @@ use tailwater_client::Record;
 use super::InputFormat;
 use super::template::ValueTemplate;
 use crate::commands::escapes::unescape;
+use crate::commands::tool_properties::ToolProperties;
 use crate::commands::{Usage, json};
 use crate::progress::Progress;
 
@@ -123,7 +124,7 @@ impl Lines {
     pub(super) fn open(
         file: Option<&Path>,
         of: InputFormat,
-        format: Option<&str>,
+        format: Option<LineFormat>,
         count: Option<u64>,
     ) -> anyhow::Result<Self> {
         let from: Box<dyn Source> = match file {
@@ -136,7 +137,7 @@ impl Lines {
             size_bytes: (metadata.is_file() && count.is_none()).then_some(metadata.len()),
             consumed_bytes: 0,
             of,
-            format: format.map(LineFormat::parse).transpose()?,
+            format,
             left: count.unwrap_or(u64::MAX),
             number: 0,
             buffer: Vec::new(),
@@ -226,9 +227,9 @@ impl Lines {
         }
         let (key, value) = match &self.format {
             None => (None, Bytes::from(line)),
-            Some(format) => format
-                .of(&line)
-                .with_context(|| format!("line {number} does not match the -f format"))?,
+            Some(format) => format.of(&line).with_context(|| {
+                format!("line {number} does not match the -f format or key.separator")
+            })?,
         };
         let record = Record {
             key: key.or_else(|| common.key.clone()),
@@ -241,13 +242,29 @@ impl Lines {
 }
 
 /// A parsed `-f` format: an optional prefix, optionally `%k` and a separator, then `%v`.
-struct LineFormat {
+pub(super) struct LineFormat {
     before: Vec<u8>,
     between: Option<Vec<u8>>,
 }
 
 impl LineFormat {
-    fn parse(text: &str) -> Result<Self, Usage> {
+    /// Returns the format for the `KEY=VALUE` properties of Kafka's `LineMessageReader`, or `None` without `parse.key`.
+    pub(super) fn from_properties(arguments: &[String]) -> Result<Option<Self>, Usage> {
+        let properties = ToolProperties::parse(arguments, &["parse.key", "key.separator"])?;
+        if !properties.flag("parse.key", false)? {
+            return Ok(None);
+        }
+        let separator = properties.key_separator();
+        if separator.is_empty() {
+            return Err(Usage("key.separator must not be empty".to_owned()));
+        }
+        Ok(Some(Self {
+            before: Vec::new(),
+            between: Some(separator.to_vec()),
+        }))
+    }
+
+    pub(super) fn parse(text: &str) -> Result<Self, Usage> {
         let text = text.strip_suffix(r"\n").unwrap_or(text);
         let invalid = || {
             Usage(format!(
@@ -289,6 +306,20 @@ impl LineFormat {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn key_separator_is_literal_and_needs_parse_key() {
+        let parse =
+            |arguments: [&str; 2]| LineFormat::from_properties(&arguments.map(String::from));
+        let format = parse(["parse.key=true", "key.separator=%"]).unwrap();
+        let expected = (Some(Bytes::from("a")), Bytes::from("b%c"));
+        assert_eq!(format.unwrap().of(b"a%b%c"), Some(expected));
+        assert!(matches!(
+            parse(["parse.key=false", "key.separator=:"]),
+            Ok(None)
+        ));
+        assert!(parse(["parse.key=true", "key.separator="]).is_err());
+    }
 
     #[test]
     fn format_splits_lines_into_key_and_value() {

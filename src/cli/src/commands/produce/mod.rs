@@ -20,7 +20,7 @@ use super::target::Target;
 use super::{Usage, completions};
 use crate::escape::notice;
 use crate::plural::counted;
-use input::{Input, Lines};
+use input::{Input, LineFormat, Lines};
 pub(super) use template::ValueTemplate;
 
 /// The broker records the stage times of every request whose client ID has this prefix.
@@ -54,6 +54,9 @@ pub(crate) struct Produce {
     /// Split each line into key and value, e.g. `%k %v` or `%k\t%v`
     #[arg(short = 'f', value_name = "FORMAT", conflicts_with_all = ["input", "value"])]
     line_format: Option<String>,
+    /// kafka-console-producer property: parse.key or key.separator; may be repeated
+    #[arg(long, alias = "reader-property", value_name = "KEY=VALUE", conflicts_with_all = ["line_format", "input", "value", "template", "null"])]
+    property: Vec<String>,
     /// Generate values from a template, e.g. {"id":"{{uuid}}","n":{{i}},"at":{{timestamp}},"x":{{random:1:9}}}
     #[arg(long, value_name = "TEXT", conflicts_with_all = ["value", "file", "input"])]
     template: Option<String>,
@@ -187,7 +190,10 @@ impl Produce {
                 left: self.count.unwrap_or(1),
             },
             _ => {
-                let format = self.line_format.as_deref();
+                let format = match &self.line_format {
+                    Some(text) => Some(LineFormat::parse(text)?),
+                    None => LineFormat::from_properties(&self.property)?,
+                };
                 Input::Lines(Lines::open(
                     self.file.as_deref(),
                     self.input,
