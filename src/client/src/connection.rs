@@ -18,6 +18,8 @@ use crate::{Address, Config, Error, Runtime, SaslCredentials, Stream};
 const STEP_BYTES: usize = 16 << 20;
 /// Large response buffers are rounded up to a multiple of this size, so that they can usually be reused.
 const LARGE_BYTES: usize = 1 << 20;
+/// The size limit of a response before the broker is authenticated.
+const HANDSHAKE_BYTES_MAX: usize = 1 << 20;
 
 /// A connection to a broker whose API versions have been negotiated.
 #[derive(Debug)]
@@ -106,7 +108,7 @@ impl<S: Stream> Connection<S> {
             stream,
             addr: addr.clone(),
             client_id: StrBytes::from_string(config.client_id.clone()),
-            response_bytes_max: config.response_bytes_max,
+            response_bytes_max: config.response_bytes_max.min(HANDSHAKE_BYTES_MAX),
             request_timeout: config.request_timeout,
             served: Vec::new(),
             spare: Bytes::new(),
@@ -128,6 +130,7 @@ impl<S: Stream> Connection<S> {
                 .start_sasl_session(sasl.clone(), runtime.now())
                 .await?;
         }
+        connection.set_response_limit(config.response_bytes_max);
         Ok(connection)
     }
 

@@ -25,6 +25,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout for a response to a Kafka request, in addition to any wait that the request specifies.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The size limit of a response to a Kafka request. Replica fetchers set their own.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
 /// An authenticated connection to another node, which speaks the Kafka protocol.
 pub type PeerConnection = Connection<Stream>;
 
@@ -52,6 +55,7 @@ impl PeerConnector {
             client_id: format!("tailwater-node-{node_id}"),
             connect_timeout: CONNECT_TIMEOUT,
             request_timeout: REQUEST_TIMEOUT,
+            response_bytes_max: RESPONSE_BYTES_MAX,
             sasl,
             ..Config::new(Vec::new())
         };
