@@ -29,6 +29,8 @@ pub(super) struct ResponseLimits {
     pub(super) record_bytes_max: usize,
     /// An upper bound on everything but the records.
     pub(super) overhead_bytes: usize,
+    /// Whether the response uses the memory for in-sync replicas.
+    pub(super) is_in_sync: bool,
 }
 
 /// A connection to one incarnation of a leader.
@@ -81,7 +83,10 @@ impl LeaderConnection {
             return Err(FetchError::ResponseTooLarge { bytes, limit });
         }
         let permit = memory
-            .reserve(bytes.saturating_sub(limits.overhead_bytes))
+            .reserve(
+                bytes.saturating_sub(limits.overhead_bytes),
+                limits.is_in_sync,
+            )
             .await;
         connection.set_response_limit(limit);
         let response = connection.receive::<FetchRequest>().await?;

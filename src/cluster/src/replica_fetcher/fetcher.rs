@@ -262,6 +262,7 @@ impl Fetcher {
         let limits = ResponseLimits {
             record_bytes_max: own_limit.clamp(BATCH_LIMIT_BYTES_MIN, RECORD_BYTES_MAX),
             overhead_bytes: (self.session.len() + 1) * PARTITION_OVERHEAD_BYTES,
+            is_in_sync: self.assignment.id.is_in_sync,
         };
         Some((params, limits))
     }

@@ -7,12 +7,14 @@ use tailwater_shards::sync::{Permit, Semaphore};
 /// A shard's budget for records that are fetched and not yet stored.
 ///
 /// Half of it is divided evenly among the fetchers, so that a slow leader does not delay the others. A response exceeds
-/// its fetcher's share if its first batch does (KIP-74). It then stays in the socket until the other half has room for
-/// the excess, or is entirely free if the excess is larger than that.
+/// its fetcher's share if its first batch does (KIP-74). It then stays in the socket until a pool has room for the
+/// excess, or is entirely free if the excess is larger than the pool. In-sync replicas have one such pool of a quarter of
+/// the budget, and replicas that are catching up have another.
 pub(super) struct FetcherMemory {
     half_bytes: u64,
     fetcher_count: Cell<u64>,
-    excess: Semaphore,
+    in_sync_pool: Semaphore,
+    catch_up_pool: Semaphore,
 }
 
 impl FetcherMemory {
@@ -20,7 +22,8 @@ impl FetcherMemory {
         Self {
             half_bytes: bytes / 2,
             fetcher_count: Cell::new(0),
-            excess: Semaphore::new(bytes / 2),
+            in_sync_pool: Semaphore::new(bytes / 4),
+            catch_up_pool: Semaphore::new(bytes / 4),
         }
     }
 
@@ -34,10 +37,35 @@ impl FetcherMemory {
     }
 
     /// Waits until a response with `record_bytes` may be received. The permit must be held until they are stored.
-    pub(super) async fn reserve(&self, record_bytes: usize) -> Option<Permit> {
+    pub(super) async fn reserve(&self, record_bytes: usize, is_in_sync: bool) -> Option<Permit> {
+        let pool = if is_in_sync {
+            &self.in_sync_pool
+        } else {
+            &self.catch_up_pool
+        };
         match (record_bytes as u64).saturating_sub(self.share_bytes()) {
             0 => None,
-            excess => Some(self.excess.acquire(excess).await),
+            excess => Some(pool.acquire(excess).await),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn huge_response_delays_only_oversized_responses_of_its_pool() {
+        let memory = FetcherMemory::new(4000);
+        memory.set_fetcher_count(4);
+        let is_admitted =
+            |bytes, is_in_sync| memory.reserve(bytes, is_in_sync).now_or_never().is_some();
+        let huge = memory.reserve(100_000, false).now_or_never().unwrap();
+        assert!(is_admitted(500, false) && is_admitted(100_000, true));
+        assert!(!is_admitted(501, false));
+        drop(huge);
+        assert!(is_admitted(501, false));
     }
 }

@@ -41,7 +41,7 @@ use self::memory::FetcherMemory;
 use crate::{PeerConnection, PeerConnector, PeerError};
 
 /// Replicates the partitions that the current shard follows, until the future is dropped. Fetched records that are not
-/// yet stored use at most `memory_bytes`, plus one larger response.
+/// yet stored use at most `memory_bytes`, plus two larger responses.
 pub async fn run_replica_fetchers(broker: Broker, peers: PeerConnector, memory_bytes: u64) {
     let local = broker.clone();
     let connect = move |leader: BrokerRegistration, shard| {

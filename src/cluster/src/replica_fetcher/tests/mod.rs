@@ -2,7 +2,6 @@
 
 mod harness;
 
-use std::pin::pin;
 use std::time::Duration;
 
 use tailwater_metadata::error_code::{NONE, OFFSET_OUT_OF_RANGE, UNKNOWN_LEADER_EPOCH};
@@ -228,44 +227,30 @@ fn rejects_a_response_above_the_batch_limit_by_its_length() {
 }
 
 #[test]
-fn receives_one_huge_response_at_a_time_without_delaying_small_ones() {
+fn replicates_huge_batches_while_a_catch_up_response_stalls() {
     simulate(async |node| {
         let in_sync = replicate(node, &[]).await;
-        let fetch = in_sync.fetch().await;
+        let mut fetch = in_sync.fetch().await;
         node.elect(1, 1, &[LEADER]).await;
         let stalled = node.accept().await;
         stalled.fetch().await;
         stalled.announce(100 << 20).await;
         sleep(DISK_DELAY).await;
-
-        in_sync.respond(fetch, vec![data(0, 0, &[(0, 5)])]).await;
-        let fetch = timeout(DISK_DELAY, in_sync.fetch()).await.unwrap();
-        assert_eq!(fetch.listed(), [(0, 2, 5)]);
-
-        let value = vec![0; 2 << 20];
-        let record = NewRecord {
-            value: Some(&value),
-            ..NewRecord::default()
-        };
-        let batch = BatchBuilder::new()
-            .base_offset(2)
-            .leader_epoch(5)
-            .record(record)
-            .build();
-        let huge = FetchPartitionResponse {
-            records: [batch].into(),
-            ..data(0, 0, &[])
-        };
-        let mut next_fetch = pin!(async {
+        let (value, start) = (vec![0; 2 << 20], now());
+        for offset in 0..2 {
+            let record = NewRecord {
+                value: Some(&value),
+                ..NewRecord::default()
+            };
+            let batch = BatchBuilder::new().base_offset(offset).leader_epoch(5);
+            let huge = FetchPartitionResponse {
+                records: [batch.record(record).build()].into(),
+                ..data(0, 0, &[])
+            };
             in_sync.respond(fetch, vec![huge]).await;
-            in_sync.fetch().await
-        });
-        assert!(
-            timeout(Duration::from_secs(10), &mut next_fetch)
-                .await
-                .is_err()
-        );
-        drop(stalled);
-        assert_eq!(next_fetch.await.listed(), [(0, 3, 5)]);
+            fetch = in_sync.fetch().await;
+            assert_eq!(fetch.listed(), [(0, offset + 1, 5)]);
+        }
+        assert!(now() - start < Duration::from_secs(5));
     });
 }
