@@ -5,6 +5,9 @@ use tailwater_shards::yield_now;
 
 use crate::{Partition, PartitionError};
 
+/// The largest batch that is read only for its timestamp.
+const BATCH_BYTES_MAX: usize = 16 << 20;
+
 /// The position and time of a record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchTime {
@@ -19,14 +22,20 @@ impl Partition {
     /// none. Reads one batch at a time, from disk if necessary; the caller limits the time that this takes.
     ///
     /// # Errors
-    /// Fails if the records were deleted or are corrupt.
+    /// Fails if the records were deleted or are corrupt, or if the batch exceeds 16 MiB.
     pub async fn first_batch_time(
         &self,
         mut from: i64,
         upto: i64,
     ) -> Result<Option<BatchTime>, PartitionError> {
         while from < upto {
-            let (read, _memory) = self.log().read_for_lookup(from, upto, 1).await?;
+            let read = self.log().read(from, upto, 1, BATCH_BYTES_MAX).await?;
+            if read.oversized_bytes > 0 {
+                let bytes = read.oversized_bytes;
+                return Err(PartitionError::Storage(format!(
+                    "a batch of {bytes} bytes is too large to read for its timestamp"
+                )));
+            }
             if read.bytes == 0 {
                 break;
             }

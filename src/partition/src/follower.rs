@@ -11,9 +11,6 @@ use tailwater_storage::{BatchSummary, Durability};
 use crate::producer_state::ProducerStates;
 use crate::{Partition, PartitionError};
 
-/// Bytes read between yields when rebuilding producer state.
-const REPLAY_STEP_BYTES: usize = 256 << 10;
-
 /// The truncation that a follower needs to match its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Truncation {
@@ -218,20 +215,16 @@ impl Partition {
         }
         let mut at = self.log().replay_from(offset);
         while at < offset {
-            let read = self
-                .log()
-                .read(at, offset, REPLAY_STEP_BYTES, usize::MAX)
-                .await?;
-            if read.next == at {
+            let step = self.log().scan_step(at, offset).await?;
+            if step.next == at {
                 break;
             }
-            let bytes = read.slices.concat();
-            for batch in batches(&bytes).flatten() {
-                if let Some(batch) = BatchSummary::of(&batch.header, &bytes[batch.range]) {
+            for batch in batches(&step.bytes).flatten() {
+                if let Some(batch) = BatchSummary::of(&batch.header, &step.bytes[batch.range]) {
                     producers.copy(&batch, wall_clock_ms(), i64::MAX);
                 }
             }
-            at = read.next;
+            at = step.next;
             yield_now().await;
         }
         Ok(producers)

@@ -60,7 +60,7 @@ pub use error::{Corrupt, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
     AbortedTransaction, Appended, BatchSummary, Durability, Log, LogObserver, Prefetch, Read,
-    RecoveredProducers, TimestampHit,
+    RecoveredProducers, ScanStep, TimestampHit,
 };
 pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};
 pub use recovery::{

@@ -37,8 +37,10 @@ const SHUTDOWN_STEP: Duration = Duration::from_millis(200);
 /// Timeout for flushing segments at shutdown.
 const SHUTDOWN_TAILS: Duration = Duration::from_millis(400);
 
-/// The record bytes that a shard's timestamp lookups may hold. Further lookups wait.
-const LOOKUP_BYTES_MAX: u64 = 8 << 20;
+/// The memory that a shard's scans may hold. Further scans wait.
+const SCAN_BYTES_MAX: u64 = 8 << 20;
+/// The memory that a shard may use to join external extents. Further reads of such extents wait.
+const JOIN_BYTES_MAX: u64 = 8 << 20;
 
 /// State shared by a shard's logs and background tasks.
 pub(crate) struct StorageShard {
@@ -50,8 +52,10 @@ pub(crate) struct StorageShard {
     pub(crate) segment_locks: SegmentLocks,
     pub(crate) cache: ReadCache,
     pub(crate) read_ahead: ReadAhead,
-    /// One permit per byte, for [`Log::read_for_lookup`].
-    pub(crate) lookup_memory: Semaphore,
+    /// One permit per byte, for [`Log::scan_step`].
+    pub(crate) scan_memory: Semaphore,
+    /// One permit per byte, for joining external extents from their segments and the WAL.
+    pub(crate) join_memory: Semaphore,
     pub(crate) logs: RefCell<BTreeMap<TopicPartition, Log>>,
     /// Whether free disk space is below the reserve. Set with [`StorageShard::set_full`].
     full: Cell<bool>,
@@ -240,7 +244,8 @@ impl Storage {
             wal,
             cache: ReadCache::new(config.read_cache_bytes()),
             read_ahead: ReadAhead::default(),
-            lookup_memory: Semaphore::new(LOOKUP_BYTES_MAX),
+            scan_memory: Semaphore::new(SCAN_BYTES_MAX),
+            join_memory: Semaphore::new(JOIN_BYTES_MAX),
             logs: RefCell::default(),
             full: Cell::new(false),
             disk_budget: DiskBudget::new(recovered.handoff.shards()),

@@ -220,6 +220,8 @@ impl Log {
         shared: &StorageShard,
         extent: &WalExtent,
     ) -> Result<Option<Bytes>, ReadError> {
+        // The whole extent is read and then copied, however little of it the caller has reserved memory for.
+        let _memory = shared.join_memory.acquire(2 * u64::from(extent.len)).await;
         let Some(body) = self.read_from_wal(extent).await? else {
             return Ok(None);
         };

@@ -20,7 +20,7 @@
 //! | [`ObserverSlot`] | the partition's callbacks, or the recovered producer state |
 //!
 //! [`Log`] coordinates them, in one module per activity: `append`, `bypass`, `listener` (WAL completions), `wait`,
-//! `read`, `read_ahead`, `timestamps`, `truncate`, `shorten` and `maintenance`.
+//! `read`, `read_ahead`, `scan`, `timestamps`, `truncate`, `shorten` and `maintenance`.
 //!
 //! Invariant: every byte from the start of the first segment to the log end offset is in the durable part of a segment
 //! file, in the tail, or queued for a WAL batch or the bypass.
@@ -41,6 +41,7 @@ mod read;
 mod read_ahead;
 mod recovered;
 mod retention;
+mod scan;
 mod segments;
 mod shorten;
 mod tail;
@@ -67,6 +68,7 @@ use self::offsets::LogOffsets;
 pub use self::read_ahead::Prefetch;
 pub(crate) use self::read_ahead::ReadAhead;
 pub(crate) use self::recovered::{RecoveredExtent, RecoveredExternal, RecoveredLog};
+pub use self::scan::ScanStep;
 pub(crate) use self::segments::ObsoleteSegment;
 use self::segments::SegmentList;
 pub(crate) use self::shorten::whole_batches_below;

@@ -7,14 +7,13 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_record::{batches, crc_is_valid_in_steps};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::sync::Permit;
 use tailwater_shards::{IoClass, yield_now};
 
 use super::txn_index::{self, AbortedLookup};
 use super::{AbortedTransaction, Log, Read, WalExtent, cold};
 use crate::bypass::ROUND_BYTES_MAX;
 use crate::error::{Corrupt, ReadError};
-use crate::segment::cache::{CHUNK_BYTES, Key};
+use crate::segment::cache::Key;
 use crate::segment::{Lease, SegmentName, aborted_path};
 use crate::wal::file::usize_of;
 use crate::wal::listener::WalPosition;
@@ -167,30 +166,6 @@ impl Log {
             read.next = at;
             Ok(read)
         })
-    }
-
-    /// Reads at least one batch like [`Self::read`], for a lookup that has no memory budget of its own. Waits for the
-    /// shard's lookup memory, and returns the permit that must be held as long as the records. A batch that is larger
-    /// than that memory takes all of it. The caller must not hold an earlier permit.
-    ///
-    /// # Errors
-    /// Fails like [`Self::read`].
-    pub async fn read_for_lookup(
-        &self,
-        from: i64,
-        upto: i64,
-        max_bytes: usize,
-    ) -> Result<(Read, Permit), ReadError> {
-        let shared = self.shared().map_err(|_| ReadError::Dropped)?;
-        let mut reserved = max_bytes.max(usize_of(CHUNK_BYTES));
-        loop {
-            let permit = shared.lookup_memory.acquire(reserved as u64).await;
-            let read = self.read(from, upto, max_bytes, reserved).await?;
-            if read.oversized_bytes == 0 {
-                return Ok((read, permit));
-            }
-            reserved = read.oversized_bytes;
-        }
     }
 
     /// Reads like [`Self::read`], but only from memory. Returns `None` if a disk read is needed.

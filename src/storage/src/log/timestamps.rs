@@ -4,15 +4,11 @@
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_record::{BatchHeader, Limits, RecordError, Workspace, batches, first_at_or_after};
-use tailwater_shards::sync::Permit;
-use tailwater_shards::{DmaBuf, offload, yield_now};
+use tailwater_shards::{offload, yield_now};
 
 use super::cold::offset_before_timestamp;
 use super::{Log, TimestampHit};
 use crate::error::{Corrupt, ReadError};
-
-/// Bytes read in each step of a search.
-const STEP_BYTES: usize = 256 << 10;
 
 /// Maximum bytes of one batch that a search decompresses on the shard. Larger batches are searched on a worker
 /// thread.
@@ -97,16 +93,16 @@ impl Log {
         let mut at = from;
         let log_start = self.log_start();
         while at < upto {
-            let (bytes, _memory) = self.read_chunk(at, upto).await?;
-            if bytes.is_empty() {
+            let step = self.scan_step(at, upto).await?;
+            if step.bytes.is_empty() {
                 break;
             }
-            for batch in batches(&bytes).flatten() {
+            for batch in batches(&step.bytes).flatten() {
                 at = batch.header.next_offset();
                 if batch.header.max_timestamp < timestamp {
                     continue;
                 }
-                let body = bytes.slice(batch.range);
+                let body = step.bytes.slice(batch.range);
                 let hit = self
                     .record_in(body, batch.header, timestamp, log_start)
                     .await?;
@@ -128,11 +124,11 @@ impl Log {
         let mut at = from;
         let mut best = -1;
         while at < upto {
-            let (bytes, _memory) = self.read_chunk(at, upto).await?;
-            if bytes.is_empty() {
+            let step = self.scan_step(at, upto).await?;
+            if step.bytes.is_empty() {
                 break;
             }
-            for batch in batches(&bytes).flatten() {
+            for batch in batches(&step.bytes).flatten() {
                 at = batch.header.next_offset();
                 // A batch emptied by compaction still has a timestamp, but no record.
                 if batch.header.record_count > 0 {
@@ -145,21 +141,6 @@ impl Log {
         } else {
             self.search(from, upto, best).await
         }
-    }
-
-    /// Reads the next few batches into one contiguous buffer, and returns it with the permit for its memory.
-    async fn read_chunk(&self, at: i64, upto: i64) -> Result<(Bytes, Permit), ReadError> {
-        let (read, memory) = self.read_for_lookup(at, upto, STEP_BYTES).await?;
-        let bytes = match read.slices.as_slice() {
-            [] => Bytes::new(),
-            [one] => one.clone(),
-            many => {
-                let pieces = many.iter().map(|piece| &piece[..]);
-                let joined = DmaBuf::gathered_in_steps(read.bytes, pieces).await;
-                joined.freeze().bytes()
-            }
-        };
-        Ok((bytes, memory))
     }
 
     async fn record_in(

@@ -245,7 +245,10 @@ impl ReadCache {
             true => Bytes::copy_from_slice(&bytes),
             false => bytes,
         };
-        self.insert(key, Value::Bytes(kept.clone()));
+        // A larger value would evict all others, and then itself.
+        if kept.len() <= self.bytes_max.get() {
+            self.insert(key, Value::Bytes(kept.clone()));
+        }
         kept
     }
 

@@ -179,8 +179,8 @@ fn lookups_hold_one_huge_batch_at_a_time() {
     let mut sim = with_history(2, HUGE_BYTES);
     solo(&mut sim, &with_read_cache(1 << 20), |started| async move {
         let log = open(&started);
-        let held = log.read_for_lookup(1, 2, 1).await.unwrap();
-        assert_eq!(held.0.next, 2);
+        let held = log.scan_step(1, 2).await.unwrap();
+        assert_eq!(held.next, 2);
         let mut lookup = log.offset_for_timestamp(0, 2);
         assert!(timeout(100 * PAUSE, &mut lookup).await.is_err());
         drop(held);
