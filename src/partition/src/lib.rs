@@ -48,6 +48,7 @@ mod offsets;
 mod partition;
 mod producer_state;
 mod read;
+mod recent_max;
 mod replica_context;
 mod replica_fetch;
 mod replication;

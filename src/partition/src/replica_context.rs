@@ -12,6 +12,7 @@ use tailwater_shards::{Instant, now, poll_began, timeout};
 use tailwater_storage::TopicPartition;
 
 use crate::isr::IsrTimeouts;
+use crate::recent_max::RecentMax;
 
 /// The limits on one sleep of the ISR timer. The lower one lets a wake-up serve many partitions.
 const TIMER_SLEEP_MIN: Duration = Duration::from_millis(10);
@@ -23,8 +24,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(10);
 pub(crate) const LARGE_BATCH_BYTES: usize = 2 << 20;
 /// That extra time per MiB of the batch. It lets a follower receive and store 50 MiB per second.
 const TRANSFER_TIME_PER_MIB: Duration = Duration::from_millis(20);
-/// How long after the batch's append the extra time applies.
-const LARGE_BATCH_HISTORY: Duration = Duration::from_secs(30);
 
 /// Partitions that wait for one task. Each is listed once, so the number of partitions bounds the queue.
 #[derive(Default)]
@@ -74,8 +73,8 @@ pub struct ReplicaContext {
     timer_due: Cell<Option<Instant>>,
     /// The total time for which the shard was found to be paused.
     paused: Cell<Duration>,
-    /// The transfer time of the largest recent batch, and when it expires, by [`Self::clock`].
-    large_batch: Cell<(Duration, Duration)>,
+    /// The transfer times of recent large batches, by [`Self::clock`].
+    transfer_times: Cell<RecentMax>,
 }
 
 impl ReplicaContext {
@@ -94,7 +93,7 @@ impl ReplicaContext {
             earlier_check: Notify::new(),
             timer_due: Cell::new(None),
             paused: Cell::default(),
-            large_batch: Cell::default(),
+            transfer_times: Cell::default(),
         })
     }
 
@@ -201,18 +200,8 @@ impl ReplicaContext {
     /// the other, and it delays all partitions that share their fetches, so the extra time applies to the whole shard.
     pub(crate) fn record_large_batch(&self, bytes: usize) {
         let time = TRANSFER_TIME_PER_MIB * u32::try_from(bytes >> 20).unwrap_or(u32::MAX);
-        // A smaller batch also renews the time, which could otherwise expire during its transfer.
-        let time = time.max(self.large_batch_time());
-        self.large_batch
-            .set((time, self.clock() + LARGE_BATCH_HISTORY));
-    }
-
-    fn large_batch_time(&self) -> Duration {
-        let (time, expires_at) = self.large_batch.get();
-        match !time.is_zero() && self.clock() < expires_at {
-            true => time,
-            false => Duration::ZERO,
-        }
+        self.transfer_times
+            .update(|times| times.with(time, self.clock()));
     }
 
     pub(crate) fn timeouts(&self) -> IsrTimeouts {
@@ -222,7 +211,7 @@ impl ReplicaContext {
             lag_max: settings.replica_lag_max,
             stall_max: Some(settings.replica_stall_max)
                 .filter(|max| !max.is_zero())
-                .map(|max| max + self.large_batch_time()),
+                .map(|max| max + self.transfer_times.get().max_at(self.clock())),
         }
     }
 

@@ -1,0 +1,59 @@
+//! The maximum of recent durations, in constant space.
+
+use std::time::Duration;
+
+/// A sample counts for at least this long, and at most twice as long.
+const HISTORY: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, Default)]
+struct Sample {
+    value: Duration,
+    expires_at: Duration,
+}
+
+/// The largest of the recent samples.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct RecentMax {
+    largest: Sample,
+    /// The maximum of the samples after `largest`, which replaces it when it expires.
+    later: Sample,
+}
+
+impl RecentMax {
+    /// Adds a sample.
+    pub(crate) fn with(mut self, value: Duration, now: Duration) -> Self {
+        if self.largest.expires_at <= now {
+            self.largest = std::mem::take(&mut self.later);
+        }
+        let expires_at = now + HISTORY;
+        if value >= self.max_at(now) {
+            (self.largest, self.later) = (Sample { value, expires_at }, Sample::default());
+        } else {
+            let value = value.max(self.later.value);
+            self.later = Sample { value, expires_at };
+        }
+        self
+    }
+
+    /// Returns the largest sample that has not expired, or zero.
+    pub(crate) fn max_at(&self, now: Duration) -> Duration {
+        let current = [self.largest, self.later]
+            .into_iter()
+            .find(|sample| now < sample.expires_at);
+        current.unwrap_or_default().value
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn smaller_samples_do_not_renew_a_larger_one() {
+        let s = Duration::from_secs;
+        let max = RecentMax::default().with(s(9), s(0)).with(s(2), s(20));
+        assert_eq!([29, 30, 50].map(|at| max.max_at(s(at))), [s(9), s(2), s(0)]);
+        let max = max.with(s(1), s(40));
+        assert_eq!([49, 50, 70].map(|at| max.max_at(s(at))), [s(2), s(1), s(0)]);
+    }
+}
