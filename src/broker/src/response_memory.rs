@@ -152,6 +152,12 @@ impl ResponseMemory {
         ResponseReservation { lags, permit }
     }
 
+    /// Returns whether a reservation for a single batch would take most of a half of the budget. It then belongs in the
+    /// half for lagging clients, so that its transfer does not delay the clients that keep up.
+    pub(crate) fn is_huge(&self, bytes: u64) -> bool {
+        bytes > self.reservation(usize::MAX).max(self.half / 2)
+    }
+
     /// Returns whether `held` is the largest possible reservation.
     pub(crate) fn is_all(&self, held: &ResponseReservation) -> bool {
         held.bytes() >= self.half

@@ -115,6 +115,7 @@ impl ReadPlan {
         mode: ReadMode,
     ) -> Self {
         let bytes = needed.unwrap_or_else(|| memory.reservation(params.bytes_max));
+        let lags = lags || params.replica.is_none() && memory.is_huge(bytes);
         let reservation = match needed.is_some() || lags && params.replica.is_none() {
             true => Some(memory.reserve(bytes, lags).await),
             false => memory.try_reserve(bytes, lags),

@@ -335,7 +335,8 @@ async fn forward(
             let Some(bytes) = reserved else {
                 return (outcome, None);
             };
-            match broker.fetches.memory().try_reserve(bytes, lags()) {
+            let memory = broker.fetches.memory();
+            match memory.try_reserve(bytes, lags() || memory.is_huge(bytes)) {
                 Some(reservation) => (outcome, Some(reservation)),
                 None => not_found(),
             }

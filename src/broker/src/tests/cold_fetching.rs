@@ -108,3 +108,24 @@ fn huge_batch_is_not_read_before_its_memory_is_reserved() {
     drop(held);
     assert!(machine.finish(fetch).partitions[0].bytes() as u64 > BATCH_BYTES);
 }
+
+#[test]
+fn unsent_huge_batch_delays_only_other_huge_batches() {
+    let mut machine = SimMachine::new(1, 1);
+    machine.create("t", 2, &[("max.message.bytes", "20000000")]);
+    for (partition, bytes) in [(0, 6 << 20), (1, 100_000)] {
+        machine
+            .produce(0, "t", partition, -1, batch(&[&"x".repeat(bytes)]))
+            .unwrap();
+    }
+    let request = |partition| fetch_request(&[("t", partition, 0)]);
+    let unsent = machine.on(0, move |broker| async move {
+        broker.set_response_memory_limit(8 << 20);
+        broker.fetch_with_reservation(request(0), &|| false).await.1
+    });
+    let [huge, ordinary] = [0, 1].map(|partition| machine.begin_fetch(0, request(partition)));
+    machine.sim.run_for(SECOND);
+    assert!(ordinary.is_done() && !huge.is_done());
+    drop(unsent);
+    assert!(machine.finish(huge).partitions[0].bytes() > 6 << 20);
+}

@@ -19,6 +19,9 @@ const SLICES_MAX: usize = 256;
 /// The response buffer capacity that a connection retains: enough for five single-partition produce responses.
 const RESPONSE_BUFFER_BYTES_KEPT: usize = 512;
 
+/// The largest remainder of a response that is copied under memory pressure. A larger copy would block the shard.
+const COPIED_BYTES_MAX: u64 = 4 << 20;
+
 /// An error while sending responses.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
@@ -159,11 +162,14 @@ impl Unsent {
         let Some(held) = self.admission.response() else {
             return;
         };
-        if self.usage.copies.get() && !std::mem::replace(&mut self.copied, true) {
+        let unsent_bytes = |pieces: &[Bytes]| pieces.iter().map(|piece| piece.len() as u64).sum();
+        if self.usage.copies.get() && !self.copied && COPIED_BYTES_MAX >= unsent_bytes(&self.pieces)
+        {
+            self.copied = true;
             for piece in &mut self.pieces[self.sent..] {
                 *piece = Bytes::copy_from_slice(piece);
             }
-            held.shrink_to(self.pieces.iter().map(|piece| piece.len() as u64).sum());
+            held.shrink_to(unsent_bytes(&self.pieces));
         }
         let mut bytes = [0; 2];
         bytes[usize::from(held.lags())] = held.bytes();
