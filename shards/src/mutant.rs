@@ -83,6 +83,10 @@ mutant! {
     DeletedTopicReplayed,
     /// Injected bug (WAL bypass): an external entry is logged although its records are not fsynced in their segment.
     BypassNotSynced,
+    /// Injected bug (WAL bypass): a small append or transaction marker is logged before its partition's queued batches.
+    AppendOvertakesBypass,
+    /// Injected bug (WAL bypass): a round is committed without the earlier records of its segment that only the WAL has.
+    BypassSkipsBacklog,
     /// Injected bug (WAL bypass): a checkpoint is written before the queued appends that it describes reach the WAL.
     CheckpointOvertakesBypass,
     /// Injected bug (WAL bypass): a new log start offset or leader epoch is logged before the records below it.

@@ -1,5 +1,6 @@
-"""A scenario with batches of 100 MB, which are larger than the WAL and than the memory for replication."""
+"""Scenarios with batches that bypass the WAL. Those of 100 MB are larger than the WAL and than the memory for replication."""
 import os
+import random
 
 import replicas
 from confluent_kafka import Consumer, Producer, TopicPartition
@@ -45,5 +46,34 @@ def huge_batches(cluster):
     cluster.wait_until_replicated()
     cluster.say(f"{leader} was killed, and has fetched the second batch")
     replicas.restart_all(cluster)
+    assert consume(cluster, len(values)) == values, "the records differ"
+    replicas.compare(cluster)
+
+
+def mixed_batches(cluster):
+    """Kills the leader, a follower and then all nodes while small and large batches are in flight."""
+    cluster.form()
+    cluster.create_topic(TOPIC, 1)
+    config = {"enable.idempotence": True, "batch.num.messages": 1, "reconnect.backoff.max.ms": 500, "log_level": 0}
+    producer, values, errors = Producer({"bootstrap.servers": cluster.bootstrap, **config}), [], []
+    for victims in ("leader", "follower", "all") * 2:
+        leader = cluster.leader(TOPIC, 0)
+        follower = next(node for node in cluster.nodes if node is not leader)
+        nodes = {"leader": [leader], "follower": [follower], "all": list(cluster.nodes)}[victims]
+        kill_at = len(values) + random.randrange(5, 50)
+        values += [os.urandom(random.choice((100, 100, 5000, 100_000, 900_000))) for _ in range(150)]
+        for value in values[len(errors) :]:
+            producer.produce(TOPIC, value, on_delivery=lambda error, _: errors.append(error))
+        while len(errors) < kill_at:
+            producer.poll(0.001)
+        for node in nodes:
+            node.kill()
+        producer.poll(0)
+        cluster.say(f"killed {nodes} with {len(values) - len(errors)} records unacknowledged")
+        for node in nodes:
+            node.start()
+        producer.flush(TIMEOUT_S)
+        assert errors == [None] * len(values), [error for error in errors if error]
+        cluster.wait_until_replicated()
     assert consume(cluster, len(values)) == values, "the records differ"
     replicas.compare(cluster)

@@ -119,6 +119,7 @@ impl Writer<'_> {
         segment.extend(shared, end, log.segment_bytes()).await?;
         let first_block = span.position / BLOCK * BLOCK;
         if from < first_block
+            && !mutant::is(Mutant::BypassSkipsBacklog)
             && !Box::pin(self.write_backlog(&segment, name, from, first_block)).await?
         {
             return Ok(());

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use tailwater_record::BatchHeader;
+use tailwater_shards::mutant::{self, Mutant};
 
 use super::{AbortedTransaction, Appended, Durability, Log};
 use crate::bypass::queue::{Queued, QueuedBatch};
@@ -174,7 +175,8 @@ impl Log {
             stamp,
             is_cached: sync == Durability::Cached,
         };
-        if queued.body.len() >= shared.bypass.bytes_min || self.is_bypassing_wal() {
+        let must_queue = self.is_bypassing_wal() && !mutant::is(Mutant::AppendOvertakesBypass);
+        if queued.body.len() >= shared.bypass.bytes_min || must_queue {
             self.queue_batch(&shared, queued);
         } else {
             let (flush, config) = (&self.inner.flush, &self.inner.config);

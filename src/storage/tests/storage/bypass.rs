@@ -347,3 +347,62 @@ fn more_logs_than_open_files_survive_power_loss() {
         }
     });
 }
+
+#[test]
+fn corruption_anywhere_in_a_mixed_active_segment_is_never_served() {
+    for position in (0..2 * LARGE as u64).step_by(997) {
+        let mut sim = Simulation::new(position);
+        solo(&mut sim, &small(), |started| async move {
+            for bytes in [3000, LARGE, 3000, LARGE, 100] {
+                fill(&started, &started.log(0), 1, bytes).await;
+            }
+        });
+        sim.power_cut();
+        sim.faults().corrupt(&segment(0, 0), position, 1).unwrap();
+        let problems = sim.run(verify(Path::new(DATA), None)).problems;
+        assert!(!problems.is_empty(), "verify misses position {position}");
+        solo(&mut sim, &small(), move |started| async move {
+            let (log, mut next) = (started.log(0), 0);
+            while let Ok(read) = log.read(next, 5, 1, usize::MAX).await {
+                assert!(
+                    tailwater_record::crc_is_valid(&read.slices.concat()),
+                    "position {position}"
+                );
+                next = read.next;
+            }
+            assert!(log.health().is_err(), "position {position}");
+        });
+    }
+}
+
+/// Such a batch is copied and validated in several steps, between which the log can change.
+#[test]
+fn huge_batch_can_be_truncated_while_it_is_read_or_written() {
+    for seed in 0..24 {
+        let mut sim = Simulation::new(seed);
+        solo(&mut sim, &small(), |started| async move {
+            for bytes in [100, 5 << 20, 5 << 20] {
+                fill(&started, &started.log(0), 1, bytes).await;
+            }
+        });
+        solo(&mut sim, &small(), move |started| async move {
+            let log = started.log(0);
+            if seed % 3 == 0 {
+                put(&log, 5 << 20);
+            }
+            let truncate = async {
+                sleep(Duration::from_micros(seed * seed * 20)).await;
+                log.truncate_to(1, |_| ()).await.unwrap();
+                fill(&started, &log, 2, LARGE).await;
+            };
+            let read = log.read(1 + i64::from(seed % 2 == 0), 3, 1, usize::MAX);
+            if let (Ok(read), ()) = futures_util::join!(read, truncate) {
+                assert!(tailwater_record::crc_is_valid(&read.slices.concat()));
+            }
+            log.health().unwrap();
+            assert_eq!(read_all(&log).await.len(), 3);
+        });
+        sim.power_cut();
+        assert_verifies(&mut sim);
+    }
+}

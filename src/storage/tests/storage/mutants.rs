@@ -12,7 +12,9 @@ use crate::{
 };
 
 /// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
-const BUGS: [Mutant; 47] = [
+const BUGS: [Mutant; 49] = [
+    Mutant::AppendOvertakesBypass,
+    Mutant::BypassSkipsBacklog,
     Mutant::BypassNotSynced,
     Mutant::CheckpointOvertakesBypass,
     Mutant::MarkOvertakesBypass,

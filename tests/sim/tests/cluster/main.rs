@@ -20,4 +20,5 @@ mod scenario;
 mod scenario_mutants;
 mod shards;
 mod steady_producer;
+mod wal_bypass;
 mod write_caching;

@@ -4,7 +4,7 @@ use std::panic::catch_unwind;
 
 use tailwater_shards::mutant::{self, Mutant};
 
-use crate::{coordinators, damaged_nodes, isr, log_divergence, nodes, write_caching};
+use crate::{coordinators, damaged_nodes, isr, log_divergence, nodes, wal_bypass, write_caching};
 
 /// Requires that a scenario, which passes as a test of its own, fails when `bug` is injected: with `message`, or
 /// because the fixture notices first that a replica lacks committed records.
@@ -170,4 +170,15 @@ fn restored_node() {
         damaged_nodes::node_restored_from_a_backup_votes_only_with_a_new_identity,
         "the restored node forms no quorum",
     );
+}
+
+#[test]
+fn large_batches_are_durable_when_acknowledged() {
+    for bug in [Mutant::BypassNotSynced, Mutant::BypassSkipsBacklog] {
+        assert_caught(
+            bug,
+            wal_bypass::mixed_appends_survive_power_loss_of_all_nodes,
+            "corrupt",
+        );
+    }
 }
