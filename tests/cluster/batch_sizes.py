@@ -58,8 +58,8 @@ def mixed_batches(cluster):
     producer, values, errors = Producer({"bootstrap.servers": cluster.bootstrap, **config}), [], []
     for victims in ("leader", "follower", "all") * 2:
         leader = cluster.leader(TOPIC, 0)
-        follower = next(node for node in cluster.nodes if node is not leader)
-        nodes = {"leader": [leader], "follower": [follower], "all": list(cluster.nodes)}[victims]
+        follower = next(node for node in cluster.nodes.values() if node is not leader)
+        nodes = {"leader": [leader], "follower": [follower], "all": list(cluster.nodes.values())}[victims]
         kill_at = len(values) + random.randrange(5, 50)
         values += [os.urandom(random.choice((100, 100, 5000, 100_000, 900_000))) for _ in range(150)]
         for value in values[len(errors) :]:

@@ -6,6 +6,7 @@ use std::thread;
 use glommio::io::DmaBuffer;
 
 use super::{Arena, BufferPool, DmaBuf, SharedBuf, allocation_of};
+use super::{BLOCK_BYTES, COPY_STEP_BYTES};
 use crate::engine::current_free_list;
 use crate::{RunConfig, run, usable_cpus};
 
