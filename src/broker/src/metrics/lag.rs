@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use tailwater_group::TopicOffsets;
 use tailwater_partition::{BatchTime, Isolation, OffsetSpec};
-use tailwater_shards::{Instant, ShardId, YieldBudget, now, timeout};
+use tailwater_shards::{Instant, ShardId, now, timeout};
 use tailwater_storage::TopicPartition;
 
+use super::ScrapePacer;
 use crate::Broker;
 use crate::broker::BrokerShard;
 use crate::cross_shard::{CallKind, scatter_gather};
@@ -16,7 +17,7 @@ use crate::cross_shard::{CallKind, scatter_gather};
 /// The most queries in one call of [`Broker::partition_lags`].
 pub const LAG_QUERIES_MAX: usize = 256;
 
-/// The work of reading one batch, in the units of [`YieldBudget`].
+/// The work of reading one batch, in the units of [`ScrapePacer`].
 const READ_WORK: usize = 16;
 
 /// The committed offsets of the groups that this broker coordinates.
@@ -76,7 +77,7 @@ impl Broker {
         let route = |query: LagQuery| Ok((broker.owner(query.tp), query));
         let lags = scatter_gather(queries.into_iter().map(route), async |owner, queries| {
             let look_up = async move |broker: &Rc<BrokerShard>| {
-                let (deadline, mut work) = (now() + read_time_max, YieldBudget::default());
+                let (deadline, mut work) = (now() + read_time_max, ScrapePacer::default());
                 let mut lags = Vec::new();
                 for query in queries {
                     lags.push(Ok(partition_lag(broker, query, deadline, &mut work).await));
@@ -92,7 +93,7 @@ impl Broker {
 
 /// Returns this shard's committed offsets, and what is left of `offsets_max`.
 async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets, usize) {
-    let (mut found, mut work) = (CommittedOffsets::default(), YieldBudget::default());
+    let (mut found, mut work) = (CommittedOffsets::default(), ScrapePacer::default());
     for runtime in broker.groups.all() {
         let mut last = None;
         loop {
@@ -118,7 +119,7 @@ async fn partition_lag(
     broker: &BrokerShard,
     query: LagQuery,
     deadline: Instant,
-    work: &mut YieldBudget,
+    work: &mut ScrapePacer,
 ) -> Option<PartitionLag> {
     work.spend(1).await;
     let partition = broker.partitions.borrow().find(query.tp).ok()?;

@@ -1,16 +1,17 @@
 //! The broker's part of the metrics: client traffic per topic, log sizes and offsets, and the inputs of consumer lag.
 //!
-//! Only `TopicTraffic` is updated on the request path. Everything else is read on demand, in slices that yield.
+//! Only `TopicTraffic` is updated on the request path. Everything else is read on demand, in paced slices.
 
 mod lag;
+mod pacer;
 mod traffic;
 
-use tailwater_shards::YieldBudget;
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use crate::Broker;
 pub use lag::{CommittedOffsets, LAG_QUERIES_MAX, LagQuery, PartitionLag};
+pub use pacer::ScrapePacer;
 pub(crate) use traffic::TopicTraffic;
 pub use traffic::Traffic;
 
@@ -37,10 +38,10 @@ pub struct TopicMetrics {
 }
 
 impl Broker {
-    /// Returns this shard's measurements of all topics. Yields periodically.
+    /// Returns this shard's measurements of all topics. Pauses periodically.
     pub async fn topic_metrics(&self) -> TopicMetrics {
         let (broker, image) = (&self.inner, self.image());
-        let (mut metrics, mut work) = (TopicMetrics::default(), YieldBudget::default());
+        let (mut metrics, mut work) = (TopicMetrics::default(), ScrapePacer::default());
         for topic in image.topics() {
             let traffic = broker.traffic.of(topic.id);
             metrics.traffic.extend(traffic.map(|it| (topic.id, it)));

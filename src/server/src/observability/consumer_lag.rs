@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tailwater_broker::Broker;
-use tailwater_broker::metrics::{LAG_QUERIES_MAX, LagQuery, PartitionLag};
+use tailwater_broker::metrics::{LAG_QUERIES_MAX, LagQuery, PartitionLag, ScrapePacer};
 use tailwater_cluster::LagClient;
 use tailwater_group::TopicOffsets;
 use tailwater_partition::BatchTime;
-use tailwater_shards::{YieldBudget, now, timeout, wall_clock_ms};
+use tailwater_shards::{now, timeout, wall_clock_ms};
 use tailwater_storage::TopicPartition;
 
 /// The most committed offsets in one round. The lag of further groups and topics is unknown.
@@ -95,7 +95,7 @@ impl LagCollector {
         }
     }
 
-    /// Runs one round. Yields periodically.
+    /// Runs one round. Pauses periodically.
     pub(crate) async fn collect(&self) -> LagReport {
         let committed = self.broker.committed_offsets(OFFSETS_MAX).await;
         let (mut groups, by_leader) = self.plan(committed.topics).await;
@@ -103,7 +103,7 @@ impl LagCollector {
             .iter()
             .map(|(leader, queries)| self.ask_leader(*leader, queries));
         let results = join_all(lookups).await;
-        let (now_ms, mut work) = (wall_clock_ms(), YieldBudget::default());
+        let (now_ms, mut work) = (wall_clock_ms(), ScrapePacer::default());
         for (queries, lags) in by_leader.values().zip(results) {
             let mut lags = lags.into_iter();
             for (index, query) in queries {
@@ -126,7 +126,7 @@ impl LagCollector {
     async fn plan(&self, committed: Vec<TopicOffsets>) -> (Vec<GroupLag>, BTreeMap<i32, Queries>) {
         let (image, mut oldest) = (self.broker.image(), self.oldest.take());
         let (mut groups, mut by_leader) = (Vec::new(), BTreeMap::<i32, Queries>::new());
-        let mut work = YieldBudget::default();
+        let mut work = ScrapePacer::default();
         for entry in committed {
             let Some(topic) = image.topic(&entry.topic) else {
                 continue;
