@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tailwater_shards::{fatal, yield_now};
+use tailwater_shards::{YieldBudget, fatal, yield_now};
 
 pub(crate) use self::previous::PreviousGenerations;
 use self::previous::{remove_previous_generations, retire_previous_generations};
@@ -239,7 +239,9 @@ async fn clear(
     let next = |_: &BTreeSet<TopicPartition>| large.next().map(Log::topic_partition);
     write_logs(shared, next, |_| {}).await?;
     let (mut relocated, mut round) = (0, RelocationRound::default());
+    let mut work = YieldBudget::default();
     for log in logs {
+        work.spend(1).await;
         if shared.stopping.get() {
             return Err(StorageError::ShuttingDown);
         }
