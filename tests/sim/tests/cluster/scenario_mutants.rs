@@ -178,7 +178,7 @@ fn large_batches_are_durable_when_acknowledged() {
         assert_caught(
             bug,
             wal_bypass::mixed_appends_survive_power_loss_of_all_nodes,
-            "corrupt",
+            "cannot read events-0",
         );
     }
 }
