@@ -154,12 +154,12 @@ impl ResponseMemory {
 
     /// Returns whether a reservation for a single batch would take most of a half of the budget. It then belongs in the
     /// half for lagging clients, so that its transfer does not delay the clients that keep up.
-    pub(crate) fn is_huge(&self, bytes: u64) -> bool {
+    pub(crate) fn needs_lagging_half(&self, bytes: u64) -> bool {
         bytes > self.reservation(usize::MAX).max(self.half / 2)
     }
 
     /// Returns whether `held` is the largest possible reservation.
-    pub(crate) fn is_all(&self, held: &ResponseReservation) -> bool {
+    pub(crate) fn fills_half(&self, held: &ResponseReservation) -> bool {
         held.bytes() >= self.half
     }
 }

@@ -30,8 +30,8 @@ impl Partition {
     ) -> Result<Option<BatchTime>, PartitionError> {
         while from < upto {
             let read = self.log().read(from, upto, 1, BATCH_BYTES_MAX).await?;
-            if read.oversized_bytes > 0 {
-                let bytes = read.oversized_bytes;
+            if read.oversized_batch_bytes > 0 {
+                let bytes = read.oversized_batch_bytes;
                 return Err(PartitionError::Storage(format!(
                     "a batch of {bytes} bytes is too large to read for its timestamp"
                 )));

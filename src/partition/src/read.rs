@@ -137,12 +137,12 @@ impl Partition {
         &self,
         range: &ReadRange,
         bytes_max: usize,
-        first_batch_max: usize,
+        first_batch_bytes_max: usize,
     ) -> Option<Result<Records, PartitionError>> {
         let log = self.log();
-        let read = match log.try_read(range.from, range.upto, bytes_max, first_batch_max) {
+        let read = match log.try_read(range.from, range.upto, bytes_max, first_batch_bytes_max) {
             Some(read) => read,
-            None if bytes_max == 0 && first_batch_max == 0 => Ok(Read::default()),
+            None if bytes_max == 0 && first_batch_bytes_max == 0 => Ok(Read::default()),
             None => return None,
         };
         let aborted = match &read {
@@ -155,7 +155,7 @@ impl Partition {
     }
 
     /// Reads whole batches from the start of `range`, at most `bytes_max` bytes. The first batch may exceed that
-    /// (KIP-74), up to `first_batch_max` bytes.
+    /// (KIP-74), up to `first_batch_bytes_max` bytes.
     ///
     /// # Errors
     /// Fails if the records were deleted or truncated since the range was validated, or if they are corrupt.
@@ -163,16 +163,16 @@ impl Partition {
         &self,
         range: &ReadRange,
         bytes_max: usize,
-        first_batch_max: usize,
+        first_batch_bytes_max: usize,
     ) -> Result<Records, PartitionError> {
         let (log, from, upto) = (self.log(), range.from, range.upto);
         let result = match range.isolation {
             Isolation::ReadCommitted => {
-                log.read_committed(from, upto, bytes_max, first_batch_max)
+                log.read_committed(from, upto, bytes_max, first_batch_bytes_max)
                     .await
             }
             Isolation::ReadUncommitted => {
-                let read = log.read(from, upto, bytes_max, first_batch_max).await;
+                let read = log.read(from, upto, bytes_max, first_batch_bytes_max).await;
                 read.map(|read| (read, Vec::new()))
             }
         };

@@ -10,7 +10,8 @@
 //! Invariant: between read rounds, a fetch holds neither records nor response memory.
 
 use super::read::{
-    PassLimits, ReadMode, ReadOutcome, ReadResults, Retry, prefetch_partitions, read_partitions,
+    PassLimits, ReadMode, ReadOutcome, ReadResults, ReadRetryReason, prefetch_partitions,
+    read_partitions,
 };
 use super::replica::ReplicaParams;
 use super::session::{FetchPartitions, SlotIndexes};
@@ -67,13 +68,13 @@ pub(super) async fn read_until_complete(
                 let may_wait = may_wait(broker, &partitions.borrow(), params, &results);
                 try_complete(&results, params, may_wait)
             }
-            Err(Retry::NeedsReservation) => {
+            Err(ReadRetryReason::NeedsReservation) => {
                 FetchDecision::Reserve(memory.reservation(params.bytes_max))
             }
-            Err(Retry::OversizedBatch(bytes)) => {
+            Err(ReadRetryReason::OversizedBatch(bytes)) => {
                 FetchDecision::Reserve((bytes + SLACK_BYTES) as u64)
             }
-            Err(Retry::NeedsPrefetch) => FetchDecision::Prefetch,
+            Err(ReadRetryReason::NeedsPrefetch) => FetchDecision::Prefetch,
         };
         match decision {
             FetchDecision::Respond => {
@@ -115,21 +116,22 @@ impl ReadPlan {
         mode: ReadMode,
     ) -> Self {
         let bytes = needed.unwrap_or_else(|| memory.reservation(params.bytes_max));
-        let lags = lags || params.replica.is_none() && memory.is_huge(bytes);
+        let uses_lagging_half =
+            lags || params.replica.is_none() && memory.needs_lagging_half(bytes);
         let reservation = match needed.is_some() || lags && params.replica.is_none() {
-            true => Some(memory.reserve(bytes, lags).await),
-            false => memory.try_reserve(bytes, lags),
+            true => Some(memory.reserve(bytes, uses_lagging_half).await),
+            false => memory.try_reserve(bytes, uses_lagging_half),
         };
-        let (mode, record_bytes_max, first_batch_max) = match &reservation {
-            // A batch that is larger than the budget is read while no other fetch holds any of it.
-            Some(all) if memory.is_all(all) => (mode, all.record_bytes(), usize::MAX),
+        let (mode, record_bytes_max, first_batch_bytes_max) = match &reservation {
+            // A batch that is larger than its half of the budget is read while no other fetch uses that half.
+            Some(all) if memory.fills_half(all) => (mode, all.record_bytes(), usize::MAX),
             Some(part) => (mode, part.record_bytes(), part.record_bytes()),
             None => (ReadMode::SmallCached, FETCH_BYTES_FREE, 0),
         };
         let limits = PassLimits {
             mode,
             bytes_max: params.bytes_max.min(record_bytes_max),
-            first_batch_max,
+            first_batch_bytes_max,
         };
         Self {
             limits,

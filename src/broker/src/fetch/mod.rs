@@ -336,7 +336,7 @@ async fn forward(
                 return (outcome, None);
             };
             let memory = broker.fetches.memory();
-            match memory.try_reserve(bytes, lags() || memory.is_huge(bytes)) {
+            match memory.try_reserve(bytes, lags() || memory.needs_lagging_half(bytes)) {
                 Some(reservation) => (outcome, Some(reservation)),
                 None => not_found(),
             }

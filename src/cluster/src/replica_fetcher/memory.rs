@@ -11,7 +11,7 @@ use tailwater_shards::sync::{Permit, Semaphore};
 /// excess, or is entirely free if the excess is larger than the pool. In-sync replicas have one such pool of a quarter of
 /// the budget, and replicas that are catching up have another.
 pub(super) struct FetcherMemory {
-    half_bytes: u64,
+    divided_bytes: u64,
     fetcher_count: Cell<u64>,
     in_sync_pool: Semaphore,
     catch_up_pool: Semaphore,
@@ -20,7 +20,7 @@ pub(super) struct FetcherMemory {
 impl FetcherMemory {
     pub(super) fn new(bytes: u64) -> Self {
         Self {
-            half_bytes: bytes / 2,
+            divided_bytes: bytes / 2,
             fetcher_count: Cell::new(0),
             in_sync_pool: Semaphore::new(bytes / 4),
             catch_up_pool: Semaphore::new(bytes / 4),
@@ -33,7 +33,7 @@ impl FetcherMemory {
 
     /// Returns the record bytes that each fetcher may request.
     pub(super) fn share_bytes(&self) -> u64 {
-        self.half_bytes / self.fetcher_count.get().max(1)
+        self.divided_bytes / self.fetcher_count.get().max(1)
     }
 
     /// Waits until a response with `record_bytes` may be received. The permit must be held until they are stored.

@@ -24,7 +24,7 @@ pub(super) struct ReadLimits {
     pub(super) upto: i64,
     pub(super) max_bytes: usize,
     /// The size up to which the first batch may exceed `max_bytes`.
-    pub(super) first_batch_max: usize,
+    pub(super) first_batch_bytes_max: usize,
 }
 
 impl ReadLimits {
@@ -43,7 +43,7 @@ impl ReadLimits {
         let bytes = read.bytes + pending_bytes;
         let fits = len <= self.bytes_left(bytes);
         if !fits && bytes == 0 {
-            read.oversized_bytes = len;
+            read.oversized_batch_bytes = len;
         }
         fits
     }
@@ -51,7 +51,7 @@ impl ReadLimits {
     /// Returns the size of the largest batch that may follow `bytes`.
     fn bytes_left(&self, bytes: usize) -> usize {
         match bytes {
-            0 => self.max_bytes.max(self.first_batch_max),
+            0 => self.max_bytes.max(self.first_batch_bytes_max),
             _ => self.max_bytes.saturating_sub(bytes),
         }
     }
@@ -83,8 +83,8 @@ pub(super) struct SegmentSource {
 
 impl Log {
     /// Reads whole batches, starting with the one that contains `from` and ending below `upto`, up to `max_bytes`. The
-    /// first batch may exceed that, up to `first_batch_max` bytes. A still larger one is not loaded, and its size is
-    /// returned in [`Read::oversized_bytes`].
+    /// first batch may exceed that, up to `first_batch_bytes_max` bytes. A still larger one is not loaded, and its size is
+    /// returned in [`Read::oversized_batch_bytes`].
     ///
     /// # Errors
     /// Fails if `from` is out of range, the data is corrupt, the log is dropped or truncated during the read, or I/O
@@ -94,14 +94,14 @@ impl Log {
         from: i64,
         upto: i64,
         max_bytes: usize,
-        first_batch_max: usize,
+        first_batch_bytes_max: usize,
     ) -> LocalBoxFuture<'_, Result<Read, ReadError>> {
         Box::pin(async move {
             let upto = upto.min(self.inner.readable());
             let limits = ReadLimits {
                 upto,
                 max_bytes,
-                first_batch_max,
+                first_batch_bytes_max,
             };
             let mut read = Read::default();
             let mut at = from;
@@ -120,7 +120,7 @@ impl Log {
                         self.read_batches(&mut read, &mut at, &extent, &mem, &limits)
                     }
                     ReadSource::Wal(extent)
-                        if is_one_huge_batch(&extent)
+                        if exceeds_bypass_round(&extent)
                             && !limits.admit(
                                 &mut read,
                                 0,
@@ -175,7 +175,7 @@ impl Log {
         from: i64,
         upto: i64,
         max_bytes: usize,
-        first_batch_max: usize,
+        first_batch_bytes_max: usize,
     ) -> Option<Result<Read, ReadError>> {
         if let Err(error) = self.check_range(from) {
             return Some(Err(error));
@@ -184,7 +184,7 @@ impl Log {
         let limits = ReadLimits {
             upto,
             max_bytes,
-            first_batch_max,
+            first_batch_bytes_max,
         };
         let mut read = Read::default();
         let mut at = from;
@@ -224,12 +224,14 @@ impl Log {
         from: i64,
         upto: i64,
         max_bytes: usize,
-        first_batch_max: usize,
+        first_batch_bytes_max: usize,
     ) -> Result<(Read, Vec<AbortedTransaction>), ReadError> {
         let timeline = self.timeline();
         loop {
             let removals = self.inner.txn_index.removals();
-            let read = self.read(from, upto, max_bytes, first_batch_max).await?;
+            let read = self
+                .read(from, upto, max_bytes, first_batch_bytes_max)
+                .await?;
             let aborted = self.aborted(from, read.next).await?;
             self.check_timeline(timeline)?;
             // Retry if records were deleted concurrently: their aborted transaction entries may have been deleted with
@@ -457,7 +459,7 @@ impl Log {
 }
 
 /// Returns whether an extent is larger than any that the bypass writes with several batches.
-fn is_one_huge_batch(extent: &WalExtent) -> bool {
+fn exceeds_bypass_round(extent: &WalExtent) -> bool {
     extent.is_external() && extent.len as usize > ROUND_BYTES_MAX
 }
 

@@ -33,7 +33,7 @@ impl Log {
             // The records exist twice while they are copied.
             let memory = shared.scan_memory.acquire(2 * bytes_max as u64).await;
             let read = self.read(from, upto, STEP_BYTES, bytes_max).await?;
-            match read.oversized_bytes {
+            match read.oversized_batch_bytes {
                 0 => break (read, memory),
                 bytes => bytes_max = bytes,
             }

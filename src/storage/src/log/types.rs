@@ -43,7 +43,7 @@ pub struct Read {
     /// offset if nothing was read.
     pub next: i64,
     /// The size of the first batch if it exceeds the read's limits, so that nothing was read. Otherwise 0.
-    pub oversized_bytes: usize,
+    pub oversized_batch_bytes: usize,
 }
 
 impl Read {

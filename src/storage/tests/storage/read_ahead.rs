@@ -168,8 +168,14 @@ fn oversized_first_batch_is_not_loaded() {
             let empty = log.read(offset, 2, READ_BYTES, 1 << 20).await.unwrap();
             assert_eq!((empty.bytes, empty.next), (0, offset));
             assert!(io_stats().total().bytes_read - before < 1 << 20);
-            let read = log.read(offset, 2, 1, empty.oversized_bytes).await.unwrap();
-            assert_eq!((read.bytes, read.next), (empty.oversized_bytes, offset + 1));
+            let read = log
+                .read(offset, 2, 1, empty.oversized_batch_bytes)
+                .await
+                .unwrap();
+            assert_eq!(
+                (read.bytes, read.next),
+                (empty.oversized_batch_bytes, offset + 1)
+            );
         }
     });
 }

@@ -26,7 +26,7 @@ pub(crate) struct ReadRequest {
     /// The byte limit over all partitions.
     pub(crate) bytes_max: usize,
     /// The size up to which the first batch may exceed the byte limits.
-    pub(crate) first_batch_max: usize,
+    pub(crate) first_batch_bytes_max: usize,
     pub(crate) mode: ReadMode,
     /// The memory that the records may keep alive beyond their own bytes.
     pub(crate) slack_max: usize,
@@ -81,7 +81,7 @@ pub(crate) struct ReadOutcome {
     /// Whether data is available but not even one batch fit.
     pub(crate) starved: bool,
     /// If `starved`, the size of that batch, or 0 if it is unknown.
-    pub(crate) oversized_bytes: usize,
+    pub(crate) oversized_batch_bytes: usize,
     /// Whether more data is available that did not fit in the fetch's overall byte limit.
     pub(crate) more: bool,
     /// Whether nothing was read because [`ReadMode::Prefetched`] found data missing from the read cache.
@@ -129,7 +129,7 @@ impl ReadOutcome {
             retained_bytes: 0,
             next_offset: offsets.high_watermark,
             starved: false,
-            oversized_bytes: 0,
+            oversized_batch_bytes: 0,
             more: false,
             needs_prefetch: false,
         }
@@ -166,7 +166,7 @@ struct Readable {
 struct ReadProgress {
     outcomes: Parts<ReadOutcome>,
     /// The size up to which the next batch may exceed the byte limits. It is 0 once the response has records.
-    first_batch_max: usize,
+    first_batch_bytes_max: usize,
     retained: RetainedBuffers,
 }
 
@@ -185,9 +185,9 @@ impl ReadProgress {
             Validated::Readable(part) => part,
         };
         let bytes_max = self.bytes_max(&part);
-        let Some(result) = part
-            .partition
-            .try_read(&part.range, bytes_max, self.first_batch_max)
+        let Some(result) =
+            part.partition
+                .try_read(&part.range, bytes_max, self.first_batch_bytes_max)
         else {
             return Some(part);
         };
@@ -219,7 +219,7 @@ impl ReadProgress {
                 });
                 continue;
             }
-            let read = partition.read(&part.range, bytes_max, self.first_batch_max);
+            let read = partition.read(&part.range, bytes_max, self.first_batch_bytes_max);
             let result = read.await;
             let bytes = result.as_ref().map_or(0, |records| records.read.bytes);
             self.push(&part, result);
@@ -238,7 +238,7 @@ impl ReadProgress {
                 has_more,
             }) => ReadOutcome {
                 starved: read.bytes == 0,
-                oversized_bytes: read.oversized_bytes,
+                oversized_batch_bytes: read.oversized_batch_bytes,
                 more: has_more && self.retained.bytes_left() < part.bytes_max,
                 bytes: read.bytes,
                 next_offset: read.next,
@@ -252,7 +252,7 @@ impl ReadProgress {
             Err(error) => ReadOutcome::failed(error.into()),
         };
         if outcome.bytes > 0 {
-            self.first_batch_max = 0;
+            self.first_batch_bytes_max = 0;
         }
         self.outcomes.push(outcome);
     }
@@ -267,7 +267,7 @@ pub(crate) type PendingReads =
 pub(crate) fn read(partitions: &RefCell<PartitionTable>, request: ReadRequest) -> PendingReads {
     let mut progress = ReadProgress {
         outcomes: Parts::with_capacity(request.parts.len()),
-        first_batch_max: request.first_batch_max,
+        first_batch_bytes_max: request.first_batch_bytes_max,
         retained: RetainedBuffers::new(request.bytes_max, request.slack_max),
     };
     let mut parts = Parts::with_capacity(request.parts.len());

@@ -46,14 +46,14 @@ pub(super) struct PassLimits {
     /// The byte limit over all partitions.
     pub(super) bytes_max: usize,
     /// The size up to which the first batch may exceed `bytes_max` and its partition's limit.
-    pub(super) first_batch_max: usize,
+    pub(super) first_batch_bytes_max: usize,
 }
 
 /// The reason why a read pass must be repeated.
-pub(super) enum Retry {
+pub(super) enum ReadRetryReason {
     /// [`ReadMode::SmallCached`] cannot serve the first partition that has data.
     NeedsReservation,
-    /// The first batch, of this many bytes, exceeds [`PassLimits::first_batch_max`].
+    /// The first batch, of this many bytes, exceeds [`PassLimits::first_batch_bytes_max`].
     OversizedBatch(usize),
     /// [`ReadMode::Prefetched`] found data missing from the read cache.
     NeedsPrefetch,
@@ -71,7 +71,7 @@ pub(super) async fn read_partitions(
     params: &FetchParams,
     limits: PassLimits,
     watch: bool,
-) -> Result<ReadResults, Retry> {
+) -> Result<ReadResults, ReadRetryReason> {
     let (mode, bytes_max) = (limits.mode, limits.bytes_max);
     let image = broker.image();
     let ready = partitions.borrow_mut().take_ready();
@@ -93,8 +93,8 @@ pub(super) async fn read_partitions(
     let request = |parts, bytes_max, first_batch, slack_max| ReadRequest {
         isolation: params.isolation,
         bytes_max,
-        first_batch_max: if first_batch {
-            limits.first_batch_max
+        first_batch_bytes_max: if first_batch {
+            limits.first_batch_bytes_max
         } else {
             0
         },
@@ -136,7 +136,7 @@ pub(super) async fn read_partitions(
         .await;
     }
     if results.needs_prefetch() {
-        return Err(Retry::NeedsPrefetch);
+        return Err(ReadRetryReason::NeedsPrefetch);
     }
     let found = results.bytes();
     assert!(
@@ -144,7 +144,7 @@ pub(super) async fn read_partitions(
         "read exceeded the fetch's byte limit"
     );
     if mode == ReadMode::SmallCached && starved_first(&ready, &results).is_some() {
-        return Err(Retry::NeedsReservation);
+        return Err(ReadRetryReason::NeedsReservation);
     }
     // A partition whose next batch exceeded its share of the response's byte limit returned nothing. Reread the
     // first one alone, so that the fetch makes progress. If it has been deleted meanwhile, move on to the next
@@ -166,10 +166,12 @@ pub(super) async fn read_partitions(
         };
         let outcome = outcome.unwrap_or_else(|| ReadOutcome::failed(BrokerError::ShuttingDown));
         if outcome.needs_prefetch {
-            return Err(Retry::NeedsPrefetch);
+            return Err(ReadRetryReason::NeedsPrefetch);
         }
-        if outcome.oversized_bytes > 0 {
-            return Err(Retry::OversizedBatch(outcome.oversized_bytes));
+        if outcome.oversized_batch_bytes > 0 {
+            return Err(ReadRetryReason::OversizedBatch(
+                outcome.oversized_batch_bytes,
+            ));
         }
         let starved = false;
         if let Some(before) = results.get_mut(slot_index) {
@@ -195,7 +197,7 @@ pub(super) async fn prefetch_partitions(
         isolation: params.isolation,
         // A shard's even part may be too small, in which case the read is repeated with more.
         bytes_max: (bytes_max / owners).max(bytes_max.min(FETCH_BYTES_MIN)),
-        first_batch_max: 0,
+        first_batch_bytes_max: 0,
         mode: ReadMode::Prefetch,
         slack_max: 0,
         set,
