@@ -24,6 +24,9 @@ pub(crate) enum Groups {
     /// List consumer groups
     #[command(alias = "ls")]
     List {
+        /// Accepted as in kafka-consumer-groups; the state is always shown
+        #[arg(long, hide = true)]
+        state: bool,
         #[command(flatten)]
         cluster_args: ClusterArgs,
     },
@@ -229,7 +232,7 @@ pub(super) fn lag_seconds(
 impl Groups {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         match self {
-            Groups::List { cluster_args } => {
+            Groups::List { cluster_args, .. } => {
                 let rows = |client: &mut BlockingClient| {
                     let groups = block_on(client.list_groups())?.into_iter();
                     let rows = groups.map(|group| {

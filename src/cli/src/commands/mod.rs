@@ -238,6 +238,7 @@ pub(crate) fn run(command: &Command) -> u8 {
 /// Returns a hint on how to fix the error, if one is known.
 fn hint(error: &anyhow::Error) -> Option<&'static str> {
     const NO_LEADER: i16 = 5;
+    const MESSAGE_TOO_LARGE: i16 = 10;
     const TOPIC_EXISTS: i16 = 36;
     const SECURITY_DISABLED: i16 = 54;
     const SASL_AUTHENTICATION_FAILED: i16 = 58;
@@ -275,6 +276,9 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             }
             Some(SASL_AUTHENTICATION_FAILED) => {
                 "check the credentials; the broker's log has the reason"
+            }
+            Some(MESSAGE_TOO_LARGE) => {
+                "raise the limit with `tailwater configs set max.message.bytes=BYTES --topic TOPIC`"
             }
             Some(TOPIC_EXISTS) => "use `tailwater topics alter` to change the existing topic",
             Some(GROUP_UNKNOWN) => "list the existing groups with `tailwater groups list`",

@@ -221,6 +221,7 @@ mod tests {
             "cluster health",
             "topic create a b -p 3",
             "topic delete a b",
+            "groups --list --state",
             "consume --topic t --property print.key=true --formatter-property key.separator=:",
             "produce --topic t --property parse.key=true --reader-property key.separator=:",
             "groups --describe --group g --state",

@@ -163,7 +163,9 @@ pub(super) fn config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Con
             // The error does not repeat the argument, because it may contain a secret.
             .ok_or_else(|| Usage("-X takes KEY=VALUE".to_owned()))?;
         if !credentials.take(key, value) && !set(&mut config, key, value)? {
-            return Err(Usage(format!("-X {key}: unsupported client property")).into());
+            let message =
+                format!("unsupported client property `{key}`; see --help for an equivalent flag");
+            return Err(Usage(message).into());
         }
     }
     credentials.apply(&mut config)?;

@@ -15,7 +15,7 @@ impl ToolProperties {
         let values: BTreeMap<String, String> = pairs(arguments)?.into_iter().collect();
         if let Some(key) = values.keys().find(|key| !supported.contains(&key.as_str())) {
             return Err(Usage(format!(
-                "unsupported property `{key}`: expected one of {}; set client properties with -X",
+                "unsupported property `{key}`: expected one of {}",
                 supported.join(", ")
             )));
         }
