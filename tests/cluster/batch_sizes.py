@@ -75,5 +75,6 @@ def mixed_batches(cluster):
         producer.flush(TIMEOUT_S)
         assert errors == [None] * len(values), [error for error in errors if error]
         cluster.wait_until_replicated()
+    replicas.restart_all(cluster)
     assert consume(cluster, len(values)) == values, "the records differ"
     replicas.compare(cluster)
