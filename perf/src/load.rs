@@ -211,6 +211,7 @@ impl Worker {
                         .for_each(|producer| producer.give_up(&mut recorder));
                     return Ok(recorder.outcome());
                 }
+                next_ns = window.end_ns + DRAIN_NS;
             }
             self.poll_sockets(next_ns, window, &mut recorder)?;
         }
@@ -272,18 +273,13 @@ impl Worker {
         Ok(())
     }
 
-    /// Processes received responses and resumes blocked writes.
+    /// Processes received responses and resumes blocked writes. Does not wait beyond `until_ns`, which may have passed.
     fn poll_sockets(
         &mut self,
-        next_ns: u64,
+        until_ns: u64,
         window: Window,
         recorder: &mut LoadRecorder,
     ) -> anyhow::Result<()> {
-        let until_ns = if clock::now_ns() < next_ns {
-            next_ns
-        } else {
-            next_ns + DRAIN_NS
-        };
         let count = self.poller.ready(until_ns)?.len();
         for at in 0..count {
             let number = self.poller.nth(at);

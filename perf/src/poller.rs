@@ -4,7 +4,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 
 use anyhow::Context;
-use rustix::event::{Timespec, epoll};
+use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use serde::{Deserialize, Serialize};
 
 use crate::clock::{self, SECOND_NS};
@@ -92,10 +92,17 @@ impl Poller {
             WaitMode::Spin => 0,
             WaitMode::Park => until_ns.saturating_sub(clock::now_ns()).min(SLEEP_NS_MAX),
         };
-        let timeout = Timespec {
+        let mut timeout = Timespec {
             tv_sec: 0,
             tv_nsec: i64::try_from(sleep_ns)?,
         };
+        // epoll_wait rounds its timeout up to a millisecond, which would delay the requests of an open loop.
+        if (1..SLEEP_NS_MAX).contains(&sleep_ns) {
+            match poll(&mut [PollFd::new(epoll, PollFlags::IN)], Some(&timeout)) {
+                Ok(_) | Err(rustix::io::Errno::INTR) => timeout.tv_nsec = 0,
+                Err(error) => return Err(epoll_failed(error)),
+            }
+        }
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
         match epoll::wait(epoll, events.as_mut_slice(), Some(&timeout)) {
             Ok((found, _)) => {
