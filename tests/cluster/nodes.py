@@ -215,7 +215,13 @@ class Cluster:
                 state["leader_id"] >= 0 and set(state["isr_nodes"]) == set(state["replica_nodes"]) for state in states
             )
 
-        self.wait("all replicas are in sync", lambda: all(map(is_replicated, self.running())))
+        try:
+            self.wait("all replicas are in sync", lambda: all(map(is_replicated, self.running())))
+        except TimeoutError:
+            for node in self.running():
+                incomplete = {key: state for key, state in node.partitions().items() if set(state["isr_nodes"]) != set(state["replica_nodes"])}
+                self.say(f"{node} reports these incomplete ISRs: {incomplete}")
+            raise
 
     def controller(self):
         return self.wait("there is a controller", lambda: self.nodes.get((self.running()[0].quorum() or {}).get("leader_id")))
