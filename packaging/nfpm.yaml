@@ -25,6 +25,10 @@ scripts:
   postinstall: packaging/after-install.sh
   preremove: packaging/before-remove.sh
 
+# For connections to a cloud bucket.
+recommends:
+  - ca-certificates
+
 overrides:
   deb:
     depends:

@@ -95,8 +95,8 @@ fn rejects_root_file_with_newer_format() {
     let used = UsedDataDir::new();
     let root = used.data.join("root");
     let good = fs::read(&root).expect("a root file");
-    disk::patch_header(&root, header::INCOMPATIBLE, 0b1000);
-    used.assert_startup_fails(&used.options(), &["root", "feature bit 3"]);
+    disk::patch_header(&root, header::INCOMPATIBLE, 0b1000_0000);
+    used.assert_startup_fails(&used.options(), &["root", "feature bit 7"]);
     fs::write(&root, &good).expect("written");
     disk::patch_header(&root, header::VERSION, 9);
     used.assert_startup_fails(&used.options(), &["root", "format 9"]);

@@ -165,3 +165,43 @@ fn rejects_non_data_directory() {
     assert!(!status.success());
     assert!(output.contains("nowhere"), "{output}");
 }
+
+#[test]
+fn reports_missing_objects_orphans_and_an_absent_backup_in_a_bucket() {
+    let bucket = scratch();
+    let url = PathBuf::from(format!("file://{}", bucket.path().display()));
+    let assert_fails_with = |expected: &[&str]| {
+        let (status, output) = run_verify(&url);
+        assert_eq!(status.code(), Some(1), "{output}");
+        assert!(
+            expected.iter().all(|text| output.contains(text)),
+            "{output}"
+        );
+    };
+    assert_fails_with(&["check the URL"]);
+
+    // The segments of this bucket are intact, but its backup is left out.
+    for line in include_str!("../src/tiered/tests/tiered/golden_unencrypted.txt").lines() {
+        let (name, hex) = line.split_once(' ').unwrap();
+        if name.contains("/metadata/") {
+            continue;
+        }
+        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+        let path = bucket.path().join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(
+            path,
+            (0..hex.len()).step_by(2).map(byte).collect::<Vec<_>>(),
+        )
+        .unwrap();
+    }
+    assert_fails_with(&[
+        "3 segments with 6 record batches",
+        "0 orphaned",
+        "1 problem found",
+    ]);
+
+    let piece = with_end(bucket.path(), "0.log").remove(0);
+    fs::rename(&piece, piece.ancestors().nth(3).unwrap().join("stray")).unwrap();
+    assert_fails_with(&["0.log is missing", "1 orphaned object", "2 problems found"]);
+}

@@ -315,5 +315,8 @@ fn quorum() -> Vec<Step> {
         request(DescribeQuorumRequest),
         request(AddVoterRequest { node_id, directory }),
         request(RemoveVoterRequest { node_id, directory }),
+        request(FinishRemoteDeletionsRequest {
+            topic_ids: vec![Uuid::from_u128(1)],
+        }),
     ]
 }

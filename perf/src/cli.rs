@@ -56,8 +56,9 @@ enum Command {
     /// recommend `--shards` and `--poll`.
     Tune(TuneArgs),
     /// Run component benchmarks that the suites do not cover: `flushes`, `idle`, `memory`, `start`, `restart`,
-    /// `compaction`, `scrape`, `groups`, `transactions`, `loads`. Uses `$BROKER_BIN`, or the broker binary next to this
-    /// program.
+    /// `compaction`, `scrape`, `groups`, `transactions`, `loads`, and `tiered`, which is all of `tiered-produce`,
+    /// `tiered-read`, `tiered-first-record`, `tiered-startup` and `tiered-encryption`. Uses `$BROKER_BIN`, or the broker
+    /// binary next to this program.
     Parts(PartsArgs),
     /// Regenerate the report from a run's saved results. For `workloads` and `targets`, print Markdown tables and
     /// write the SVG charts to the directory.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use tailwater_client::{Client, ConfigChange, NewTopic as Topic, OffsetQuery, Thread, block_on};
+use tailwater_client::{
+    Client, ConfigChange, NewTopic as Topic, OffsetQuery, RemoteStatus, Thread, block_on,
+};
 
 use crate::frames::{FETCH, PRODUCE};
 use crate::security::ClientSecurity;
@@ -110,6 +112,13 @@ impl ControlClient {
         let place = [(Arc::from(topic), 0, OffsetQuery::Earliest)];
         block_on(self.client.offsets(&place))?[0]
             .context("ListOffsets returned no log start offset")
+    }
+
+    /// Returns the tiered storage status of the topic's partition 0.
+    pub(crate) fn remote_status(&mut self, topic: &str) -> anyhow::Result<RemoteStatus> {
+        let topic = block_on(self.client.topic(topic))?;
+        let status = block_on(self.client.remote_statuses(&topic)).remove(&0);
+        status.context("the topic is not tiered")
     }
 
     /// Sets configuration values of an existing topic.

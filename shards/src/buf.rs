@@ -37,6 +37,10 @@ pub const BLOCK_BYTES: usize = 4096;
 /// The bytes that [`DmaBuf::gathered_in_steps`] copies without yielding.
 const COPY_STEP_BYTES: usize = 1 << 20;
 
+/// The bytes that [`DmaBuf::mapped_in_steps`] converts in one call, which fit in the L1 cache, and without yielding.
+const MAP_PIECE_BYTES: usize = 2 * BLOCK_BYTES;
+const MAP_STEP_BYTES: usize = 256 << 10;
+
 /// Returns the process memory used by a [`DmaBuf`] of `len` bytes, including one block for alignment. Accurate from 128
 /// KiB up. With heavy churn, fragmentation can make a smaller buffer cost twice its size, or three times below 16 KiB;
 /// see [`Arena`].
@@ -93,6 +97,23 @@ impl DmaBuf {
                 builder.push(step);
                 copied += step.len();
             }
+        }
+        builder.finish()
+    }
+
+    /// Allocates a buffer as long as `source`, and fills it by calling `convert` with the position, input and output of
+    /// each block-aligned piece. Yields to the shard's other tasks between steps.
+    pub(crate) async fn mapped_in_steps(
+        source: &[u8],
+        convert: impl Fn(u64, &[u8], &mut [u8]),
+    ) -> DmaBuf {
+        let mut builder = DmaBufBuilder::new(source.len());
+        for (index, piece) in source.chunks(MAP_PIECE_BYTES).enumerate() {
+            let at = index * MAP_PIECE_BYTES;
+            if at > 0 && at.is_multiple_of(MAP_STEP_BYTES) {
+                crate::yield_now().await;
+            }
+            builder.push_with(piece.len(), |output| convert(at as u64, piece, output));
         }
         builder.finish()
     }

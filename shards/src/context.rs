@@ -9,6 +9,7 @@ use std::mem::ManuallyDrop;
 use std::rc::Rc;
 
 use crate::engine::EngineHandle;
+use crate::file_encryption::FileKeys;
 use crate::io_class::ClassBudget;
 use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;
@@ -36,6 +37,8 @@ pub(crate) struct ShardContext {
     pub(crate) metrics: ShardMetrics,
     /// See [`crate::RunConfig::tmpfs`].
     pub(crate) tmpfs: OnceCell<TmpfsQuota>,
+    /// See [`crate::set_file_keys`].
+    pub(crate) file_keys: RefCell<Option<Rc<dyn FileKeys>>>,
 }
 
 impl ShardContext {
@@ -55,6 +58,7 @@ impl ShardContext {
             caught_panics: Cell::new(0),
             metrics,
             tmpfs: OnceCell::new(),
+            file_keys: RefCell::new(None),
         })
     }
 }

@@ -61,6 +61,36 @@ counters! {
     DelayedFetchesSkipped => "delayed_fetches_skipped",
     /// Record bytes that fetches copied, because slices would have kept too much other memory alive.
     FetchBytesCopied => "fetch_bytes_copied",
+    /// Segments of tiered partitions that were uploaded and added to a manifest.
+    RemoteSegmentsUploaded => "remote_segments_uploaded",
+    /// Failed attempts to upload a segment, or to read or update the manifest of a tiered partition.
+    RemoteTieringErrors => "remote_tiering_errors",
+    /// Checks that found a manifest missing, outdated or written by another cluster.
+    RemoteManifestMismatches => "remote_manifest_mismatches",
+    /// Times that a leader dropped or skipped remote records after an unclean election.
+    RemoteTruncations => "remote_truncations",
+    /// Times that a replica continued at the end of the remote records instead of copying them.
+    RemoteReplicaAttaches => "remote_replica_attaches",
+    /// Record bytes that fetches read from tiered storage.
+    RemoteFetchBytes => "remote_fetch_bytes",
+    /// Downloads for fetches and offset lookups that failed or returned corrupt data.
+    RemoteFetchErrors => "remote_fetch_errors",
+    /// Downloads that waited because the remote read cache was full of unread data.
+    RemoteFetchMemoryWaits => "remote_fetch_memory_waits",
+    /// Failed attempts of a read-only broker to load a metadata backup or a manifest.
+    ReadOnlyRefreshErrors => "read_only_refresh_errors",
+    /// Metadata backups written to the bucket.
+    RemoteMetadataBackups => "remote_metadata_backups",
+    /// Failed attempts to read or update the metadata backup.
+    RemoteMetadataBackupErrors => "remote_metadata_backup_errors",
+    /// Checks that found the metadata backup taken over by a restored or copied cluster.
+    RemoteMetadataBackupConflicts => "remote_metadata_backup_conflicts",
+    /// Full copies of compacted partitions written to the bucket.
+    RemoteFullSnapshots => "remote_full_snapshots",
+    /// Incremental updates of the snapshots of compacted partitions.
+    RemoteIncrementalSnapshots => "remote_incremental_snapshots",
+    /// Failed attempts to update the snapshot of a compacted partition.
+    RemoteSnapshotErrors => "remote_snapshot_errors",
     /// Requests that waited for the shard's request memory.
     BackpressureRequestMemory => "backpressure_waits_request_memory",
     /// Times that a ready connection task waited more than 250 microseconds for the scheduler to run it.
@@ -131,6 +161,38 @@ counters! {
     IsrUpdateFailures => "isr_update_failures",
     /// Partitions taken offline because of corruption.
     CorruptPartitions => "corrupt_partitions",
+    /// Put requests to remote storage.
+    RemotePutRequests => "remote_requests_put",
+    /// Get requests to remote storage.
+    RemoteGetRequests => "remote_requests_get",
+    /// List requests to remote storage.
+    RemoteListRequests => "remote_requests_list",
+    /// Delete requests to remote storage.
+    RemoteDeleteRequests => "remote_requests_delete",
+    /// Bytes written to remote storage.
+    RemoteBytesWritten => "remote_bytes_written",
+    /// Bytes read from remote storage.
+    RemoteBytesRead => "remote_bytes_read",
+    /// Remote storage requests that took more than 10 seconds.
+    RemoteSlowRequests => "remote_slow_requests",
+    /// Remote storage requests that timed out, or failed with a network or server error.
+    RemoteErrorsUnavailable => "remote_errors_unavailable",
+    /// Remote storage requests that were rejected because of their credentials or permissions.
+    RemoteErrorsDenied => "remote_errors_denied",
+    /// Remote storage requests that were rejected because the bucket is full.
+    RemoteErrorsFull => "remote_errors_full",
+    /// Reads of a remote object that should exist but does not.
+    RemoteErrorsMissing => "remote_errors_missing",
+    /// Reads of a remote object that is corrupt.
+    RemoteErrorsCorrupt => "remote_errors_corrupt",
+    /// Remote writes that lost to another writer: a new leader, or another cluster with the same ID.
+    RemoteErrorsConflict => "remote_errors_conflict",
+    /// Reads of a remote object that needs a different encryption key, or none.
+    RemoteErrorsWrongKey => "remote_errors_wrong_key",
+    /// Remote operations that failed because an object's format is too new, or the store ignores create-only puts.
+    RemoteErrorsUnsupported => "remote_errors_unsupported",
+    /// Unreferenced remote objects that a sweep deleted.
+    RemoteOrphansDeleted => "remote_orphans_deleted",
 }
 
 const COUNTERS: usize = Counter::ALL.len();

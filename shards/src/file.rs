@@ -1,6 +1,6 @@
 //! Direct I/O files, which bypass the page cache.
 //!
-//! This module applies I/O classes, limits, counters and alignment checks; the engine performs the operations.
+//! This module applies I/O classes, limits, counters, encryption and alignment checks; the engine performs the operations.
 //! Invariant: a write either completes in full or returns an error. Callers decide how to handle errors (the WAL
 //! terminates the process).
 
@@ -11,12 +11,14 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use tailwater_encryption::{CIPHER_BLOCK_BYTES, FileCipher};
 
 use crate::buf::{BLOCK_BYTES, SharedBuf};
 use crate::context::{self, ShardContext};
 use crate::engine::EngineHandle;
 use crate::engine::glommio::file as glommio;
 use crate::engine::native::file as native;
+use crate::file_encryption::{decrypt, encrypt, file_keys};
 use crate::io_class::{ClassStats, IoClass};
 use crate::sim::engine::file as sim;
 use crate::time::Instant;
@@ -56,6 +58,7 @@ impl OpenOptions {
 pub struct File {
     inner: Inner,
     context: Rc<ShardContext>,
+    cipher: Option<Rc<FileCipher>>,
 }
 
 #[derive(Clone)]
@@ -89,8 +92,24 @@ impl File {
         }
     }
 
-    /// Opens or creates the file at `path`.
+    /// Opens or creates the file at `path`. It is encrypted if the shard's [`FileKeys`](crate::FileKeys) cover it.
     pub fn open(path: &Path, options: OpenOptions) -> LocalBoxFuture<'_, io::Result<File>> {
+        let opening = File::open_unencrypted(path, options);
+        let Some(keys) = file_keys() else {
+            return opening;
+        };
+        Box::pin(async move {
+            let file = opening.await?;
+            let cipher = keys.cipher(path, options != OpenOptions::READ).await?;
+            Ok(File { cipher, ..file })
+        })
+    }
+
+    /// Like [`File::open`], but needs no key, and reads and writes the bytes as they are stored.
+    pub fn open_unencrypted(
+        path: &Path,
+        options: OpenOptions,
+    ) -> LocalBoxFuture<'_, io::Result<File>> {
         Box::pin(async move {
             let context = context::current();
             let OpenOptions { create_new, write } = options;
@@ -104,8 +123,22 @@ impl File {
                 }
                 EngineHandle::Sim(_) => Inner::Sim(sim::File::open(path, create_new, write).await?),
             };
-            Ok(File { inner, context })
+            Ok(File {
+                inner,
+                context,
+                cipher: None,
+            })
         })
+    }
+
+    /// Returns a clone that reads and writes the bytes as they are stored. Zeros written through it read as zeros through
+    /// an encrypted handle too.
+    #[must_use]
+    pub fn unencrypted(&self) -> File {
+        File {
+            cipher: None,
+            ..self.clone()
+        }
     }
 
     /// Tries to take the exclusive advisory lock (flock) on this descriptor. Returns false if another holds it. The
@@ -119,6 +152,11 @@ impl File {
     pub async fn write(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
         assert_aligned(pos, buf.len());
         let _admitted = self.context.io.admit(class).await;
+        let encrypted = match &self.cipher {
+            Some(cipher) => Some(encrypt(cipher, pos, buf).await),
+            None => None,
+        };
+        let buf = encrypted.as_ref().unwrap_or(buf);
         let result = dispatch!(self, file => file.write(pos, buf).await);
         self.count(class, |stats| count_write(stats, &result, buf.len()));
         result
@@ -158,6 +196,11 @@ impl File {
         assert_aligned(pos, buf.len());
         let written = |at_nanos| written(Instant::from_nanos(at_nanos));
         let _admitted = self.context.io.admit(class).await;
+        let encrypted = match &self.cipher {
+            Some(cipher) => Some(encrypt(cipher, pos, buf).await),
+            None => None,
+        };
+        let buf = encrypted.as_ref().unwrap_or(buf);
         let result = dispatch!(self, file => file.write_durable(pos, buf, written).await);
         self.count(class, |stats| {
             count_write(stats, &result, buf.len());
@@ -181,7 +224,10 @@ impl File {
                 stats.reads += 1;
                 stats.bytes_read += result.as_ref().map_or(0, |bytes| bytes.len() as u64);
             });
-            result
+            match &self.cipher {
+                Some(cipher) => Ok(decrypt(cipher, pos, result?).await),
+                None => result,
+            }
         })
     }
 
@@ -190,8 +236,17 @@ impl File {
         Box::pin(async move { dispatch!(self, file => file.descriptor().size().await) })
     }
 
-    /// Sets the file's length to `len`, truncating it or extending it with a hole.
+    /// Returns the length of this file if it holds `len` bytes. An encrypted file keeps whole 16-byte cipher blocks.
+    pub fn stored_len(&self, len: u64) -> u64 {
+        match self.cipher {
+            Some(_) => len.next_multiple_of(CIPHER_BLOCK_BYTES as u64),
+            None => len,
+        }
+    }
+
+    /// Sets the file's length to the [`File::stored_len`] of `len`, truncating it or extending it with a hole.
     pub fn truncate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
+        let len = self.stored_len(len);
         Box::pin(async move { dispatch!(self, file => file.descriptor().truncate(len).await) })
     }
 

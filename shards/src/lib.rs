@@ -26,6 +26,7 @@ mod embedded;
 mod engine;
 mod fatal;
 mod file;
+mod file_encryption;
 mod io_class;
 mod latency;
 mod memory_dir;
@@ -34,6 +35,7 @@ mod metrics;
 pub mod mutant;
 mod net;
 mod nice;
+pub mod object_store;
 mod open_files;
 mod probe;
 mod shutdown;
@@ -59,6 +61,7 @@ pub use cpus::{default_shards, usable_cpus};
 pub use embedded::Failure;
 pub use fatal::fatal;
 pub use file::{File, OpenOptions};
+pub use file_encryption::{FileKeys, file_keys, set_file_keys};
 pub use io_class::{ClassStats, FULL_SHARE, IoClass, IoStats, io_stats, set_background_share};
 pub use latency::{
     Histogram, KINDS_MAX, Latencies, PackedSnapshot, PercentileBucket, STAGES, Snapshot, Stage,
@@ -81,8 +84,8 @@ pub use task::{
     yield_now,
 };
 pub use time::{
-    Elapsed, Instant, Sleep, now, poll_began, random_u64, random_uuid, sleep, sleep_until, timeout,
-    wall_clock_ms,
+    Elapsed, Instant, Sleep, now, poll_began, random_secret, random_u64, random_uuid, sleep,
+    sleep_until, timeout, wall_clock_ms,
 };
 pub use worker_pool::{offload, spawn_blocking, spawn_blocking_io};
 pub use yielding::{YieldBudget, YieldingIterator};

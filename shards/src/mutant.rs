@@ -30,6 +30,32 @@ mutant! {
     ControllerRespondsBeforeCommit,
     /// Injected bug (replication): a broker with `write.caching` replicas claims to have lost nothing in a power cut.
     WriteCachingNotMarked,
+    /// Injected bug (tiering): a local segment is deleted before the manifest that lists its copy is written.
+    LocalDeletionBeforeManifest,
+    /// Injected bug (tiering): a local segment is deleted before the new local log start offset is durable.
+    LocalDeletionBeforeCheckpoint,
+    /// Injected bug (tiering): a segment is uploaded although it ends above the last stable offset.
+    UploadAboveStableOffset,
+    /// Injected bug (tiering): remote segments are deleted before the new log start offset is durable.
+    ManifestTrimmedBeforeLogStartDurable,
+    /// Injected bug (tiering): a follower assumes that all committed segments have been uploaded.
+    FollowerDeletesWithoutManifest,
+    /// Injected bug (tiering): a replica that starts at the end of the remote records has no producer state.
+    AttachWithoutProducerState,
+    /// Injected bug (tiering): a leader keeps remote segments that diverge from its log.
+    DivergedManifestNotCut,
+    /// Injected bug (tiering): a leader that has lost its log does not recover the remote records.
+    EmptyLeaderIgnoresBucket,
+    /// Injected bug (bucket): a segment is added to the manifest while its pieces are still being uploaded.
+    ManifestBeforeObjects,
+    /// Injected bug (bucket): objects are deleted before the manifest that drops them is written.
+    ObjectsDeletedBeforeManifest,
+    /// Injected bug (bucket): a manifest is written with an unconditional put.
+    ManifestOverwritten,
+    /// Injected bug (bucket): a manifest counts as committed although the listing shows a later one.
+    ManifestNotConfirmed,
+    /// Injected bug (bucket): a sweep also deletes the objects of later writers.
+    SweepOfLaterSessions,
     /// Injected bug (WAL): a batch that needs an fsync is only written, but is treated as durable.
     AckBeforeSync,
     /// Injected bug (WAL): an fsync is treated as covering writes that completed while it was in flight.
@@ -101,6 +127,8 @@ mutant! {
     SegmentNotSynced,
     /// Injected bug (segments): the files of a group flush are treated as durable without a sync.
     GroupFlushNotSynced,
+    /// A topic's encryption key is used before its file is fsynced.
+    TopicKeyNotSynced,
     /// Injected bug (segments): an extent (a run of a log's batches in the WAL) is treated as written to its segment
     /// when only its beginning is.
     PartialExtentInSegment,

@@ -95,6 +95,16 @@ pub fn random_uuid() -> [u8; 16] {
     variant.to_be_bytes()
 }
 
+/// Returns 256 bits for a key or a salt, from the kernel's secure generator or, in the simulator, from the seed.
+pub fn random_secret() -> [u8; 32] {
+    let mut secret = [0; 32];
+    secret
+        .as_chunks_mut()
+        .0
+        .fill_with(|| random_u64().to_le_bytes());
+    secret
+}
+
 /// Sleeps for `duration`.
 pub async fn sleep(duration: Duration) {
     sleep_until(now() + duration).await;

@@ -10,6 +10,8 @@ use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
 use std::task::{Poll, Waker};
 use std::thread;
 
+use rustix::thread::CpuSet;
+
 use crate::context;
 use crate::embedded::Embedded;
 use crate::engine::EngineHandle;
@@ -17,7 +19,7 @@ use crate::engine::EngineHandle;
 /// Threads per pool. More threads would take CPU time away from the shards.
 const THREADS_MAX: usize = 2;
 
-type Job = Box<dyn FnOnce() + Send>;
+pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 /// The job queues of a set of shards. A pool's threads start on first use, and exit when its queue is dropped.
 #[derive(Default)]
@@ -69,7 +71,8 @@ pub async fn spawn_blocking_io<T: Send + 'static>(work: impl FnOnce() -> T + Sen
     .await
 }
 
-async fn run_job<T: Send + 'static>(
+/// Passes `work` to `begin` as a job for another thread, and waits for its result.
+pub(crate) async fn run_job<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
     begin: impl FnOnce(Job),
 ) -> T {
@@ -111,29 +114,37 @@ async fn run_job<T: Send + 'static>(
 /// Queues `job` in `pool`, whose threads start on first use.
 fn submit(pool: &OnceLock<Sender<Job>>, name: &str, job: Job) {
     let sender = pool.get_or_init(|| {
-        let (sender, jobs) = channel();
-        let jobs: Arc<Mutex<Receiver<Job>>> = Arc::new(Mutex::new(jobs));
         let threads =
             thread::available_parallelism().map_or(1, |count| count.get().min(THREADS_MAX));
-        for index in 0..threads {
-            let jobs = Arc::clone(&jobs);
-            let work = move || {
-                let _ = crate::nice::lower_thread_priority();
-                loop {
-                    let job = jobs.lock().unwrap_or_else(PoisonError::into_inner).recv();
-                    match job {
-                        Ok(job) => job(),
-                        Err(_) => return,
-                    }
-                }
-            };
-            let spawned = thread::Builder::new()
-                .name(format!("{name}-{index}"))
-                .spawn(work);
-            spawned.expect("failed to spawn a worker thread");
-        }
-        sender
+        start_threads(name, threads, None)
     });
     let sent = sender.send(job);
     sent.unwrap_or_else(|_| unreachable!("worker threads outlive their queue"));
+}
+
+/// Starts low-priority threads and returns their queue. They run on `cpus`, or else on the caller's CPUs.
+pub(crate) fn start_threads(name: &str, threads: usize, cpus: Option<CpuSet>) -> Sender<Job> {
+    let (sender, jobs) = channel();
+    let jobs: Arc<Mutex<Receiver<Job>>> = Arc::new(Mutex::new(jobs));
+    for index in 0..threads {
+        let jobs = Arc::clone(&jobs);
+        let work = move || {
+            let _ = crate::nice::lower_thread_priority();
+            if let Some(cpus) = cpus {
+                let _ = rustix::thread::sched_setaffinity(None, &cpus);
+            }
+            loop {
+                let job = jobs.lock().unwrap_or_else(PoisonError::into_inner).recv();
+                match job {
+                    Ok(job) => job(),
+                    Err(_) => return,
+                }
+            }
+        };
+        let spawned = thread::Builder::new()
+            .name(format!("{name}-{index}"))
+            .spawn(work);
+        spawned.expect("failed to spawn a worker thread");
+    }
+    sender
 }

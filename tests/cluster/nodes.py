@@ -64,23 +64,29 @@ class Node:
         self.cluster, self.id, self.flags, self.host = cluster, node_id, list(flags), host or node_id
         self.address = f"h{self.host}:{network.CLIENT_PORT}"
         self.data, self.log = cluster.work / f"h{self.host}", cluster.work / f"h{self.host}.log"
+        self.engine, self.shards = SHAPES[(node_id - 1) % len(SHAPES)]
+        self.environment = ENVIRONMENT
         self.process = None
 
     def __repr__(self):
         return f"node {self.id}"
 
+    def launcher(self):
+        """Returns the prefix of the node's command line."""
+        return network.on(self.host)
+
     def start(self, *flags, command="serve"):
-        engine, shards = SHAPES[(self.id - 1) % len(SHAPES)]
+        engine, shards = self.engine, self.shards
         # Otherwise shard 0 of every node would be on the same CPU.
         cpus = sorted(os.sched_getaffinity(0))
         cpus = ",".join(dict.fromkeys(str(cpus[(self.host + shard) % len(cpus)]) for shard in range(shards)))
         own = ["--node-id", self.id, "--data-dir", self.data, "--engine", engine, "--shards", shards, "--cpus", cpus]
         sizes = ["--memory", self.cluster.memory, "--wal-size", "64MiB", "--disk-reserve", "64MiB"]
         settings = [word for key, value in self.cluster.settings.items() for word in ("--set", f"{key}={value}")]
-        words = [*network.on(self.host), BINARY, command, *own, *sizes, *settings, *self.flags, *flags]
+        words = [*self.launcher(), BINARY, command, *own, *sizes, *settings, *self.flags, *flags]
         with self.log.open("a") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            self.process = subprocess.Popen(list(map(str, words)), env=ENVIRONMENT, **streams)
+            self.process = subprocess.Popen(list(map(str, words)), env=self.environment, **streams)
 
     def wait_for_exit(self):
         status, self.process = self.process.wait(TIMEOUT_S), None

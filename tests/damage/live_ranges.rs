@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::common::disk;
+use crate::encryption::read_plaintext;
 
 const BLOCK: usize = 4096;
 const HEADER: usize = 96;
@@ -39,7 +40,7 @@ struct WalBatch {
 }
 
 fn wal_batches(file: &Path) -> Vec<WalBatch> {
-    let bytes = fs::read(file).expect("readable");
+    let bytes = read_plaintext(file);
     let start_lsn = u64_at(&bytes, 58);
     let mut found = Vec::new();
     let mut at = BLOCK;
@@ -71,7 +72,7 @@ fn wal_batches(file: &Path) -> Vec<WalBatch> {
 
 /// Returns a checkpoint file's counter, and the byte range and replay LSN of each checkpoint record in it.
 fn groups(file: &Path) -> (u64, Vec<(Range<u64>, u64)>) {
-    let bytes = fs::read(file).expect("readable");
+    let bytes = read_plaintext(file);
     let counter = u64_at(&bytes, 50);
     let mut found = Vec::new();
     let mut at = BLOCK;
@@ -155,7 +156,7 @@ pub(crate) fn live(data: &Path, indexes: &[PathBuf]) -> Vec<(&'static str, Live)
 
 /// Returns the ranges of a snapshot's header block and of each chunk, including the chunk's header.
 pub(crate) fn snapshot(file: &Path) -> (PathBuf, Vec<Range<u64>>) {
-    let bytes = fs::read(file).expect("readable");
+    let bytes = read_plaintext(file);
     let mut found = vec![range(0, BLOCK)];
     let mut at = BLOCK;
     while at < bytes.len() {
@@ -167,7 +168,7 @@ pub(crate) fn snapshot(file: &Path) -> (PathBuf, Vec<Range<u64>>) {
 }
 
 fn batch_headers(file: &Path) -> Vec<Range<u64>> {
-    let bytes = fs::read(file).expect("readable");
+    let bytes = read_plaintext(file);
     let mut found = Vec::new();
     let mut at = 0;
     while at + 61 <= bytes.len() {
@@ -180,7 +181,7 @@ fn batch_headers(file: &Path) -> Vec<Range<u64>> {
 
 /// Returns the ranges of an index's header block and entries.
 fn index_bytes(file: &Path) -> (PathBuf, Vec<Range<u64>>) {
-    let bytes = fs::read(file).expect("readable");
+    let bytes = read_plaintext(file);
     let entries = u32_at(&bytes, 80) as usize;
     (
         file.to_path_buf(),

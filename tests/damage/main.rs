@@ -8,7 +8,8 @@
 //! random position: it may have no effect, but any effect must be reported.
 //!
 //! `cargo test --test damage -- --flips 60` sets the number of flips per file type, and `--seed` selects other
-//! positions. The default run is short, to keep `cargo test` fast.
+//! positions. The default run is short, to keep `cargo test` fast. The test then runs again with encryption at rest,
+//! and a quarter of the flips.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -17,6 +18,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod encryption;
 mod groups;
 mod live_ranges;
 
@@ -79,6 +81,15 @@ fn main() {
             flip.run(&copy, &expected, kind, tally)
         });
     }
+    if encryption::is_enabled() {
+        rounds.inject(
+            &data,
+            &copy,
+            "key",
+            &encryption::key_copies(&data),
+            |flip, tally| flip.run(&copy, &expected, "key", tally),
+        );
+    }
     let data = dir.path().join("groups");
     let snapshot = groups::fill(&data);
     copy_dir(&data, &copy);
@@ -89,6 +100,9 @@ fn main() {
     });
     assert!(rounds.failures.is_empty(), "{:#?}", rounds.failures);
     println!("no corrupt data was served, and every flip in live data was reported");
+    if !encryption::is_enabled() {
+        encryption::run_again(flips.div_ceil(4), seed);
+    }
 }
 
 /// The state of a test run: flips per file type, the random generator and the failures so far.
@@ -302,7 +316,7 @@ impl Flip<'_> {
         // affects at most one partition.
         let most = match kind {
             "root" | "checkpoint" => usize::try_from(PARTITIONS).expect("value fits"),
-            "index" => 0,
+            "index" | "key" => 0,
             _ => 1,
         };
         if touched.len() > most || (served.is_none() && !matches!(kind, "root" | "checkpoint")) {

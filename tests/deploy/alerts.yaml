@@ -212,3 +212,38 @@ tests:
         eval_time: 26m
         exp_samples:
           - {labels: '{alertname="TailwaterConsumerLagHigh"}', value: 1}
+
+  - name: the bucket is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_remote_errors_total{job="tailwater", instance="a", kind="unavailable"}', values: 0+3x40}
+      - {series: 'tailwater_remote_snapshot_errors_total{job="tailwater", instance="a"}', values: 0+1x40}
+      - {series: 'tailwater_topic_upload_lag_seconds{job="tailwater", instance="a", topic="t"}', values: 0+60x40}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 14m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="TailwaterRemoteRequestsFailing"}', value: 1}
+          - {labels: '{alertname="TailwaterUploadLagHigh"}', value: 1}
+          - {labels: '{alertname="TailwaterBackupFailing"}', value: 1}
+
+  - name: one bucket request fails, and later a manifest is lost and an object is corrupt
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_remote_errors_total{job="tailwater", instance="a", kind="unavailable"}', values: 0 1x40}
+      - {series: 'tailwater_remote_errors_total{job="tailwater", instance="a", kind="corrupt"}', values: 0x20 1x20}
+      - {series: 'tailwater_remote_conflicted_partitions{job="tailwater", instance="a"}', values: 0x20 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 17m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 22m
+        exp_samples:
+          - {labels: '{alertname="TailwaterRemoteStorageConflict"}', value: 1}
+          - {labels: '{alertname="TailwaterRemoteDataUnreadable"}', value: 1}

@@ -21,6 +21,9 @@ EVERY_OPTION = {
     "config": {"log.retention.ms": 604_800_000, "super.users": "User:ops", "auto.create.topics.enable": False},
     "storage": {"size": "1Ti", "className": "nvme"},
     "existingSecret": "mine",
+    "remoteStorage": {"url": "s3://bucket/prefix", "secretName": "bucket"},
+    "serviceAccountName": "broker",
+    "encryption": {"secretName": "master-keys", "key": "new", "previousKey": "old"},
     "tls": {"secretName": "certificate", "admin": True},
     "sasl": {"enabled": True},
     "external": {
@@ -135,6 +138,13 @@ def options_reach_their_resources(work):
     assert ("Secret", "tailwater") not in resources
     assert list(resources["Service", "tailwater-external-4"]["metadata"]["annotations"].values()) == ["kafka-4.example"]
     assert json.loads(resources["ConfigMap", "tailwater-dashboard"]["data"]["tailwater.json"]) == json.loads(DASHBOARD.read_text())
+
+    (container,) = resources["StatefulSet", "tailwater"]["spec"]["template"]["spec"]["containers"]
+    variables = {each["name"]: each.get("value") for each in container["env"]}
+    (keys,) = [each["mountPath"] for each in container["volumeMounts"] if each["name"] == "encryption"]
+    names = ("REMOTE_STORAGE", "ENCRYPTION_KEY", "ENCRYPTION_PREVIOUS_KEY")
+    assert [variables[f"TAILWATER_{each}"] for each in names] == ["s3://bucket/prefix", f"file:{keys}/new", f"file:{keys}/old"], variables
+    assert container["envFrom"] == [{"secretRef": {"name": "bucket"}}]
 
     monitor = resources["ServiceMonitor", "tailwater"]["spec"]
     selected = monitor["selector"]["matchLabels"].items()

@@ -17,6 +17,20 @@ ADDRESS = "127.0.0.1:9090"
 VARIABLES = {"$job": "tailwater", "$instance": ".*", "$topic": ".*", "$group": ".*", "$__rate_interval": "1m"}
 
 
+def start_tiered_broker(work):
+    """Starts a broker with a tiered topic, because the pods share no bucket. Returns a job for that topic's series."""
+    address, admin = "127.0.0.1:9192", "127.0.0.1:9744"
+    flags = ["--listen", address, "--admin", admin, "--shards", "1", "--wal-size", "64MiB", "--remote-storage", f"file://{work}/bucket"]
+    subprocess.Popen([BROKER, "serve", "--data-dir", work / "tiered", *flags], stdout=subprocess.DEVNULL, stderr=(work / "tiered.log").open("w"))
+    wait_until("the tiered broker is ready", lambda: http_get(f"http://{admin}/readyz")[0] == 200)
+    run(BROKER, "topics", "create", "archive", "-c", "remote.storage.enable=true", "-b", address)
+    return {
+        "job_name": "tiered",
+        "static_configs": [{"targets": [admin], "labels": {"job": "tailwater"}}],
+        "metric_relabel_configs": [{"source_labels": ["__name__"], "regex": "tailwater_topic_(remote|upload)_.*", "action": "keep"}],
+    }
+
+
 def start_prometheus(work, release):
     rules = yaml.safe_load(ALERTS.read_text())
     # The unit tests cover the delays.
@@ -28,7 +42,8 @@ def start_prometheus(work, release):
         "authorization": {"credentials": release.secrets["tailwater"]["admin-token"].decode()},
         "static_configs": [{"targets": [f"{pod.name}.tailwater-pods.{DOMAIN}:9644"], "labels": {"instance": pod.name}} for pod in release.pods],
     }
-    config = {"global": {"scrape_interval": "2s", "evaluation_interval": "2s"}, "rule_files": ["rules.yaml"], "scrape_configs": [job]}
+    jobs = [job, start_tiered_broker(work)]
+    config = {"global": {"scrape_interval": "2s", "evaluation_interval": "2s"}, "rule_files": ["rules.yaml"], "scrape_configs": jobs}
     (work / "prometheus.yaml").write_text(yaml.safe_dump(config))
     command = [tool("prometheus"), "--config.file=prometheus.yaml", "--storage.tsdb.path=tsdb", f"--web.listen-address={ADDRESS}"]
     subprocess.Popen(command, cwd=work, stderr=(work / "prometheus.log").open("w"))

@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater"
 BROKER = Path(os.environ.get("BROKER_BIN") or ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "release/tailwater").resolve()
-CONDA_PACKAGES = {"helm": ("kubernetes-helm", "4.2.0"), "docker-compose": ("docker-compose", "5.5.1")}
+CONDA_PACKAGES = {"helm": ("kubernetes-helm", "4.2.0"), "docker-compose": ("docker-compose", "5.5.1"), "weed": ("seaweedfs", "4.18")}
 
 
 def run(*command, **options):
@@ -23,7 +23,7 @@ def run(*command, **options):
 
 @functools.cache
 def tool(name):
-    """Returns the path of helm, docker-compose, prometheus or promtool, installing it if it is not on the PATH."""
+    """Returns the path of helm, docker-compose, weed, prometheus or promtool, installing it if it is not on the PATH."""
     return shutil.which(name) or (from_conda_forge(name) if name in CONDA_PACKAGES else from_debian(name))
 
 

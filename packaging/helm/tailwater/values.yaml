@@ -32,6 +32,22 @@ storage:
   # Default: the cluster's default storage class.
   className: ""
 
+remoteStorage:
+  # The bucket for tiered storage and backups: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
+  url: ""
+  # A Secret whose keys become environment variables, such as AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  secretName: ""
+
+# An existing ServiceAccount for the pods, to reach the bucket through workload identity instead of keys.
+serviceAccountName: ""
+
+encryption:
+  # A Secret with a master key from `tailwater keys generate`. Enables encryption at rest. Fixed at installation.
+  secretName: ""
+  # The Secret's keys that hold the master key and, during a rotation, the other accepted one.
+  key: key
+  previousKey: ""
+
 # A Secret with the keys admin-token, cluster-secret (for a cluster; at least 32 characters) and admin-password (for
 # SASL). Default: the chart generates one. Set this if you render the chart with `helm template` or Argo CD, which would
 # generate new values every time.

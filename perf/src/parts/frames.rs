@@ -45,12 +45,12 @@ pub fn produce(topic: &str, partitions: &[i32], batch: &[u8]) -> Vec<u8> {
     partitions.iter().fold(frame, one).end()
 }
 
-/// Encodes a sessionless fetch of one partition from offset 0.
-pub fn fetch(topic: &str, partition: i32, wait_ms: i32) -> Vec<u8> {
+/// Encodes a sessionless fetch of one partition.
+pub fn fetch(topic: &str, partition: i32, offset: i64, wait_ms: i32) -> Vec<u8> {
     const BYTES_MAX: i32 = 1 << 20;
     let frame = request(FETCH.0, FETCH.1).i32(-1).i32(wait_ms).i32(1);
     let frame = frame.i32(BYTES_MAX).i8(0).i32(0).i32(-1);
     let frame = frame.count(1).text(topic).count(1).i32(partition).i32(-1);
-    let frame = frame.i64(0).i64(-1).i32(BYTES_MAX);
+    let frame = frame.i64(offset).i64(-1).i32(BYTES_MAX);
     frame.count(0).text("").end()
 }

@@ -50,7 +50,7 @@ pub fn measure(plan: &PartsPlan) {
     row(&format!("{FETCHES} idle connections"), "");
     for (index, connection) in connections.iter_mut().enumerate() {
         let partition = i32::try_from(index).expect("index fits in i32") % PARTITIONS;
-        let mut frame = frames::fetch("idle", partition, 120_000);
+        let mut frame = frames::fetch("idle", partition, 0, 120_000);
         connection
             .send(&mut frame)
             .expect("the broker accepts the connection or request");

@@ -20,6 +20,7 @@ mod responses;
 mod scrape;
 mod start;
 mod target;
+mod tiered;
 mod transaction_frames;
 mod transactions;
 
@@ -56,11 +57,35 @@ const PARTS: &[(&str, Part)] = &[
     ("groups", groups::measure),
     ("transactions", transactions::measure),
     ("loads", loads::measure),
+    ("tiered-produce", |plan| {
+        succeed(tiered::produce::latency(plan))
+    }),
+    ("tiered-read", |plan| {
+        succeed(tiered::reads::sequential(plan))
+    }),
+    ("tiered-first-record", |plan| {
+        succeed(tiered::reads::first_record(plan))
+    }),
+    ("tiered-startup", |plan| {
+        succeed(tiered::startup::measure(plan))
+    }),
+    ("tiered-encryption", |plan| {
+        succeed(tiered::produce::encryption(plan))
+    }),
 ];
+
+fn succeed(result: anyhow::Result<()>) {
+    result.expect("the benchmark succeeds");
+}
+
+/// Returns whether `argument` is a benchmark's name, or the first word of it.
+fn selects(argument: &str, name: &str) -> bool {
+    name == argument || name.split('-').next() == Some(argument)
+}
 
 /// Runs the selected benchmarks in sequence.
 pub fn run(plan: &PartsPlan) -> anyhow::Result<()> {
-    let known = |name: &String| PARTS.iter().any(|(known, _)| known == name);
+    let known = |name: &String| PARTS.iter().any(|(known, _)| selects(name, known));
     if let Some(name) = plan.names.iter().find(|name| !known(name)) {
         let names: Vec<&str> = PARTS.iter().map(|(name, _)| *name).collect();
         anyhow::bail!(
@@ -80,7 +105,8 @@ pub fn run(plan: &PartsPlan) -> anyhow::Result<()> {
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit)?;
     println!("{}", Machine::describe(&plan.dir)?.line());
-    let chosen = |name: &str| plan.names.is_empty() || plan.names.iter().any(|one| one == name);
+    let chosen =
+        |name: &str| plan.names.is_empty() || plan.names.iter().any(|one| selects(one, name));
     for (name, measure) in PARTS.iter().filter(|(name, _)| chosen(name)) {
         println!("\n## {name}");
         measure(plan);

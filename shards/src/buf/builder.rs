@@ -47,6 +47,15 @@ impl DmaBufBuilder {
         unsafe { std::ptr::copy_nonoverlapping(piece.as_ptr(), at, piece.len()) };
     }
 
+    /// Appends `count` zeros, and lets `fill` overwrite them.
+    pub(super) fn push_with(&mut self, count: usize, fill: impl FnOnce(&mut [u8])) {
+        let at = self.advance(count);
+        // SAFETY: the `count` bytes from `at` are within the buffer, which is exclusively ours.
+        unsafe { std::ptr::write_bytes(at, 0, count) };
+        // SAFETY: those bytes are now initialized, no other slice of them exists, and this one ends with the call.
+        fill(unsafe { std::slice::from_raw_parts_mut(at, count) });
+    }
+
     /// Fills the rest with zeros.
     pub(super) fn finish(mut self) -> DmaBuf {
         self.push_zeros(self.buffer.len() - self.filled);

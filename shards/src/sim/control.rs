@@ -185,7 +185,8 @@ impl Simulation {
         Machine::add(&self.shared)
     }
 
-    fn first_machine(&self) -> Machine {
+    /// Returns the machine on which [`Self::boot`] starts processes.
+    pub fn first_machine(&self) -> Machine {
         Machine::new(self.shared.clone(), MachineId::FIRST)
     }
 

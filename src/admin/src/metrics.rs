@@ -47,7 +47,17 @@ impl CounterFamily {
     }
 }
 
-const FAMILIES: [CounterFamily; 6] = [
+const FAMILIES: [CounterFamily; 8] = [
+    CounterFamily {
+        name: "remote_requests",
+        label: "operation",
+        help: "Requests to remote storage.",
+    },
+    CounterFamily {
+        name: "remote_errors",
+        label: "kind",
+        help: "Failed remote storage operations.",
+    },
     CounterFamily {
         name: "backpressure_waits",
         label: "resource",

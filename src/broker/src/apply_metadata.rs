@@ -54,6 +54,7 @@ impl BrokerShard {
                 | MetadataRecord::RemoveBroker { .. }
                 | MetadataRecord::SetBrokerConfigs { .. }
                 | MetadataRecord::SetPartitionStates { .. }
+                | MetadataRecord::SetRemoteDeletion { .. }
                 | MetadataRecord::SetFeatureLevel { .. } => {}
             }
         }

@@ -8,6 +8,8 @@ use crate::fetch::{FetchOutcome, FetchRequest, Fetches};
 use crate::metrics::TopicTraffic;
 use crate::produce::{Produce, ProduceParams};
 use crate::producer_ids::ProducerIds;
+use crate::remote::RemoteStorage;
+use crate::remote::backup::format::BackupContents;
 use crate::replica_manager::ReplicaManager;
 use crate::response_memory::{ResponseMemory, ResponseReservation};
 use crate::routing::Routing;
@@ -49,6 +51,8 @@ pub(crate) const CHANGES_MAX: u64 = 16;
 /// Limit on cross-shard requests in flight that may wait for disk I/O (timestamp lookups, DeleteRecords), so that they
 /// cannot take all mesh credits (the slots for cross-shard requests).
 pub(crate) const DISK_REQUESTS_MAX: u64 = 64;
+/// The same limit for offset lookups in the bucket. Further ones wait until their timeout.
+const REMOTE_LOOKUPS_MAX: u64 = 16;
 
 /// Creates the mesh for `shards` shards and returns the endpoints of each shard.
 pub fn broker_mesh(shards: u16) -> Vec<BrokerMeshEnds> {
@@ -64,6 +68,8 @@ pub struct BrokerConfig {
     pub data_dir: String,
     /// Whether the broker is a node of a cluster. It then starts with empty metadata, and runs no controller of its own.
     pub is_cluster_node: bool,
+    /// The bucket for tiered storage and backups, if any.
+    pub remote: Option<tailwater_tiered::RemoteConfig>,
 }
 
 /// State recovered at startup, the same for every shard's broker.
@@ -138,6 +144,8 @@ pub(crate) struct BrokerShard {
     pub(crate) changes: Semaphore,
     /// Limits the cross-shard requests in flight that may wait for disk I/O.
     pub(crate) disk_requests: Semaphore,
+    /// Limits the offset lookups in flight that wait for the bucket.
+    pub(crate) remote_lookups: Semaphore,
     /// Limits the requests for a producer ID block in flight, which must not wait behind this shard's other changes.
     pub(crate) producer_id_requests: Semaphore,
     pub(crate) producer_ids: ProducerIds,
@@ -148,6 +156,10 @@ pub(crate) struct BrokerShard {
     pub(crate) control_plane: OnceCell<Rc<dyn ControlPlane>>,
     /// The controller of a standalone broker; present on shard 0 only.
     pub(crate) controller: Option<ControllerService>,
+    /// The newest metadata backup; `None` until there is one, and once another cluster has taken over the bucket.
+    pub(crate) backup: RefCell<Option<Arc<BackupContents>>>,
+    /// Present if the broker has a bucket.
+    pub(crate) remote: Option<RemoteStorage>,
     pub(crate) stopping: Notify,
     is_stopping: Cell<bool>,
     pub(crate) image: RefCell<Arc<MetadataImage>>,
@@ -199,12 +211,15 @@ impl Broker {
             clamp_warning: ClampWarning::default(),
             changes: Semaphore::new(CHANGES_MAX),
             disk_requests: Semaphore::new(DISK_REQUESTS_MAX),
+            remote_lookups: Semaphore::new(REMOTE_LOOKUPS_MAX),
             producer_id_requests: Semaphore::new(1),
             producer_ids: ProducerIds::new(),
             is_cluster_node: config.is_cluster_node,
             replicas: context.map(|context| Box::new(ReplicaManager::new(context))),
             control_plane: OnceCell::new(),
             controller,
+            backup: RefCell::default(),
+            remote: config.remote.clone().map(RemoteStorage::new),
             stopping: Notify::new(),
             is_stopping: Cell::new(false),
             image: RefCell::new(image.clone()),
@@ -222,6 +237,7 @@ impl Broker {
             replicas.start(&inner);
         }
         crate::cross_shard::serve(&inner);
+        crate::remote::start(&inner);
         coordinator::start::<GroupCoordinatorShard>(&inner);
         coordinator::start::<TransactionCoordinatorShard>(&inner);
         Ok(Self {

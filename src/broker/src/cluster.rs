@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use tailwater_metadata::config::REMOTE_STORAGE_CONFIG;
 use tailwater_metadata::{ControllerRequest, ControllerResponse, MetadataImage, MetadataRecord};
 use tailwater_partition::{Partition, ReplicationStats};
 use tailwater_shards::ShardId;
@@ -84,6 +85,20 @@ impl Broker {
             self.inner.clamp_warning.log_for(&image, changes);
         } else if let Some(warning) = image.clamped_limits_warning() {
             tracing::warn!("{warning}");
+        }
+        let sets_tiering = |change: &MetadataRecord| match change {
+            MetadataRecord::CreateTopic { overrides, .. }
+            | MetadataRecord::SetTopicOverrides { overrides, .. } => {
+                overrides.contains_key(REMOTE_STORAGE_CONFIG)
+            }
+            _ => false,
+        };
+        if changes
+            .as_ref()
+            .is_none_or(|changes| changes.iter().any(sets_tiering))
+            && let Err(error) = image.check_remote_storage()
+        {
+            tracing::error!(%error, "this node cannot upload or read remote data");
         }
         let update = Arc::new(ClusterUpdate::new(&self.image(), image, changes));
         let apply =

@@ -86,17 +86,29 @@ async fn handle_controller_request(
     if let Some(control_plane) = broker.control_plane.get() {
         return control_plane.call_controller(request).await;
     }
+    crate::remote::read_only::check_allowed(broker, &request)?;
+    let is_large = |request: &ControllerRequest, image: &MetadataImage| {
+        request.has_more_items_than(INLINE_ITEMS_MAX, image)
+    };
+    change_metadata(broker, request, is_large, Controller::handle).await
+}
+
+/// Has a standalone broker's controller `handle` a request, on a worker thread if it `is_large`. Logs and publishes the
+/// resulting records.
+pub(crate) async fn change_metadata<R: Send + 'static, T: Send + 'static>(
+    broker: &Rc<BrokerShard>,
+    request: R,
+    is_large: fn(&R, &MetadataImage) -> bool,
+    handle: fn(&mut Controller, R) -> Decision<T>,
+) -> Result<T, BrokerError> {
     let service = broker
         .controller
         .as_ref()
         .expect("controller requests are sent to shard 0 only");
     let _permit = service.turn.acquire(1).await;
-    let is_large = request.has_more_items_than(
-        INLINE_ITEMS_MAX,
-        service.controller.borrow().state().image(),
-    );
-    let decide = |controller: &mut Controller| {
-        let decision = controller.handle(request);
+    let is_large = is_large(&request, service.controller.borrow().state().image());
+    let decide = move |controller: &mut Controller| {
+        let decision = handle(controller, request);
         let entries: Vec<_> = decision
             .records
             .iter()

@@ -69,6 +69,9 @@ pub enum BrokerError {
     /// This replica's high watermark has not caught up yet.
     #[error("The high watermark has not caught up yet. Retry the request.")]
     OffsetNotAvailable,
+    /// A follower's fetch offset is below the local log start offset.
+    #[error("The requested offset has moved to tiered storage.")]
+    OffsetMovedToTieredStorage,
     /// A batch's CRC or framing is invalid; the message says where.
     #[error("{0}")]
     CorruptMessage(String),
@@ -198,6 +201,7 @@ impl BrokerError {
             Self::UnknownLeaderEpoch { .. } => code::UNKNOWN_LEADER_EPOCH,
             Self::OffsetOutOfRange { .. } => code::OFFSET_OUT_OF_RANGE,
             Self::OffsetNotAvailable => code::OFFSET_NOT_AVAILABLE,
+            Self::OffsetMovedToTieredStorage => code::OFFSET_MOVED_TO_TIERED_STORAGE,
             Self::CorruptMessage(_) => code::CORRUPT_MESSAGE,
             Self::MessageTooLarge { .. } | Self::BatchTooLarge(_) => code::MESSAGE_TOO_LARGE,
             Self::InvalidTimestamp(_) => code::INVALID_TIMESTAMP,
@@ -270,6 +274,7 @@ impl From<PartitionError> for BrokerError {
                 end,
             },
             PartitionError::OffsetNotAvailable => Self::OffsetNotAvailable,
+            PartitionError::OffsetMovedToTieredStorage { .. } => Self::OffsetMovedToTieredStorage,
             PartitionError::Producer(error) => Self::Producer(error),
             PartitionError::BatchTooLarge(message) => Self::BatchTooLarge(message),
             PartitionError::OutOfOrderAppend(message) => Self::CorruptMessage(message),

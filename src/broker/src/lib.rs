@@ -24,9 +24,11 @@ pub mod metrics;
 pub mod offsets;
 pub mod produce;
 mod producer_ids;
+mod remote;
 mod replica_manager;
 mod response_budget;
 pub mod response_memory;
+pub mod restore;
 mod routing;
 mod security;
 mod shadow;
@@ -42,6 +44,8 @@ pub use broker::{
 pub use cluster::{BrokerHealth, ControlPlane};
 pub use cross_shard::{ShardReply, ShardRequest};
 pub use error::{BrokerError, code_of};
+pub use remote::backup::{BackupError, MetadataBackup, choose_cluster};
+pub use remote::read_only::ReadOnlyError;
 pub use response_budget::ResponseBudget;
 pub use shadow::ShadowPartition;
 

@@ -95,6 +95,15 @@ fn partition(shard: u16, of: &PartitionStats) -> Value {
         view["isr_size"] = json!(replication.isr_size);
         view["follower_lag_max"] = json!(replication.follower_lag_max);
     }
+    if let Some(remote) = of.remote {
+        view["remote_bytes"] = json!(remote.bytes);
+        view["remote_segments"] = json!(remote.segments);
+        view["remote_end_offset"] = json!(remote.end_offset);
+        view["remote_conflict"] = json!(remote.is_conflicted);
+        view["local_start_offset"] = json!(remote.local_log_start);
+        view["upload_lag_bytes"] = json!(remote.upload_lag_bytes);
+        view["upload_lag_ms"] = json!(remote.upload_lag_ms);
+    }
     view
 }
 

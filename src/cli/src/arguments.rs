@@ -1,4 +1,4 @@
-//! Command-line parsing for `serve`, `shadow`, `config --example`, `verify DIR` and `doctor`. The flags of `serve`,
+//! Command-line parsing for `serve`, `shadow`, `config --example`, `verify` and `doctor`. The flags of `serve`,
 //! which `doctor` also accepts, are generated from the key table in `settings`.
 
 use std::ffi::OsString;
@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 
+use crate::encryption::{KeyArgs, KeysCommand};
 use crate::settings::{CommandLine, KEYS, Key, SWITCH};
 use crate::version::version;
 
@@ -50,7 +51,20 @@ pub(crate) enum Action {
         dir: PathBuf,
         /// The WAL directory, if it is outside the data directory.
         wal_dir: Option<PathBuf>,
+        /// The master keys, if the data is encrypted.
+        keys: KeyArgs,
     },
+    /// Check a bucket.
+    VerifyBucket {
+        /// The bucket's URL.
+        url: String,
+        /// The cluster to check, if the bucket has several.
+        cluster_id: Option<uuid::Uuid>,
+        /// The master keys, if the objects are encrypted.
+        keys: KeyArgs,
+    },
+    /// Generate or rotate the master key.
+    Keys(KeysCommand),
     /// Check the host against the given broker settings.
     Doctor {
         /// The broker's settings.
@@ -75,13 +89,8 @@ pub(crate) fn parse(arguments: impl Iterator<Item = OsString>) -> Result<Action,
     let matches = command.try_get_matches_from(arguments)?;
     Ok(match matches.subcommand() {
         Some(("config", _)) => Action::ConfigExample,
-        Some(("verify", of)) => Action::Verify {
-            dir: of
-                .get_one::<PathBuf>("dir")
-                .cloned()
-                .expect("clap requires it"),
-            wal_dir: of.get_one::<PathBuf>("wal-dir").cloned(),
-        },
+        Some(("verify", of)) => verify_action(of)?,
+        Some(("keys", of)) => Action::Keys(KeysCommand::of(of)?),
         Some(("doctor", of)) => Action::Doctor {
             line: command_line(of),
             secure: of.get_flag("secure"),
@@ -135,6 +144,7 @@ pub(crate) fn command() -> Command {
         .arg_required_else_help(true)
         .subcommand(serve())
         .subcommand(doctor())
+        .subcommand(KeysCommand::command())
         .subcommand(
             Command::new("config")
                 .about("Print an example configuration file with all keys and their defaults")
@@ -146,22 +156,7 @@ pub(crate) fn command() -> Command {
                         .help("Print the example"),
                 ),
         )
-        .subcommand(
-            Command::new("verify")
-                .about("Verify the checksums, WAL and indexes of a data directory offline")
-                .arg(
-                    Arg::new("dir")
-                        .required(true)
-                        .value_parser(value_parser!(PathBuf)),
-                )
-                .arg(
-                    Arg::new("wal-dir")
-                        .long("wal-dir")
-                        .value_name("DIR")
-                        .value_parser(value_parser!(PathBuf))
-                        .help("WAL directory, if it is outside the data directory"),
-                ),
-        );
+        .subcommand(verify_command());
     #[cfg(feature = "tools")]
     let command = <crate::commands::Command as clap::Subcommand>::augment_subcommands(command)
         .subcommand(crate::services::command())
@@ -266,6 +261,8 @@ pub(crate) fn flag(key: &'static Key) -> Arg {
     let flag = Arg::new(key.name)
         .long(key.name)
         .value_name(key.shape)
+        // A cluster ID in base64 can start with a hyphen.
+        .allow_hyphen_values(key.shape == "ID")
         .help(help);
     if key.shape == SWITCH {
         // A boolean flag without a value means true.
@@ -286,6 +283,52 @@ fn command_line(of: &ArgMatches) -> CommandLine {
             .flatten()
             .cloned()
             .collect(),
+    }
+}
+
+fn verify_command() -> Command {
+    <KeyArgs as clap::Args>::augment_args(Command::new("verify"))
+        .about("Verify the checksums and indexes of a data directory (offline) or a bucket")
+        .arg(
+            Arg::new("dir")
+                .required(true)
+                .value_name("DIR|URL")
+                .value_parser(value_parser!(PathBuf))
+                .help("Data directory, or the URL given to --remote-storage"),
+        )
+        .arg(
+            Arg::new("wal-dir")
+                .long("wal-dir")
+                .value_name("DIR")
+                .value_parser(value_parser!(PathBuf))
+                .help("WAL directory, if it is outside the data directory"),
+        )
+        .arg(
+            Arg::new("cluster-id")
+                .long("cluster-id")
+                .value_name("ID")
+                .allow_hyphen_values(true)
+                .value_parser(crate::remote_storage::parse_cluster_id)
+                .help("Cluster to verify, if the bucket has several"),
+        )
+}
+
+fn verify_action(matches: &ArgMatches) -> Result<Action, clap::Error> {
+    let dir: PathBuf = matches.get_one("dir").cloned().expect("clap requires it");
+    let wal_dir: Option<PathBuf> = matches.get_one("wal-dir").cloned();
+    let cluster_id: Option<uuid::Uuid> = matches.get_one("cluster-id").copied();
+    let keys = clap::FromArgMatches::from_arg_matches(matches)?;
+    let conflict =
+        |message| Err(verify_command().error(clap::error::ErrorKind::ArgumentConflict, message));
+    match dir.to_str().filter(|text| text.contains("://")) {
+        Some(_) if wal_dir.is_some() => conflict("--wal-dir applies only to a data directory"),
+        Some(url) => Ok(Action::VerifyBucket {
+            url: url.to_owned(),
+            cluster_id,
+            keys,
+        }),
+        None if cluster_id.is_some() => conflict("--cluster-id applies only to a bucket URL"),
+        None => Ok(Action::Verify { dir, wal_dir, keys }),
     }
 }
 
@@ -352,6 +395,20 @@ mod tests {
             panic!("doctor")
         };
         assert_eq!(line.flags, [("shards", "2".to_owned())]);
+    }
+
+    #[test]
+    fn cluster_id_may_start_with_a_hyphen() {
+        let id = "-FW5pZofSUepYpQZQJJBbA";
+        parsed(&["tailwater", "verify", "file:///b", "--cluster-id", id]).unwrap();
+        parsed(&["tailwater", "serve", "--read-only-cluster-id", id]).unwrap();
+    }
+
+    #[test]
+    #[cfg(feature = "tools")]
+    fn restore_needs_a_data_directory_except_in_a_dry_run() {
+        assert!(parsed(&["tailwater", "restore", "file:///b"]).is_err());
+        parsed(&["tailwater", "restore", "file:///b", "--dry-run"]).unwrap();
     }
 
     #[test]

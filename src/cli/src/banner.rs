@@ -47,6 +47,9 @@ pub(crate) fn startup_banner(
     let in_memory = info.in_memory_bytes.map_or_else(String::new, |bytes| {
         format!(", in memory, at most {} MiB, deleted on exit", bytes >> 20)
     });
+    let encrypted = if info.is_encrypted { ", encrypted" } else { "" };
+    let bucket = info.remote_url.as_ref();
+    let bucket = bucket.map_or_else(String::new, |url| format!("  bucket    {url}{encrypted}\n"));
     let mut listeners = info.listeners.iter();
     let first = listeners.next().map(listener).unwrap_or_default();
     let others = listeners.map(|info| format!("  listener  on {}", listener(info)));
@@ -58,9 +61,9 @@ pub(crate) fn startup_banner(
          engine    {engine}, poll {poll}\n  \
          {fallback_reason}\
          memory    {}\n  \
-         data      {}{in_memory} (cluster {})\n  \
+         data      {}{in_memory}{encrypted} (cluster {})\n  \
          staging   {}\n\
-         {admin}{console}{without_effect}  recovered {}\n{shadow}",
+         {bucket}{admin}{console}{without_effect}  recovered {}\n{shadow}",
         version(),
         info.cpus.len(),
         cpus.join(","),

@@ -1,8 +1,11 @@
 //! The names, labels and help texts of the metrics that the server collects from its shards. See `docs/metrics.md`.
 
-use tailwater_admin::MetricFamily;
+use std::time::Duration;
+
+use tailwater_admin::{MetricFamily, SampleValue};
 use tailwater_server::{
-    BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, TopicSeries, error_name,
+    BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, RemoteTotals, TopicSeries,
+    error_name,
 };
 
 /// Converts a report for the admin API.
@@ -48,6 +51,7 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
         families.extend(broker(totals));
         families.extend(topics(totals));
         families.extend(partitions(totals));
+        families.extend(tiered_storage(totals));
     }
     families.extend(lag.into_iter().flat_map(consumer_lag));
     families
@@ -138,6 +142,41 @@ fn partitions(totals: &BrokerTotals) -> [MetricFamily; 3] {
             "High watermark of the local replica.",
             |log| log.high_watermark.unsigned_abs(),
         ),
+    ]
+}
+
+fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 5] {
+    let by_topic = |name, help, value: fn(RemoteTotals) -> SampleValue| {
+        let sample =
+            |topic: &TopicSeries| topic.remote.map(|it| ([topic.name.to_string()], value(it)));
+        MetricFamily::gauge(name, help).samples(["topic"], totals.topics.iter().filter_map(sample))
+    };
+    [
+        by_topic(
+            "tailwater_topic_remote_size_bytes",
+            "Size of the remote segments of the partitions that this broker leads.",
+            |remote| remote.size_bytes.into(),
+        ),
+        by_topic(
+            "tailwater_topic_remote_segments",
+            "Remote segments of the partitions that this broker leads.",
+            |remote| remote.segments.into(),
+        ),
+        by_topic(
+            "tailwater_topic_upload_lag_bytes",
+            "Size of the closed segments that this broker has yet to upload.",
+            |remote| remote.upload_lag_bytes.into(),
+        ),
+        by_topic(
+            "tailwater_topic_upload_lag_seconds",
+            "Age of the oldest closed segment that this broker has yet to upload, or 0 if there is none.",
+            |remote| Duration::from_millis(remote.upload_lag_ms).as_secs_f64().into(),
+        ),
+        MetricFamily::gauge(
+            "tailwater_remote_conflicted_partitions",
+            "Replicas that have stopped uploading and deleting because the bucket does not match their logs.",
+        )
+        .value(Some(totals.remote_conflicts)),
     ]
 }
 

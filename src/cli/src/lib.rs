@@ -12,10 +12,12 @@ mod broker_metrics;
 mod commands;
 mod doctor;
 pub mod embedded;
+mod encryption;
 mod escape;
 mod logging;
 mod machine;
 mod monitoring;
+mod offline;
 mod panic_hook;
 #[cfg(feature = "tools")]
 mod playground;
@@ -24,11 +26,13 @@ mod playground_cluster;
 mod plural;
 #[cfg(feature = "tools")]
 mod progress;
+mod remote_storage;
 mod secure;
 #[cfg_attr(not(feature = "tools"), path = "services/disabled.rs")]
 mod services;
 mod settings;
 mod verify;
+mod verify_bucket;
 mod version;
 
 use std::process::ExitCode;
@@ -88,7 +92,13 @@ pub fn run() -> ExitCode {
             print!("{}", settings::example(boot::kafka_keys()));
             Ok(())
         }
-        Action::Verify { dir, wal_dir } => verify::verify(&dir, wal_dir.as_deref()),
+        Action::Verify { dir, wal_dir, keys } => verify::verify(&dir, wal_dir.as_deref(), &keys),
+        Action::VerifyBucket {
+            url,
+            cluster_id,
+            keys,
+        } => verify_bucket::verify(&url, cluster_id, &keys),
+        Action::Keys(command) => command.run(),
         Action::Doctor {
             line,
             secure,

@@ -21,7 +21,7 @@ use tailwater_server::ServerConfig;
 use tailwater_storage::SECURE_DIR_NAME;
 
 use crate::settings::{Settings, Source, advertised, jaas, properties};
-use crate::{boot, machine};
+use crate::{boot, encryption, machine, to_message};
 
 /// The admin user's name.
 const ADMIN: &str = "admin";
@@ -62,10 +62,7 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
         ));
     }
     let (host, port) = client_address(text("advertise").as_deref(), listen);
-    let data_dir = std::path::absolute(text("data-dir").unwrap_or_default());
-    let dir = data_dir
-        .map_err(|error| error.to_string())?
-        .join(SECURE_DIR_NAME);
+    let dir = directory(settings)?;
     let secure = Secure {
         dir,
         address: match host.contains(':') {
@@ -101,10 +98,28 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     Ok(secure)
 }
 
-/// Returns the private key files that `--secure` has generated in `data_dir`.
-pub(crate) fn key_files(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
-    let files =
-        ["ca-key.pem", "server-key.pem"].map(|name| data_dir.join(SECURE_DIR_NAME).join(name));
+/// Returns the absolute path of the directory for the generated files.
+///
+/// # Errors
+/// They would be in an encrypted data directory. Clients and other nodes read them, so they cannot be encrypted.
+pub(crate) fn directory(settings: &Settings) -> Result<PathBuf, String> {
+    let path = |name| {
+        let absolute = settings.parse(name, |text| std::path::absolute(text).map_err(to_message));
+        absolute.map_err(to_message)
+    };
+    let data_dir = path("data-dir")?.unwrap_or_default();
+    let dir = path("secure-dir")?.unwrap_or_else(|| data_dir.join(SECURE_DIR_NAME));
+    if settings.is_set(encryption::KEY) && dir.starts_with(data_dir) {
+        return Err("--secure would leave private keys and passwords unencrypted in the data directory; with \
+                    --encryption-key, set --secure-dir to a directory that is protected like the master key"
+            .to_owned());
+    }
+    Ok(dir)
+}
+
+/// Returns the private key files that `--secure` has generated in `dir`.
+pub(crate) fn key_files(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    let files = ["ca-key.pem", "server-key.pem"].map(|name| dir.join(name));
     files.into_iter().filter(|file| file.exists())
 }
 
@@ -123,6 +138,11 @@ pub(crate) fn exclude_secrets_from_core_dump(
             .as_ref()
             .is_some_and(|own| own.source.tls.is_some() || own.source.sasl.is_some())
         || config.security.cluster_secret.is_some()
+        || config.encryption.is_some()
+        || config
+            .remote
+            .as_ref()
+            .is_some_and(|remote| !remote.url.starts_with("file://"))
         || admin_api.tls.is_some()
         || admin_api.token.is_some()
         || settings.value("otlp-headers").is_some();

@@ -1,29 +1,35 @@
 //! `tailwater verify DIR`: runs the offline consistency check on one shard and prints the results.
 
 use std::path::Path;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use tailwater_broker::recovery_topics;
 use tailwater_metadata::MetadataState;
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_shards as shards;
-use tailwater_storage::{MetadataReplay, VerifyReport, verify_with_progress};
+use tailwater_storage::{
+    MetadataReplay, StorageConfig, StorageError, VerifyReport, check_keys, verify_with_progress,
+};
 
-use crate::machine;
+use crate::encryption::KeyArgs;
+use crate::offline::run_on_shard;
 use crate::plural::counted;
 #[cfg(feature = "tools")]
 use crate::progress::Progress;
 
 /// Verifies a data directory without modifying it. Returns an error if problems are found, so that scripts can detect
 /// them.
-pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>) -> Result<(), String> {
+pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>, keys: &KeyArgs) -> Result<(), String> {
     if !dir.join("root").is_file() {
         return Err(format!(
             "{} is not a data directory: it has no root file",
             dir.display()
         ));
     }
-    let report = run(dir, wal_dir)?;
+    let report = run(StorageConfig {
+        wal_dir: wal_dir.map(Path::to_owned),
+        encryption: keys.load()?,
+        ..StorageConfig::new(dir)
+    })?;
     println!(
         "{} with {}, {} with {}, {}, {}, {} of {}",
         counted(report.wal_files, "WAL file"),
@@ -62,31 +68,20 @@ fn progress_bar() -> impl Fn(u64, u64) + Clone + Send + Sync {
     |_, _| {}
 }
 
-fn run(dir: &Path, wal_dir: Option<&Path>) -> Result<VerifyReport, String> {
-    let (sender, receiver) = mpsc::channel();
-    let (dir, wal_dir) = (dir.to_owned(), wal_dir.map(Path::to_owned));
-    let config = shards::RunConfig::new(vec![machine::usable_cpus()[0]]);
+fn run(config: StorageConfig) -> Result<VerifyReport, String> {
     let show_progress = progress_bar();
-    let running = shards::run(config, move |_| {
-        let show_progress = show_progress.clone();
-        let (sender, dir, wal_dir) = (sender.clone(), dir.clone(), wal_dir.clone());
-        async move {
-            // The set of topics does not depend on any setting, so the defaults suffice.
-            let known = |replay: &MetadataReplay| {
-                let settings = Arc::new(BrokerSettings::default());
-                let snapshot = replay.snapshot.as_deref();
-                let state = MetadataState::replay(settings, snapshot, &replay.entries);
-                Ok(recovery_topics(&state.map_err(|error| error.to_string())?))
-            };
-            let report = verify_with_progress(&dir, wal_dir.as_deref(), known, show_progress).await;
-            sender
-                .send(report)
-                .expect("the receiver outlives the shard");
+    run_on_shard(async move || {
+        // A wrong key is not corruption. The report covers any other error.
+        if let Err(error @ StorageError::MasterKey { .. }) = check_keys(&config).await {
+            return Err(error.to_string());
         }
-    })
-    .map_err(|error| error.to_string())?;
-    running.join().map_err(|error| error.to_string())?;
-    receiver
-        .recv()
-        .map_err(|_| "the check ended without a report".to_owned())
+        // The set of topics does not depend on any setting, so the defaults suffice.
+        let known = |replay: &MetadataReplay| {
+            let settings = Arc::new(BrokerSettings::default());
+            let snapshot = replay.snapshot.as_deref();
+            let state = MetadataState::replay(settings, snapshot, &replay.entries);
+            Ok(recovery_topics(&state.map_err(|error| error.to_string())?))
+        };
+        Ok(verify_with_progress(&config, known, show_progress).await)
+    })?
 }

@@ -18,6 +18,7 @@ use crate::retry::retry;
 use crate::{Client, Error, OffsetQuery, Runtime};
 
 const OFFSET_OUT_OF_RANGE: i16 = 1;
+const KAFKA_STORAGE_ERROR: i16 = 56;
 
 /// The fetch size limits per response and per partition.
 const FETCH_BYTES_MAX: i32 = 16 << 20;
@@ -74,6 +75,7 @@ pub struct Consumer<R: Runtime> {
     /// When an assigned partition first became unavailable. The other partitions are still read, and polls fail only
     /// once this has lasted for the client's timeout.
     unserved_since: Option<Duration>,
+    storage_errors: StorageErrors,
     workspace: Workspace,
 }
 
@@ -88,6 +90,7 @@ impl<R: Runtime> Consumer<R> {
             resets: Vec::new(),
             rotation: 0,
             unserved_since: None,
+            storage_errors: StorageErrors::default(),
             workspace: Workspace::new(),
         }
     }
@@ -111,6 +114,7 @@ impl<R: Runtime> Consumer<R> {
     /// Unassigns all partitions.
     pub fn clear(&mut self) {
         self.positions.clear();
+        self.storage_errors = StorageErrors::default();
     }
 
     /// Frees the decompression buffers, which are otherwise kept for the next poll.
@@ -139,8 +143,14 @@ impl<R: Runtime> Consumer<R> {
             return Ok(Vec::new());
         }
         let (positions, rotation) = (&self.positions, self.rotation);
+        let storage_errors = &mut self.storage_errors;
+        storage_errors.retain_unmoved(positions);
         let requested = retry!(&mut self.client, |client| fetch(
-            client, positions, rotation, wait
+            client,
+            positions,
+            storage_errors,
+            rotation,
+            wait
         )
         .await);
         let (partition_responses, unserved) = requested.await?;
@@ -262,6 +272,42 @@ impl<R: Runtime> Consumer<R> {
     }
 }
 
+/// The offset and time of each partition's first storage error since it last made progress. A broker returns empty
+/// responses between its attempts to read from tiered storage, so those do not end a failure.
+#[derive(Default)]
+struct StorageErrors(BTreeMap<Position, (i64, Duration)>);
+
+impl StorageErrors {
+    /// Records an error, and returns for how long the partition has been failing.
+    fn record(
+        &mut self,
+        partition: Position,
+        positions: &BTreeMap<Position, i64>,
+        now: Duration,
+    ) -> Duration {
+        let Some(&offset) = positions.get(&partition) else {
+            return Duration::ZERO;
+        };
+        now.saturating_sub(self.0.entry(partition).or_insert((offset, now)).1)
+    }
+
+    fn retain_unmoved(&mut self, positions: &BTreeMap<Position, i64>) {
+        self.0
+            .retain(|partition, (offset, _)| positions.get(partition) == Some(offset));
+    }
+
+    fn clear_if_caught_up(&mut self, topic: &Arc<str>, response: &PartitionData) {
+        let partition = (Arc::clone(topic), response.partition_index);
+        if self
+            .0
+            .get(&partition)
+            .is_some_and(|(offset, _)| *offset >= response.last_stable_offset)
+        {
+            self.0.remove(&partition);
+        }
+    }
+}
+
 /// The topics to fetch, by leader ID.
 type FetchesByLeader = BTreeMap<i32, Vec<FetchTopic>>;
 
@@ -272,6 +318,7 @@ type PartitionResponse = (Arc<str>, PartitionData);
 async fn fetch<R: Runtime>(
     client: &mut Client<R>,
     positions: &BTreeMap<Position, i64>,
+    storage_errors: &mut StorageErrors,
     rotation: usize,
     wait: Duration,
 ) -> Result<(Vec<PartitionResponse>, Option<Error>), Error> {
@@ -305,9 +352,17 @@ async fn fetch<R: Runtime>(
                 let checked = Error::check(partition.error_code, None, || {
                     format!("reading {name}-{}", partition.partition_index)
                 });
+                let is_persistent = partition.error_code == KAFKA_STORAGE_ERROR && {
+                    let key = (Arc::clone(&name), partition.partition_index);
+                    storage_errors.record(key, positions, client.runtime.now())
+                        >= client.config.timeout
+                };
+                if checked.is_ok() {
+                    storage_errors.clear_if_caught_up(&name, &partition);
+                }
                 match checked {
                     // The leader has changed. The position stays, so the next fetch retries the partition.
-                    Err(error) if error.is_retriable() => moved = Err(error),
+                    Err(error) if error.is_retriable() && !is_persistent => moved = Err(error),
                     _ => partition_responses.push((Arc::clone(&name), partition)),
                 }
             }

@@ -121,6 +121,7 @@ pub use runtime::{Runtime, Stream};
 pub use sasl::SaslCredentials;
 pub use tailwater_record::{Codec, Compression};
 pub use tailwater_security as security;
+pub use tailwater_wire::remote_status::RemoteStatus;
 pub use thread::{Thread, block_on};
 pub use transaction_admin::{OpenTransaction, TransactionDescription, TransactionListing};
 pub use users::{DelegationToken, ScramCredentialInfo};

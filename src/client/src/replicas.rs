@@ -7,6 +7,7 @@ use kafka_protocol::messages::alter_partition_reassignments_request::{
     ReassignablePartition, ReassignableTopic,
 };
 use kafka_protocol::messages::describe_log_dirs_request::DescribableLogDirTopic;
+use kafka_protocol::messages::describe_log_dirs_response::DescribeLogDirsPartition;
 use kafka_protocol::messages::elect_leaders_request::TopicPartitions;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::{
@@ -16,7 +17,7 @@ use kafka_protocol::messages::{
 
 use crate::client::topic_name;
 use crate::retry::retry;
-use crate::{Client, Error, Position, Runtime};
+use crate::{Client, Error, Position, RemoteStatus, Runtime, Topic};
 
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
 const PREFERRED_LEADER_NOT_AVAILABLE: i16 = 80;
@@ -189,6 +190,38 @@ impl<R: Runtime> Client<R> {
         broker: i32,
         partitions: Option<&[Position]>,
     ) -> Result<BTreeMap<Position, i64>, Error> {
+        let replicas = self
+            .describe_replicas(broker, partitions)
+            .await?
+            .into_iter();
+        Ok(replicas.map(|(at, it)| (at, it.partition_size)).collect())
+    }
+
+    /// Returns the tiered storage status of a topic's partitions, by index. Omits those that are not tiered, and those
+    /// whose leader does not respond, denies the request or is not a Tailwater broker. Does not retry.
+    pub async fn remote_statuses(&mut self, topic: &Topic) -> BTreeMap<i32, RemoteStatus> {
+        let mut by_leader: BTreeMap<i32, Vec<Position>> = BTreeMap::new();
+        for partition in &topic.partitions {
+            if let Some(leader) = partition.leader {
+                let at = (Arc::clone(&topic.name), partition.index);
+                by_leader.entry(leader).or_default().push(at);
+            }
+        }
+        let mut statuses = BTreeMap::new();
+        for (leader, partitions) in by_leader {
+            let replicas = self.describe_replicas(leader, Some(&partitions)).await;
+            for ((_, index), replica) in replicas.unwrap_or_default() {
+                statuses.extend(RemoteStatus::of(&replica).map(|status| (index, status)));
+            }
+        }
+        statuses
+    }
+
+    async fn describe_replicas(
+        &mut self,
+        broker: i32,
+        partitions: Option<&[Position]>,
+    ) -> Result<Vec<(Position, DescribeLogDirsPartition)>, Error> {
         let topic = |(name, indexes)| {
             let topic = DescribableLogDirTopic::default().with_topic(name);
             topic.with_partitions(indexes)
@@ -196,15 +229,15 @@ impl<R: Runtime> Client<R> {
         let topics = partitions.map(|all| indexes_by_topic(all).map(topic).collect::<Vec<_>>());
         let request = |_| DescribeLogDirsRequest::default().with_topics(topics.clone());
         let dirs = self.request_node(broker, 4, request).await?.results;
-        let mut sizes = BTreeMap::new();
+        let mut replicas = Vec::new();
         for topic in dirs.into_iter().flat_map(|dir| dir.topics) {
             let name: Arc<str> = Arc::from(&*topic.name.0);
             for partition in topic.partitions {
                 let at = (Arc::clone(&name), partition.partition_index);
-                sizes.insert(at, partition.partition_size);
+                replicas.push((at, partition));
             }
         }
-        Ok(sizes)
+        Ok(replicas)
     }
 
     /// Returns the log end offsets of a broker's replicas, whether they lead or follow. Omits the partitions for which

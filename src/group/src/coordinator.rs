@@ -177,6 +177,12 @@ impl CoordinatorShard for GroupCoordinatorShard {
 }
 
 impl GroupCoordinatorShard {
+    /// Returns the records that lower every committed offset beyond `end_offset(topic, partition)` to that offset. It
+    /// changes no state and visits all offsets at once, so it is meant for an offline restore.
+    pub fn clamp_offsets(&self, end_offset: &dyn Fn(&str, i32) -> i64) -> Vec<Record> {
+        self.groups.offsets.clamp(end_offset)
+    }
+
     /// Returns the records that rebuild the current state: the latest record for each key.
     pub fn snapshot(&self) -> Vec<Record> {
         self.groups.snapshot_after(None, usize::MAX).0

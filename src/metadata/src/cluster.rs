@@ -15,12 +15,15 @@ use crate::config::Overrides;
 /// level that introduces it is finalized, which requires that every registered broker supports it.
 pub const METADATA_FORMAT_FEATURE: &str = "tailwater.metadata.version";
 
+/// The level of [`METADATA_FORMAT_FEATURE`] that introduces tiered topics and remote deletions.
+pub(crate) const TIERED_STORAGE_LEVEL: i16 = 2;
+
 /// Returns the lowest and highest level of each feature that this build supports, by name (KIP-584). The consumer group
 /// protocol (KIP-848) and implicit partition registration in transactions (KIP-890) cannot be disabled.
 pub fn supported_features() -> BTreeMap<String, (i16, i16)> {
     let features = [
         ("group.version", (1, 1)),
-        (METADATA_FORMAT_FEATURE, (1, 1)),
+        (METADATA_FORMAT_FEATURE, (1, TIERED_STORAGE_LEVEL)),
         ("transaction.version", (2, 2)),
     ];
     features

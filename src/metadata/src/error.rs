@@ -56,6 +56,11 @@ pub enum MetadataError {
         /// The source cluster's bootstrap servers.
         of: Arc<str>,
     },
+    /// The request would change records or metadata on a broker that serves another cluster's bucket.
+    #[error(
+        "This broker is a read-only view of {0}. Send writes and changes to the cluster that owns that bucket."
+    )]
+    ReadOnlyBroker(Arc<str>),
     /// `delete.topic.enable` is false.
     #[error("Topic deletion is disabled.")]
     TopicDeletionDisabled,
@@ -142,7 +147,9 @@ impl MetadataError {
             Self::InvalidReplicaAssignment(_) => code::INVALID_REPLICA_ASSIGNMENT,
             Self::InvalidConfig(_) => code::INVALID_CONFIG,
             Self::InvalidRequest(_) => code::INVALID_REQUEST,
-            Self::PolicyViolation(_) | Self::Shadowed { .. } => code::POLICY_VIOLATION,
+            Self::PolicyViolation(_) | Self::Shadowed { .. } | Self::ReadOnlyBroker(_) => {
+                code::POLICY_VIOLATION
+            }
             Self::TopicDeletionDisabled => code::TOPIC_DELETION_DISABLED,
             Self::Security(error) => error.code(),
             Self::NotController => code::NOT_CONTROLLER,

@@ -156,6 +156,8 @@ pub const INCONSISTENT_CLUSTER_ID: i16 = 104;
 pub const FETCH_SESSION_TOPIC_ID_ERROR: i16 = 106;
 /// The proposed ISR has a member that may not join it.
 pub const INELIGIBLE_REPLICA: i16 = 107;
+/// A follower's fetch offset exists only in tiered storage.
+pub const OFFSET_MOVED_TO_TIERED_STORAGE: i16 = 109;
 /// The broker's registration is malformed or unsupported.
 pub const INVALID_REGISTRATION: i16 = 119;
 /// The node is a voter already.

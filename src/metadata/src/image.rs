@@ -6,7 +6,7 @@ use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTar
 use crate::MetadataError;
 use crate::config::{BrokerSettings, TopicConfig};
 use crate::{ClusterImage, PartitionState};
-use rpds::{RedBlackTreeMapSync, VectorSync};
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync, VectorSync};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -58,10 +58,20 @@ impl Topic {
             .filter(|origin| origin.phase == Phase::Following)
     }
 
+    /// Returns whether a read-only broker serves the topic from another cluster's bucket. Unlike other shadow topics,
+    /// it has the same ID as its source.
+    pub fn is_bucket_view(&self) -> bool {
+        self.followed()
+            .is_some_and(|origin| origin.topic_id == self.id)
+    }
+
     /// Fails if the topic is a shadow, which clients cannot modify.
     pub fn check_writable(&self) -> Result<(), MetadataError> {
         match self.shadow() {
             None => Ok(()),
+            Some(origin) if self.is_bucket_view() => {
+                Err(MetadataError::ReadOnlyBroker(origin.source.clone()))
+            }
             Some(origin) => Err(MetadataError::Shadowed {
                 topic: self.name.clone(),
                 of: origin.source.clone(),
@@ -90,6 +100,8 @@ pub struct MetadataImage {
     /// Incremented by every change that may affect authorization.
     access_version: u64,
     cluster: Option<Arc<ClusterImage>>,
+    next_producer_id: i64,
+    remote_deletions: RedBlackTreeSetSync<Uuid>,
 }
 
 impl MetadataImage {
@@ -105,6 +117,8 @@ impl MetadataImage {
             security: Arc::default(),
             access_version: 0,
             cluster: None,
+            next_producer_id: 0,
+            remote_deletions: RedBlackTreeSetSync::new_sync(),
         }
     }
 
@@ -149,6 +163,53 @@ impl MetadataImage {
     pub(crate) fn secure(&mut self, change: &SecurityRecord) {
         Arc::make_mut(&mut self.security).apply(change);
         self.raise_access_version();
+    }
+
+    /// Returns the lowest producer ID that had never been allocated at this version.
+    pub fn next_producer_id(&self) -> i64 {
+        self.next_producer_id
+    }
+
+    pub(crate) fn raise_next_producer_id(&mut self, id: i64) {
+        self.next_producer_id = self.next_producer_id.max(id);
+    }
+
+    /// Returns the IDs of the deleted topics that may still have objects in remote storage, in ascending order.
+    pub fn remote_deletions(&self) -> impl ExactSizeIterator<Item = Uuid> {
+        self.remote_deletions.iter().copied()
+    }
+
+    pub(crate) fn has_remote_deletion(&self, id: Uuid) -> bool {
+        self.remote_deletions.contains(&id)
+    }
+
+    pub(crate) fn set_remote_deletion(&mut self, id: Uuid, is_pending: bool) {
+        if is_pending {
+            self.remote_deletions.insert_mut(id);
+        } else {
+            self.remote_deletions.remove_mut(&id);
+        }
+    }
+
+    pub(crate) fn tiered_topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
+        self.topics()
+            .filter(|topic| topic.config.remote_storage_enable)
+    }
+
+    /// Checks that this broker has a bucket if any topic is tiered.
+    ///
+    /// # Errors
+    /// `InvalidConfig`, naming one such topic.
+    pub fn check_remote_storage(&self) -> Result<(), MetadataError> {
+        match self.tiered_topics().next() {
+            Some(topic) if !self.settings.has_remote_storage() => {
+                Err(MetadataError::InvalidConfig(format!(
+                    "topic {} has remote.storage.enable=true, but this broker has no bucket; start it with --remote-storage URL",
+                    topic.name
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Looks up a topic by name.

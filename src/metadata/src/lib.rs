@@ -71,8 +71,9 @@ pub use cluster::{
 };
 pub use controller::{
     AlteredCredentials, Controller, ControllerConfig, Decision, PRODUCER_ID_BLOCK,
-    PRODUCER_IDS_PER_GENERATION, QuotaAlteration, SecurityError, SecurityResult, SourceEpoch,
-    SourceTopic, Upsertion, broker_scope, unexpected_broker_id, unknown_resource,
+    PRODUCER_IDS_PER_GENERATION, QuotaAlteration, REMOTE_DELETIONS_MAX, SecurityError,
+    SecurityResult, SourceEpoch, SourceTopic, Upsertion, broker_scope, unexpected_broker_id,
+    unknown_resource,
 };
 pub use error::MetadataError;
 pub use image::{MetadataImage, Topic};

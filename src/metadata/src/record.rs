@@ -111,6 +111,14 @@ pub enum MetadataRecord {
         /// The level.
         level: i16,
     },
+    /// Begins or finishes the removal of a topic's objects from remote storage. The record that begins it directly
+    /// precedes the topic's `DeleteTopic`.
+    SetRemoteDeletion {
+        /// The topic's ID.
+        id: Uuid,
+        /// Whether the bucket may still have objects of the topic.
+        is_pending: bool,
+    },
 }
 
 impl MetadataRecord {
@@ -204,6 +212,10 @@ impl MetadataRecord {
                 out.str(name);
                 out.i16(*level);
             }
+            Self::SetRemoteDeletion { id, is_pending } => {
+                out.u8(if *is_pending { 15 } else { 16 });
+                out.uuid(*id);
+            }
         }
         out.into_vec().into()
     }
@@ -269,6 +281,10 @@ impl MetadataRecord {
                 name: from.str()?.to_owned(),
                 level: from.i16()?,
             },
+            kind @ (15 | 16) => Self::SetRemoteDeletion {
+                id: from.uuid()?,
+                is_pending: kind == 15,
+            },
             other => {
                 return Err(MetadataError::StoredMetadata(format!(
                     "unknown metadata record type {other}"
@@ -313,6 +329,14 @@ mod tests {
                 overrides: map.clone(),
             },
             MetadataRecord::DeleteTopic { id },
+            MetadataRecord::SetRemoteDeletion {
+                id,
+                is_pending: true,
+            },
+            MetadataRecord::SetRemoteDeletion {
+                id,
+                is_pending: false,
+            },
             MetadataRecord::SetPartitions { id, partitions: 4 },
             MetadataRecord::SetTopicOverrides {
                 id,

@@ -118,6 +118,7 @@ controller_calls! {
     DescribeQuorum(DescribeQuorumRequest) -> QuorumDescription;
     AddVoter(AddVoterRequest) -> Result<(), MetadataError>;
     RemoveVoter(RemoveVoterRequest) -> Result<(), MetadataError>;
+    FinishRemoteDeletions(FinishRemoteDeletionsRequest) -> ();
 }
 
 impl ControllerResponse {
@@ -164,6 +165,7 @@ impl ControllerRequest {
                 sum_exceeds(items, limit)
             }
             Self::DeleteTopics(request) => request.topics.len() > limit,
+            Self::FinishRemoteDeletions(request) => request.topic_ids.len() > limit,
             Self::CreatePartitions(request) => request.topics.len() > limit,
             Self::AlterConfigs(request) => {
                 let changes = request.changes.iter();
@@ -230,6 +232,13 @@ pub struct CreateTopicsRequest {
 pub struct DeleteTopicsRequest {
     /// The topics, by name or ID.
     pub topics: Vec<TopicKey>,
+}
+
+/// A request to record that deleted topics have no objects left in remote storage.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct FinishRemoteDeletionsRequest {
+    /// The topics. Those without a [pending deletion](MetadataImage::remote_deletions) are ignored.
+    pub topic_ids: Vec<Uuid>,
 }
 
 /// A request to add partitions to topics.

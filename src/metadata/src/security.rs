@@ -46,6 +46,9 @@ pub struct Security {
 /// The most credential shapes (combinations of salt length and iteration count) that are tracked.
 const SHAPES_MAX: usize = 64;
 
+/// The most ACLs in one record of [`Security::changes_to`], which keeps WAL entries small.
+const RECORD_ACLS_MAX: usize = 256;
+
 /// The size in bytes of the secret from which decoy salts for unknown users are derived.
 pub(crate) const SECRET_BYTES: usize = 32;
 
@@ -195,6 +198,60 @@ impl Security {
         let bytes = entity_bytes(entity);
         let old = self.quotas.of(entity).map(|_| bytes);
         usage.replacing(old, (!new.is_empty()).then_some(bytes))
+    }
+
+    /// Returns the changes that turn this state into `target`.
+    pub(crate) fn changes_to(&self, target: &Self) -> Vec<SecurityRecord> {
+        let only_in = |one: &Acls, other: &Acls| {
+            one.iter()
+                .filter(|acl| !other.contains(acl))
+                .collect::<Vec<_>>()
+        };
+        let mut changes = target.changes();
+        changes.retain(|change| match change {
+            SecurityRecord::SetSecret(secret) => *secret != self.secret,
+            SecurityRecord::SetCredential(user, scram, new) => {
+                self.credentials.get(&(Arc::clone(user), *scram)) != new.as_ref()
+            }
+            SecurityRecord::SetToken(new) => {
+                self.tokens.get(&new.id).is_none_or(|old| **old != *new)
+            }
+            SecurityRecord::SetQuotas(entity, new) => self.quotas.of(entity) != Some(new),
+            _ => false,
+        });
+        let added = only_in(&target.acls, &self.acls);
+        changes.extend(
+            added
+                .chunks(RECORD_ACLS_MAX)
+                .map(|acls| SecurityRecord::AddAcls(acls.to_vec())),
+        );
+        let removed = only_in(&self.acls, &target.acls);
+        changes.extend(
+            removed
+                .chunks(RECORD_ACLS_MAX)
+                .map(|acls| SecurityRecord::RemoveAcls(acls.to_vec())),
+        );
+        let users = self
+            .credentials
+            .keys()
+            .filter(|key| !target.credentials.contains_key(*key));
+        changes
+            .extend(users.map(|(user, scram)| {
+                SecurityRecord::SetCredential(Arc::clone(user), *scram, None)
+            }));
+        let tokens = self
+            .tokens
+            .keys()
+            .filter(|id| !target.tokens.contains_key(*id));
+        changes.extend(tokens.cloned().map(SecurityRecord::RemoveToken));
+        let entities = self
+            .quotas
+            .iter()
+            .filter(|(entity, _)| target.quotas.of(entity).is_none());
+        changes.extend(
+            entities.map(|(entity, _)| SecurityRecord::SetQuotas(entity.clone(), Quotas::new())),
+        );
+        changes
     }
 
     /// Returns the changes that rebuild this state from scratch, for a snapshot.

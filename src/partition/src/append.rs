@@ -148,6 +148,15 @@ impl Partition {
                 is_duplicate: true,
             });
         }
+        self.write_marker(marker, now_ms)
+    }
+
+    /// Appends a marker without checking it or the ISR.
+    pub(crate) fn write_marker(
+        &self,
+        marker: &TxnMarker,
+        now_ms: i64,
+    ) -> Result<AppendedBatch, PartitionError> {
         let batch = marker.to_batch(now_ms);
         let header = BatchHeader::parse(&batch).expect("newly built batch is valid");
         let appended = self.append_to_log(batch, &header, Durability::Durable, now_ms)?;

@@ -50,7 +50,13 @@ pub enum PartitionError {
         /// The highest offset that may be requested.
         end: i64,
     },
-    /// The offset is not committed on this replica yet.
+    /// A follower's fetch offset is below the local log start offset (KIP-405).
+    #[error("the offset has moved to tiered storage")]
+    OffsetMovedToTieredStorage {
+        /// The log start offset.
+        log_start: i64,
+    },
+    /// The offset is not committed on this replica yet, or its segment was deleted locally during the read.
     #[error("the high watermark has not caught up yet")]
     OffsetNotAvailable,
     /// The batch or marker does not fit its producer's state.
@@ -137,6 +143,7 @@ impl From<StorageError> for PartitionError {
             StorageError::Io { .. }
             | StorageError::Locked { .. }
             | StorageError::Foreign { .. }
+            | StorageError::MasterKey { .. }
             | StorageError::UnknownFeature { .. }
             | StorageError::Corrupt(_)
             | StorageError::MetadataUnreadable(_)
@@ -158,6 +165,7 @@ impl From<ReadError> for PartitionError {
                 log_start,
                 end,
             },
+            ReadError::NotLocal => Self::OffsetNotAvailable,
             ReadError::Dropped => Self::NotFound,
             ReadError::Truncated => Self::WrongRole,
             ReadError::Corrupt(_) | ReadError::Io { .. } => Self::Storage(error.to_string()),

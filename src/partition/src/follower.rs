@@ -100,7 +100,11 @@ impl Partition {
         let offset = local_end.min(end);
         // The records being truncated may have superseded older records, which compaction (here or on the leader) may
         // then have removed. The whole log must therefore be fetched again.
-        if offset < log.cleaned_end() || (offset < log_end && leader_compacts) {
+        // So must a log that diverges among its remote records: the leader drops the whole remote segment, which can
+        // start below the local log start offset.
+        let remote_end = log.remote().map_or(0, |summary| summary.end_offset);
+        let is_remote = log.has_remote_only_records() && offset < remote_end;
+        if is_remote || offset < log.cleaned_end() || (offset < log_end && leader_compacts) {
             Truncation::RestartAt(offset.min(self.log_start()))
         } else if local_epoch < epoch {
             Truncation::StepTo(offset)
@@ -170,7 +174,7 @@ impl Partition {
         })
     }
 
-    fn check_follower(&self) -> Result<(), PartitionError> {
+    pub(crate) fn check_follower(&self) -> Result<(), PartitionError> {
         self.check_available()?;
         match self.is_leader() || (self.is_follower() && self.followed_leader().is_none()) {
             true => Err(PartitionError::WrongRole),

@@ -81,6 +81,11 @@ impl Partition {
         if state.leader != replica.context.broker_id() || self.check_available().is_err() {
             return false;
         }
+        if self.may_have_lost_log(&replica) {
+            tracing::info!(partition = %self.name(), "elected with an empty log; checking remote storage before leading");
+            replica.context.empty_leaders.push(self.tp());
+            return false;
+        }
         // The start of the epoch need not be durable before serving, because no process leads twice in one epoch.
         if let Err(error) = self.log().begin_epoch(state.leader_epoch) {
             tracing::error!(partition = %self.name(), %error, "failed to begin leader epoch");
@@ -88,6 +93,9 @@ impl Partition {
         }
         let (min_isr, now) = (self.min_isr(state), replica.context.clock());
         replica.isr = Some(Isr::new(state, min_isr, self.log_end(), now));
+        drop(replica);
+        // The tiering task retries after a failure.
+        drop(self.abort_lost_transactions());
         true
     }
 

@@ -11,6 +11,7 @@
 //! | read | [`Partition::validate_fetch`], then [`Partition::try_read`] or [`Partition::read`] |
 //! | look up or delete by offset | [`Partition::list_offset`], [`Partition::epoch_end`], [`Partition::delete_records`] |
 //! | lead or follow in a cluster | [`Partition::apply_state`], [`Partition::record_follower_fetch`], [`Partition::isr_proposal`] |
+//! | upload and delete segments of a tiered topic | [`LeaderTiering`], [`FollowerTiering`] |
 //! | copy another log | [`Partition::append_as_follower`], [`Partition::truncate`] |
 //!
 //! ```
@@ -49,6 +50,9 @@ mod partition;
 mod producer_state;
 mod read;
 mod recent_max;
+mod remote;
+mod remote_read;
+mod remote_snapshot;
 mod replica_context;
 mod replica_fetch;
 mod replication;
@@ -69,6 +73,8 @@ pub use offsets::{EpochEnd, OffsetFound, OffsetSpec};
 pub use partition::{HighWatermark, LastStableOffset, Partition, PartitionStats};
 pub use producer_state::{ActiveProducer, TxnVerification, VerificationGuard};
 pub use read::{FetchPosition, FetchStart, Isolation, PartitionOffsets, ReadRange, Records};
+pub use remote::{FollowerTiering, LeaderTiering, RemoteStats, TieringError};
+pub use remote_snapshot::RemoteSnapshot;
 pub use replica_context::{PartitionQueue, ReplicaContext};
 pub use replication::{FollowedLeader, FollowerFetch, FollowerStatus};
 pub use role::Role;

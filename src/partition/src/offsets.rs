@@ -18,9 +18,10 @@ pub enum OffsetSpec {
     MaxTimestamp,
     /// The first record whose timestamp is at least this one, in Unix ms.
     Timestamp(i64),
-    /// The last offset in tiered storage (KIP-1005), or the first that awaits upload (KIP-1023). There is no tiered
-    /// storage, so nothing is found.
-    Tiered,
+    /// The first offset on the local disk (KIP-405).
+    EarliestLocal,
+    /// The last offset in the bucket (KIP-1005).
+    LatestTiered,
 }
 
 /// The result of [`Partition::list_offset`].
@@ -57,7 +58,8 @@ pub struct EpochEnd {
 }
 
 impl Partition {
-    /// Looks up an offset among the records that are visible at `isolation`. Finding none is not an error.
+    /// Looks up an offset among the records that are visible at `isolation`. Finding none is not an error. Timestamps
+    /// are searched in the local log only; see [`Self::needs_remote_lookup`].
     ///
     /// # Errors
     /// Fails if the partition is unavailable or not led here, `current_leader_epoch` differs from its epoch, or a read
@@ -68,7 +70,7 @@ impl Partition {
         isolation: Isolation,
         current_leader_epoch: i32,
     ) -> Result<OffsetFound, PartitionError> {
-        self.check_available()?;
+        self.check_readable()?;
         self.check_epoch(current_leader_epoch)?;
         self.check_serves_as_leader()?;
         let may_be_stale = self.replica().is_some()
@@ -78,7 +80,7 @@ impl Partition {
         let depends_on_end = match spec {
             OffsetSpec::Latest => true,
             OffsetSpec::MaxTimestamp | OffsetSpec::Timestamp(_) => found.offset < 0,
-            OffsetSpec::Earliest | OffsetSpec::Tiered => false,
+            OffsetSpec::Earliest | OffsetSpec::EarliestLocal | OffsetSpec::LatestTiered => false,
         };
         match may_be_stale && depends_on_end {
             true => Err(PartitionError::OffsetNotAvailable),
@@ -95,7 +97,7 @@ impl Partition {
         spec: OffsetSpec,
         current_leader_epoch: i32,
     ) -> Result<OffsetFound, PartitionError> {
-        self.check_available()?;
+        self.check_readable()?;
         self.check_epoch(current_leader_epoch)?;
         let end = match spec {
             OffsetSpec::Latest => self.log_end(),
@@ -116,16 +118,8 @@ impl Partition {
                 offset: visible_end,
                 leader_epoch: log.leader_epoch(),
             },
-            OffsetSpec::Earliest => {
-                let offset = self.log_start();
-                // Kafka returns the epoch of the first record, or the current epoch for an empty log.
-                let leader_epoch = log.epoch_at(offset).unwrap_or_else(|| log.leader_epoch());
-                OffsetFound {
-                    timestamp: -1,
-                    offset,
-                    leader_epoch,
-                }
-            }
+            OffsetSpec::Earliest => self.found_at(self.log_start()),
+            OffsetSpec::EarliestLocal => self.found_at(log.local_log_start()),
             OffsetSpec::MaxTimestamp => {
                 // Like Kafka, return nothing if the record with the largest timestamp is not visible yet.
                 let hit = log.max_timestamp(self.high_watermark().0).await?;
@@ -135,8 +129,28 @@ impl Partition {
                 .offset_for_timestamp(timestamp, visible_end)
                 .await?
                 .into(),
-            OffsetSpec::Tiered => None.into(),
+            OffsetSpec::LatestTiered => match log.remote() {
+                Some(remote) if remote.segments > 0 => OffsetFound {
+                    timestamp: -1,
+                    offset: remote.end_offset - 1,
+                    leader_epoch: log.epoch_at(remote.end_offset - 1).unwrap_or(-1),
+                },
+                _ => None.into(),
+            },
         })
+    }
+
+    /// Returns `offset` with the epoch of its record, or like Kafka with the current epoch if the log is empty.
+    fn found_at(&self, offset: i64) -> OffsetFound {
+        let leader_epoch = self
+            .log()
+            .epoch_at(offset)
+            .unwrap_or_else(|| self.leader_epoch());
+        OffsetFound {
+            timestamp: -1,
+            offset,
+            leader_epoch,
+        }
     }
 
     /// Returns the end of `leader_epoch`. On a standalone broker, the current epoch ends at the high watermark.
@@ -148,7 +162,7 @@ impl Partition {
         leader_epoch: i32,
         current_leader_epoch: i32,
     ) -> Result<EpochEnd, PartitionError> {
-        self.check_available()?;
+        self.check_readable()?;
         self.check_epoch(current_leader_epoch)?;
         self.check_serves_as_leader()?;
         // A new leader's high watermark may be below a consumer's position, which would look like a truncation.

@@ -13,10 +13,11 @@ use tailwater_storage::{Log, LogConfig, LogObserver, RecoveredProducers, TopicPa
 
 use crate::acks::DurabilityLevel;
 use crate::producer_state::ProducerStates;
+use crate::remote_read::RemoteLogSlot;
 use crate::role::{Replica, Role, RoleState};
 use crate::tail_snapshot::TailPublisher;
 use crate::watchers::Watchers;
-use crate::{PartitionError, ReplicationStats, TailSnapshotCell};
+use crate::{PartitionError, RemoteStats, ReplicationStats, TailSnapshotCell};
 
 /// The most batches above the high watermark whose sizes are tracked separately. Further ones are merged into the last.
 const UNCOMMITTED_BATCHES_MAX: usize = 1 << 14;
@@ -45,6 +46,8 @@ pub struct PartitionStats {
     pub read: u64,
     /// The role, ISR and follower lag; `None` on a standalone broker.
     pub replication: Option<ReplicationStats>,
+    /// The remote size and upload lag; `None` unless the partition is tiered.
+    pub remote: Option<RemoteStats>,
 }
 
 /// Whether the partition accepts appends and reads.
@@ -84,8 +87,13 @@ pub struct Partition {
     /// The end offset of the last transactional batch or marker. A follower acknowledges those only once they are
     /// durable, even with `write.caching`.
     pub(crate) transactional_end: Cell<i64>,
+    /// See [`RemoteStats::is_conflicted`].
+    pub(crate) is_remote_conflicted: Cell<bool>,
     watchers: RefCell<Watchers>,
     tail: TailPublisher,
+    pub(crate) remote_log: RemoteLogSlot,
+    /// See [`Self::set_readable`].
+    pub(crate) is_readable: Cell<bool>,
     appended_bytes: Cell<u64>,
     read_bytes: Cell<u64>,
 }
@@ -126,6 +134,7 @@ impl Partition {
         };
         let partition = Rc::new(Self {
             tp: log.topic_partition(),
+            is_readable: Cell::new(!topic.is_bucket_view() || log.remote().is_some()),
             write_caching: Cell::new(is_write_cached(&topic)),
             topic: RefCell::new(topic),
             lifecycle: Cell::new(Lifecycle::Open),
@@ -138,8 +147,10 @@ impl Partition {
             producers: RefCell::new(producers),
             guards_valid_from_ns: Cell::new(0),
             transactional_end: Cell::new(0),
+            is_remote_conflicted: Cell::new(false),
             watchers: RefCell::default(),
             tail: TailPublisher::default(),
+            remote_log: RefCell::default(),
             appended_bytes: Cell::new(0),
             read_bytes: Cell::new(0),
             log,
@@ -233,7 +244,7 @@ impl Partition {
                     "truncated below the high watermark; committed records were lost"
                 );
             }
-            high_watermark = before.min(end).max(self.log_start());
+            high_watermark = before.min(end).max(self.local_log_start());
             replica.leader_high_watermark = 0;
         }
         let stable_end = producers.stable_end(high_watermark).max(self.log_start());
@@ -248,14 +259,19 @@ impl Partition {
     pub(crate) fn end_truncation(&self) {
         if self.is_truncating() {
             self.lifecycle.set(Lifecycle::Open);
-            if self.begin_leading()
-                && let Some(replica) = self.replica()
-            {
-                replica.context.deferred_leaders.push(self.tp);
-            }
-            self.advance();
-            self.watchers.borrow().wake_all();
+            self.resume_serving();
         }
+    }
+
+    /// Begins a deferred leadership, if there is one, and makes fetches look at the partition again.
+    pub(crate) fn resume_serving(&self) {
+        if self.begin_leading()
+            && let Some(replica) = self.replica()
+        {
+            replica.context.deferred_leaders.push(self.tp);
+        }
+        self.advance();
+        self.watchers.borrow().wake_all();
     }
 
     /// Adopts the source's leader epoch from the metadata, so that clients of a shadow topic see it.
@@ -359,6 +375,7 @@ impl Partition {
             appended: self.appended_bytes.get(),
             read: self.read_bytes.get() + self.tail.read_bytes(),
             replication: self.replication_stats(),
+            remote: self.remote_stats(),
         }
     }
 
@@ -563,6 +580,10 @@ impl Partition {
             bytes += size as u64;
         }
         bytes
+    }
+
+    pub(crate) fn wake_consumers(&self) {
+        self.watchers.borrow().wake_consumers();
     }
 
     /// Makes all fetches and commit waits look at the partition again, after its role or availability has changed.

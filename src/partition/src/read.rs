@@ -41,11 +41,19 @@ pub enum FetchStart {
 /// A non-empty range of offsets that a fetch may read. Only the validation of a fetch creates one.
 #[derive(Debug)]
 pub struct ReadRange {
-    from: i64,
-    upto: i64,
-    isolation: Isolation,
+    pub(crate) from: i64,
+    pub(crate) upto: i64,
+    pub(crate) isolation: Isolation,
     /// The log's truncation count when the range was validated, to detect a later truncation.
     timeline: Timeline,
+}
+
+impl ReadRange {
+    /// Returns the first offset to read.
+    #[inline]
+    pub fn start(&self) -> i64 {
+        self.from
+    }
 }
 
 /// The result of reading a [`ReadRange`].
@@ -90,7 +98,7 @@ impl Partition {
         position: FetchPosition,
         isolation: Isolation,
     ) -> Result<FetchStart, PartitionError> {
-        self.check_available()?;
+        self.check_readable()?;
         self.check_epoch(position.current_leader_epoch)?;
         if self.is_isolated() {
             return Err(PartitionError::WrongRole);
@@ -114,7 +122,8 @@ impl Partition {
         if !(log_start..=end).contains(&offset) {
             return Err(out_of_range());
         }
-        Ok(self.fetch_start(offset, self.visible_end(isolation), isolation))
+        let from = self.skip_remote_gaps(offset);
+        Ok(self.fetch_start(from, self.visible_end(isolation), isolation))
     }
 
     /// Returns what a validated fetch from offset `from` finds below `upto`.
@@ -195,7 +204,7 @@ impl Partition {
     }
 
     #[inline]
-    fn finish_read(
+    pub(crate) fn finish_read(
         &self,
         range: &ReadRange,
         result: Result<(Read, Vec<AbortedTransaction>), ReadError>,

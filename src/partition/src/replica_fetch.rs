@@ -16,7 +16,7 @@ impl Partition {
     ///
     /// # Errors
     /// Fails if the partition is unavailable or not led here, if the fetch does not name the current leader epoch, if
-    /// its offset is outside the log, or if the acknowledgement is rejected.
+    /// its offset is outside the local log, or if the acknowledgement is rejected.
     pub fn validate_replica_fetch(
         &self,
         follower_id: i32,
@@ -35,6 +35,10 @@ impl Partition {
         let is_trusted = position.last_fetched_epoch < 0
             && self.trusts_empty_log(follower_id, position.offset, acknowledgement);
         let divergence = self.follower_divergence(position, is_trusted)?;
+        if divergence.is_none() && position.offset < self.local_log_start() {
+            let log_start = self.log_start();
+            return Err(PartitionError::OffsetMovedToTieredStorage { log_start });
+        }
         let is_prefix = divergence.is_none() || mutant::is(Mutant::DivergingFetchAcknowledged);
         if let Some(acknowledgement) = acknowledgement.filter(|_| is_prefix) {
             self.record_follower_fetch(acknowledgement)?;

@@ -65,6 +65,9 @@ pub(crate) struct Replica {
     pub(crate) leader_high_watermark: i64,
     /// The fetch or ISR removal that last advanced the high watermark, or `None` if the local log did.
     pub(crate) last_ack: Option<FollowerAck>,
+    /// The last leader epoch in which this replica, elected with an empty log, has looked for remote records. There
+    /// can be none in epoch 0.
+    pub(crate) bucket_checked_epoch: i32,
     /// The time of the scheduled ISR check.
     check_at: Option<Duration>,
     /// The tasks that wait for the high watermark, by awaited offset and waiter ID. Each entry belongs to a live
@@ -84,6 +87,7 @@ impl Replica {
             isr: None,
             leader_high_watermark: 0,
             last_ack: None,
+            bucket_checked_epoch: 0,
             check_at: None,
             waiters: BTreeMap::new(),
             last_waiter_id: 0,

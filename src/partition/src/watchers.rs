@@ -110,6 +110,13 @@ impl Watchers {
         }
     }
 
+    /// Wakes the consumers' watchers regardless of how many bytes they wait for.
+    pub(crate) fn wake_consumers(&self) {
+        for watcher in &self.watchers {
+            watcher.marker.mark_urgent();
+        }
+    }
+
     /// Wakes the watchers regardless of how many bytes they wait for.
     pub(crate) fn wake_all(&self) {
         let followers = self.followers.iter().flat_map(|of| &of.watchers);

@@ -67,7 +67,7 @@ pub use observability::metrics_collector::{
 };
 pub use observability::request_errors::{ErrorCounts, error_name};
 pub use observability::request_stages::Stages;
-pub use observability::series_limits::{SeriesLimits, TopicSeries};
+pub use observability::series_limits::{RemoteTotals, SeriesLimits, TopicSeries};
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
 pub use observability::shard_report::DiskSpace;
 pub use tailwater_broker::metrics::{LogMetrics, Traffic};

@@ -81,6 +81,7 @@ impl Status {
     pub fn of(image: &MetadataImage, shadow: Option<&Shadow>) -> Self {
         let copies = image
             .topics()
+            .filter(|topic| !topic.is_bucket_view())
             .filter_map(|topic| Some((topic, topic.origin.as_deref()?)));
         let topics = copies
             .map(|(topic, origin)| TopicStatus::of(topic, origin, shadow))

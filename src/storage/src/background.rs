@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use tailwater_shards::{dir, timeout, wall_clock_ms, yield_now};
 
+use crate::encryption::remove_topic_directory;
 use crate::log::Log;
 use crate::segment::writer::shrink_before_delete;
 use crate::storage::{StorageShard, free_bytes};
@@ -124,7 +125,7 @@ pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
                 .and_then(|name| name.to_str())
                 .is_some_and(|name| uuid::Uuid::try_parse(name).is_ok());
             if is_topic {
-                drop(dir::remove_dir(parent).await);
+                remove_topic_directory(parent).await;
             }
         }
     }

@@ -4,6 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
+use tailwater_encryption::MasterKeys;
 use tailwater_shards::BLOCK_BYTES;
 
 /// Block size, 4 KiB: the alignment of all direct I/O and the minimum size of a WAL batch.
@@ -72,6 +73,12 @@ pub struct StorageConfig {
     pub end_marker_interval_ms: u64,
     /// Maximum time to wait for another process's file locks before failing.
     pub lock_wait_ms: u64,
+    /// If set, recovery creates a new directory with this identity, replacing an interrupted restore. No broker starts
+    /// on it before [`Storage::finish_restore`](crate::Storage::finish_restore).
+    pub restore: Option<crate::RestoreIdentity>,
+    /// The master keys of an encrypted data directory. Whether a directory is encrypted is fixed when it is created. With a
+    /// previous key, startup rewraps the directory's keys with the current one.
+    pub encryption: Option<MasterKeys>,
 }
 
 impl StorageConfig {
@@ -100,6 +107,8 @@ impl StorageConfig {
             idle_noop_ms: 20,
             end_marker_interval_ms: 1_000,
             lock_wait_ms: 5_000,
+            restore: None,
+            encryption: None,
         }
     }
 

@@ -1,5 +1,5 @@
 //! The data directory's root file, comparable to Kafka's `meta.properties`. It holds the cluster ID, node ID,
-//! generation, mode and WAL directory ID.
+//! generation, mode, WAL directory ID and wrapped encryption key.
 //!
 //! The file is replaced atomically: written under a temporary name, fsynced and renamed, and then the directory is
 //! fsynced.
@@ -22,6 +22,8 @@ const KAFKA_META_NAME: &str = "meta.properties";
 const NEW_NAME: &str = "root.new";
 pub(crate) const LOCK_NAME: &str = "lock";
 const WAL_DIR_NAME: &str = "wal-dir";
+/// The files that are read before the keys are known. They hold no user data.
+pub(crate) const UNENCRYPTED_NAMES: [&str; 3] = [NAME, LOCK_NAME, WAL_DIR_NAME];
 /// Name of the default staging buffer directory within the data directory.
 pub const STAGING_DIR_NAME: &str = "staging";
 
@@ -34,6 +36,7 @@ pub const CLUSTER_DIR_NAME: &str = "cluster";
 /// Bits of the root file's flags.
 const HAS_WAL: u16 = 1;
 const LOSS_MARK: u16 = 2;
+const RESTORED: u16 = 4;
 
 /// The kind of broker that a data directory belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,9 +70,13 @@ pub(crate) struct DataDirMeta {
     /// Whether a WAL file has ever been created. From then on there is always at least one, so an empty WAL directory
     /// means data loss.
     pub(crate) has_wal: bool,
+    /// Whether a restore created the directory. Startup then checks that the restore has finished.
+    pub(crate) is_restored: bool,
     /// Location of the staging buffers (crash-surviving copies of unwritten WAL batches) of this broker run, if any. The
     /// next startup replays the rings from this location, even if it is configured with a different one.
     pub(crate) staging: Option<StagingLocation>,
+    /// The directory key, wrapped by the master key. `None` if the directory is not encrypted.
+    pub(crate) wrapped_key: Option<Vec<u8>>,
 }
 
 pub(crate) fn path(data_dir: &Path) -> PathBuf {
@@ -77,6 +84,16 @@ pub(crate) fn path(data_dir: &Path) -> PathBuf {
 }
 
 impl DataDirMeta {
+    /// Reads the root file of a directory that must have one.
+    pub(crate) async fn require(data_dir: &Path) -> Result<Self, StorageError> {
+        Self::load(data_dir)
+            .await?
+            .ok_or_else(|| StorageError::Foreign {
+                path: path(data_dir),
+                what: "not a Tailwater data directory: it has no root file".to_owned(),
+            })
+    }
+
     /// Reads the root file. Returns `None` if it does not exist.
     pub(crate) async fn load(data_dir: &Path) -> Result<Option<Self>, StorageError> {
         let path = path(data_dir);
@@ -88,6 +105,8 @@ impl DataDirMeta {
         let header = FileHeader::require(FileKind::DataDirMeta, &path, &block)?;
         let mut r = Reader::new(&header.body);
         let fields = (|| Ok::<_, DecodeError>((r.i32()?, r.u16()?, r.uuid()?, r.u16()?)))();
+        let is_encrypted = matches!(header.kind, FileKind::EncryptedDirMeta { .. });
+        let wrapped_key = is_encrypted.then(|| r.bytes().unwrap_or_default().to_vec());
         let staging = StagingLocation::decode(data_dir, &mut r);
         let Ok((node_id, shards, wal_dir_id, flags)) = fields else {
             return Err(StorageError::corrupt(path, 0, "the root file is too short"));
@@ -98,7 +117,10 @@ impl DataDirMeta {
             ..
         } = header;
         let mode = match header.kind {
-            FileKind::ClusterDirMeta => Mode::ClusterNode {
+            FileKind::ClusterDirMeta
+            | FileKind::EncryptedDirMeta {
+                is_cluster_node: true,
+            } => Mode::ClusterNode {
                 has_loss_mark: flags & LOSS_MARK != 0,
             },
             _ => Mode::Standalone,
@@ -111,7 +133,9 @@ impl DataDirMeta {
             shards,
             wal_dir_id,
             has_wal: flags & HAS_WAL != 0,
+            is_restored: flags & RESTORED != 0,
             staging,
+            wrapped_key,
         }))
     }
 
@@ -121,13 +145,21 @@ impl DataDirMeta {
         body.u16(self.shards);
         body.uuid(self.wal_dir_id);
         body.u16(
-            u16::from(self.has_wal) * HAS_WAL + u16::from(self.mode.has_loss_mark()) * LOSS_MARK,
+            u16::from(self.has_wal) * HAS_WAL
+                + u16::from(self.mode.has_loss_mark()) * LOSS_MARK
+                + u16::from(self.is_restored) * RESTORED,
         );
+        if let Some(wrapped_key) = &self.wrapped_key {
+            body.bytes(wrapped_key);
+        }
         if let Some(staging) = &self.staging {
             staging.encode(data_dir, &mut body);
         }
         FileHeader {
             kind: match self.mode {
+                mode if self.wrapped_key.is_some() => FileKind::EncryptedDirMeta {
+                    is_cluster_node: mode.is_cluster_node(),
+                },
                 Mode::Standalone => FileKind::DataDirMeta,
                 Mode::ClusterNode { .. } => FileKind::ClusterDirMeta,
             },
@@ -268,6 +300,8 @@ mod tests {
             shards: 4,
             wal_dir_id: Uuid::from_u128(5),
             has_wal: true,
+            is_restored: false,
+            wrapped_key: None,
             staging: Some(StagingLocation {
                 dir: "/data/staging".into(),
                 id: Uuid::from_u128(6),

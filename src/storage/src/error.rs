@@ -42,6 +42,14 @@ pub enum StorageError {
         /// Description of the mismatch.
         what: String,
     },
+    /// The master key is wrong or missing, or was given for a directory that is not encrypted.
+    #[error("{}: {what}", path.display())]
+    MasterKey {
+        /// The data directory or a key file.
+        path: PathBuf,
+        /// Description of the mismatch, and the remedy.
+        what: String,
+    },
     /// A file requires a format feature that this version does not support.
     #[error("{} requires unsupported feature bit {bit} (file format {version}); use a newer version of Tailwater", path.display())]
     UnknownFeature {
@@ -155,6 +163,13 @@ impl StorageError {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 
+    pub(crate) fn master_key(path: impl Into<PathBuf>, what: impl ToString) -> Self {
+        Self::MasterKey {
+            path: path.into(),
+            what: what.to_string(),
+        }
+    }
+
     pub(crate) fn corrupt(
         file: impl Into<PathBuf>,
         position: u64,
@@ -181,6 +196,9 @@ pub enum ReadError {
         /// The highest valid offset.
         end: i64,
     },
+    /// The offset is in the log, but below the local log start offset.
+    #[error("the records exist only in remote storage")]
+    NotLocal,
     /// Corruption was found, and the log is now offline.
     #[error(transparent)]
     Corrupt(#[from] Corrupt),

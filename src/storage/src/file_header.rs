@@ -19,6 +19,8 @@ use crate::read_retry::ReadRetry;
 const VERSION: u16 = 1;
 /// Checkpoint feature bit: the checkpoint may reference compacted segments.
 const CLEANED_SEGMENTS: u32 = 1;
+/// Checkpoint feature bit: logs may have remote records. Set only once a log is tiered.
+const TIERED_LOGS: u32 = 2;
 /// Root file feature bit: the file may reference staging buffers, which hold WAL batches not yet written to disk. A
 /// broker version that ignored them would lose those batches.
 const STAGING_RINGS: u32 = 1;
@@ -28,6 +30,9 @@ const CLUSTER_NODE: u32 = 2;
 /// Root file feature bit: the WALs may have external entries. A broker version that ignored this would take the first
 /// one for a torn write, and lose it and everything after it.
 const EXTERNAL_ENTRIES: u32 = 4;
+/// Root file feature bit: the other files are encrypted. A broker version that ignored this would take them for torn
+/// writes.
+const ENCRYPTED: u32 = 8;
 const CRC_AT: usize = BLOCK_BYTES - 4;
 
 /// File kinds, identified by their magic.
@@ -36,10 +41,16 @@ pub(crate) enum FileKind {
     DataDirMeta,
     /// The root file of a cluster node. Decoding a [`Self::DataDirMeta`] accepts it too.
     ClusterDirMeta,
+    /// The root file of an encrypted directory. Decoding a [`Self::DataDirMeta`] accepts it too.
+    EncryptedDirMeta {
+        is_cluster_node: bool,
+    },
     WalDir,
     Wal,
     EndMarkerFile,
     Checkpoint,
+    /// A checkpoint file that may list tiered logs. Decoding a [`Self::Checkpoint`] accepts it too.
+    TieredCheckpoint,
     Index,
     Snapshot,
     Aborted,
@@ -48,11 +59,13 @@ pub(crate) enum FileKind {
 impl FileKind {
     fn magic(self) -> &'static [u8; 8] {
         match self {
-            FileKind::DataDirMeta | FileKind::ClusterDirMeta => b"TWroot\r\n",
+            FileKind::DataDirMeta
+            | FileKind::ClusterDirMeta
+            | FileKind::EncryptedDirMeta { .. } => b"TWroot\r\n",
             FileKind::WalDir => b"TWwald\r\n",
             FileKind::Wal => b"TWwal.\r\n",
             FileKind::EndMarkerFile => b"TWends\r\n",
-            FileKind::Checkpoint => b"TWckpt\r\n",
+            FileKind::Checkpoint | FileKind::TieredCheckpoint => b"TWckpt\r\n",
             FileKind::Index => b"TWindx\r\n",
             FileKind::Snapshot => b"TWsnap\r\n",
             FileKind::Aborted => b"TWabor\r\n",
@@ -63,8 +76,13 @@ impl FileKind {
     fn incompatible(self) -> u32 {
         match self {
             FileKind::Checkpoint => CLEANED_SEGMENTS,
+            FileKind::TieredCheckpoint => CLEANED_SEGMENTS | TIERED_LOGS,
             FileKind::DataDirMeta => STAGING_RINGS | EXTERNAL_ENTRIES,
             FileKind::ClusterDirMeta => STAGING_RINGS | EXTERNAL_ENTRIES | CLUSTER_NODE,
+            FileKind::EncryptedDirMeta { is_cluster_node } => match is_cluster_node {
+                true => FileKind::ClusterDirMeta.incompatible() | ENCRYPTED,
+                false => FileKind::DataDirMeta.incompatible() | ENCRYPTED,
+            },
             FileKind::WalDir
             | FileKind::Wal
             | FileKind::EndMarkerFile
@@ -140,7 +158,11 @@ impl FileHeader {
         let _compatible = r.u32().map_err(short)?;
         let incompatible = r.u32().map_err(short)?;
         let kind = match kind {
+            FileKind::DataDirMeta if incompatible & ENCRYPTED != 0 => FileKind::EncryptedDirMeta {
+                is_cluster_node: incompatible & CLUSTER_NODE != 0,
+            },
             FileKind::DataDirMeta if incompatible & CLUSTER_NODE != 0 => FileKind::ClusterDirMeta,
+            FileKind::Checkpoint if incompatible & TIERED_LOGS != 0 => FileKind::TieredCheckpoint,
             kind => kind,
         };
         let unknown = incompatible & !kind.incompatible();

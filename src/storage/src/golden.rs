@@ -142,6 +142,7 @@ fn full_log_checkpoint() -> LogCheckpoint {
         tp: TopicPartition::new(Uuid::from_u128(14), 15),
         dropped: false,
         log_start: 16,
+        remote: None,
         tail_offset: 40,
         end: 50,
         high_watermark: 0,

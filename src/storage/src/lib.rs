@@ -32,6 +32,7 @@ mod config;
 mod deque;
 mod dir_meta;
 mod disk_budget;
+mod encryption;
 mod error;
 mod file_header;
 #[cfg(feature = "fuzzing")]
@@ -47,6 +48,7 @@ mod read_retry;
 mod recovery;
 mod replica;
 mod replica_drop;
+mod restore;
 mod segment;
 mod segment_flush;
 mod snapshot;
@@ -56,11 +58,12 @@ mod wal;
 
 pub use config::{Compaction, LogConfig, StorageConfig};
 pub use dir_meta::{CLUSTER_DIR_NAME, SECURE_DIR_NAME, STAGING_DIR_NAME};
+pub use encryption::{check_keys, rotate_keys};
 pub use error::{Corrupt, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
-    AbortedTransaction, Appended, BatchSummary, Durability, Log, LogObserver, Prefetch, Read,
-    RecoveredProducers, ScanStep, TimestampHit,
+    AbortedTransaction, Appended, BatchSummary, Durability, LocalRetention, Log, LogObserver,
+    Prefetch, Read, RecoveredProducers, RemoteSummary, ScanStep, TimestampHit, UploadBacklog,
 };
 pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};
 pub use recovery::{
@@ -68,7 +71,9 @@ pub use recovery::{
     recover_cluster_node,
 };
 pub use replica::is_standalone_directory;
+pub use restore::{RestoreIdentity, check_restore_target};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{Storage, WalPressure};
-pub use verify::{VerifyReport, verify, verify_known, verify_with_progress};
+pub use tailwater_encryption::{MasterKey, MasterKeys};
+pub use verify::{VerifyReport, verify, verify_directory, verify_known, verify_with_progress};
 pub use wal::{AppendGroup, WalBatchTimes, WalWait};

@@ -20,6 +20,7 @@ use tailwater_shards::{dir, fatal, spawn};
 
 use crate::background::remove_directories;
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
+use crate::encryption::remove_topic_directory;
 use crate::error::StorageError;
 use crate::ids::{Timeline, TopicPartition};
 use crate::storage::StorageShard;
@@ -138,8 +139,8 @@ pub(crate) async fn move_away(
     }
     for topic in &topics {
         match dir::sync(topic).await {
-            // Fails unless this was the topic's last partition.
-            Ok(()) => drop(dir::remove_dir(topic).await),
+            // Does nothing unless this was the topic's last partition.
+            Ok(()) => remove_topic_directory(topic).await,
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(StorageError::unsynced(topic)(error)),
         }

@@ -18,6 +18,7 @@ use crate::checkpoint::writer::CheckpointWriter;
 use crate::compaction::Cleaner;
 use crate::config::{LogConfig, StorageConfig};
 use crate::disk_budget::DiskBudget;
+use crate::encryption::Keyring;
 use crate::error::StorageError;
 use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::log::{Log, ReadAhead, RecoveredLog};
@@ -88,7 +89,7 @@ impl StorageShard {
         for (tp, log) in logs {
             let log = Log::new(tp, Rc::downgrade(self), Rc::clone(&config), log, old);
             log.mark_changed();
-            if log.log_start() > 0 {
+            if log.local_log_start() > 0 {
                 self.trim_wanted.borrow_mut().insert(tp);
             }
             self.logs.borrow_mut().insert(tp, log);
@@ -215,6 +216,7 @@ impl Storage {
             shard,
             ..
         } = recovered;
+        Keyring::install(recovered.keyring);
         let (stream, metadata_next) = (recovered.stream, recovered.metadata_next);
         let wal = Wal::start(
             config,

@@ -45,12 +45,25 @@ pub struct VerifyReport {
     pub problems: Vec<Corrupt>,
 }
 
-/// Verifies a data directory without modifying it. No broker may be running on it.
+/// Verifies a data directory without modifying it. No broker may be running on it, or on the calling shard, whose
+/// file keys this replaces.
 ///
 /// A torn WAL tail or a missing index is not reported. A partition whose topic directory is missing is assumed to be
 /// deleted; callers that can decode the metadata should use [`verify_known`].
 pub async fn verify(dir_path: &Path, wal_dir: Option<&Path>) -> VerifyReport {
-    verify_topics(dir_path, wal_dir, None, &|_, _| {}).await
+    verify_directory(&unencrypted(dir_path, wal_dir)).await
+}
+
+/// Verifies like [`verify`], with the directories and master keys of `config`.
+pub async fn verify_directory(config: &StorageConfig) -> VerifyReport {
+    verify_topics(config, None, &|_, _| {}).await
+}
+
+fn unencrypted(dir_path: &Path, wal_dir: Option<&Path>) -> StorageConfig {
+    StorageConfig {
+        wal_dir: wal_dir.map(Path::to_path_buf),
+        ..StorageConfig::new(dir_path)
+    }
 }
 
 /// Verifies like [`verify`], but calls `known_topics` once to get the existing topics. All files of their partitions
@@ -60,36 +73,27 @@ pub async fn verify_known(
     wal_dir: Option<&Path>,
     known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String>,
 ) -> VerifyReport {
-    verify_topics(dir_path, wal_dir, Some(Box::new(known_topics)), &|_, _| {}).await
+    verify_with_progress(&unencrypted(dir_path, wal_dir), known_topics, |_, _| {}).await
 }
 
 /// Verifies like [`verify_known`]. Before each segment, calls `on_progress` with the segment bytes that are done and
 /// their total.
 pub async fn verify_with_progress(
-    dir_path: &Path,
-    wal_dir: Option<&Path>,
+    config: &StorageConfig,
     known_topics: impl FnOnce(&MetadataReplay) -> Result<BTreeMap<Uuid, RecoveryTopicInfo>, String>,
     on_progress: impl Fn(u64, u64),
 ) -> VerifyReport {
-    verify_topics(
-        dir_path,
-        wal_dir,
-        Some(Box::new(known_topics)),
-        &on_progress,
-    )
-    .await
+    verify_topics(config, Some(Box::new(known_topics)), &on_progress).await
 }
 
 async fn verify_topics(
-    dir_path: &Path,
-    wal_dir: Option<&Path>,
+    config: &StorageConfig,
     known_topics: Option<KnownTopics<'_>>,
     on_progress: &dyn Fn(u64, u64),
 ) -> VerifyReport {
-    let mut config = StorageConfig::new(dir_path);
-    config.wal_dir = wal_dir.map(Path::to_path_buf);
+    let dir_path = config.data_dir.as_path();
     let mut report = VerifyReport::default();
-    let found = match Box::pin(inspect(&config, known_topics)).await {
+    let found = match Box::pin(inspect(config, known_topics)).await {
         Ok(found) => found,
         Err(error) => {
             report.problems.push(to_corruption(dir_path, error));
@@ -153,8 +157,8 @@ async fn verify_log(
     let ends = log.segments.iter().skip(1).map(|next| next.base);
     for (segment, end) in log.segments.iter().zip(ends.chain([log.end])) {
         on_segment(segment.durable_len);
-        // Segments below the log start offset may already be deleted.
-        if segment.durable_len == 0 || end <= log.log_start {
+        // Segments below the local log start offset may already be deleted.
+        if segment.durable_len == 0 || end <= log.local_start() {
             continue;
         }
         report.segments += 1;
@@ -329,10 +333,11 @@ async fn verify_segment(
         window.take(header.total_bytes());
     }
     let size = file.size().await.unwrap_or_default();
+    let expected = file.stored_len(segment.len);
     file.close().await;
     // A truncation leaves bytes after the end of the segment that it shortens.
-    let is_shortened = size > segment.len && segment.timeline < log.timeline;
-    if complete && size != segment.len && !is_shortened {
+    let is_shortened = size > expected && segment.timeline < log.timeline;
+    if complete && size != expected && !is_shortened {
         return Err(corrupted(
             size,
             "size of closed segment does not match the checkpoint",

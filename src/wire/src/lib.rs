@@ -29,6 +29,7 @@ pub mod markers;
 mod offsets;
 pub mod prevalidate;
 pub mod produce;
+pub mod remote_status;
 mod request;
 pub mod response;
 

@@ -295,6 +295,8 @@ STARTED_WITH = ("offsets.topic.replication", "transaction.state.log", "share.coo
 TABLE = Path(__file__).resolve().parents[3] / "src/metadata/src/config/without_effect.txt"
 ROWS = [line.split() for line in TABLE.read_text(encoding="utf-8").splitlines() if line and line[0] not in "#="]
 BROKER_KEYS = [row[0] for row in ROWS if not row[0].startswith(STARTED_WITH)]
+# These have no effect without a bucket.
+BROKER_KEYS += ["remote.list.offsets.request.timeout.ms", "remote.log.manager.task.interval.ms"]
 
 
 def create(name, partitions=1, factor=1, configs=(), assignments=(), validate=False, twice=False):

@@ -162,12 +162,26 @@ def standalone_and_shadow(stack, work):
     node = Node(stack, work, [*optional, *limits])
     node.wait_until_ready()
     scrape = check_traffic_lag_and_errors(node)
+    node.cli.run("topics", "alter", "orders", "-c", "remote.storage.enable=true", status=1, says="--remote-storage URL")
     shadow = Node(stack, work, ["--from", node.address, "--topics", "orders"], "shadow")
     check_limits(node)
     shadow.wait_until_ready()
     mirrored = shadow.wait_for("shadow_lag_records", [0], topic="orders")
     assert mirrored.values("topic_records_in_total", topic="orders") == [0]
     return [scrape, mirrored]
+
+
+def tiered(stack, work):
+    """One topic has its own series, and two are added up."""
+    intervals = ["--remote-task-interval", "100ms", "--remote-roll-interval", "100ms"]
+    node = Node(stack, work, ["--remote-storage", f"file://{work}/bucket", *intervals, "--metrics-max-topics", 1])
+    node.wait_until_ready()
+    for topic in "abc":
+        node.cli.run("topics", "create", topic, "-c", "remote.storage.enable=true")
+        produce(node.cli, topic, 0, 1, 0)
+    scrape = node.wait_for("topic_remote_segments", [1, 2])
+    assert scrape.values("topic_remote_size_bytes") == scrape.values("topic_bytes_in_total")
+    return [scrape]
 
 
 def cluster(stack, work):
@@ -213,7 +227,7 @@ def check_documented(scrapes):
 
 def metrics(_cli=None):
     scrapes = []
-    for case in (standalone_and_shadow, cluster):
+    for case in (standalone_and_shadow, tiered, cluster):
         with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
             scrapes += case(stack, work)
     check_documented(scrapes)

@@ -4,12 +4,13 @@
 use std::rc::Rc;
 
 use tailwater_broker::Broker;
+use tailwater_broker::fetch::FetchOutcome;
 use tailwater_broker::offsets::{EpochQuery, OffsetQuery};
 use tailwater_metadata::{Topic, TopicTarget};
 use tailwater_partition::Isolation;
 use tailwater_shards::wall_clock_ms;
 
-use crate::clients::{name, parse, scan};
+use crate::clients::{name, parse, request, scan};
 use crate::event::{Event, FetchedBatch, FullRead, Tp};
 use crate::groups;
 use crate::history::KEYED;
@@ -18,9 +19,14 @@ use crate::world::World;
 
 /// The number of timestamp lookups to sample per partition.
 const TIMES_MAX: usize = 4;
+/// The time within which remote records must be returned.
+const DOWNLOAD_WAIT_MS: u32 = 5_000;
 
-/// Reads every partition of every topic.
+/// Reads every partition of every topic, after ending the bucket's faults.
 pub(crate) async fn read_everything(broker: &Broker, world: &Rc<World>) {
+    if let Some(bucket) = world.bucket() {
+        bucket.heal();
+    }
     let image = broker.image();
     if image.topic(OFFSETS_TOPIC).is_some() {
         groups::read_all(broker, world).await;
@@ -99,7 +105,7 @@ async fn read(broker: &Broker, world: &World, topic: &Topic, tp: Tp) -> Option<F
     };
     read.log_start = at;
     loop {
-        let outcome = fetch(broker, tp, at).await;
+        let outcome = fetch(broker, world, tp, at, Isolation::ReadUncommitted).await;
         let part = outcome.partitions.first()?;
         if let Some(error) = &part.error {
             read.error = Some(error.code());
@@ -136,7 +142,7 @@ async fn probe(broker: &Broker, world: &World, read: &mut FullRead) {
             read.times.push((time, hit));
         }
         let from = (found.base + found.end) / 2;
-        let outcome = fetch(broker, tp, from).await;
+        let outcome = fetch(broker, world, tp, from, Isolation::ReadUncommitted).await;
         if let Some(part) = outcome
             .partitions
             .first()
@@ -165,10 +171,31 @@ async fn probe(broker: &Broker, world: &World, read: &mut FullRead) {
     }
 }
 
-async fn fetch(broker: &Broker, tp: Tp, from: i64) -> tailwater_broker::fetch::FetchOutcome {
-    let request =
-        crate::clients::request(&[(tp, from, -1)], 1 << 20, 0, Isolation::ReadUncommitted);
-    broker.fetch(request).await
+/// Fetches one partition, and waits only if the records must be downloaded.
+pub(crate) async fn fetch(
+    broker: &Broker,
+    world: &World,
+    tp: Tp,
+    from: i64,
+    isolation: Isolation,
+) -> FetchOutcome {
+    let request = |wait_ms| request(&[(tp, from, -1)], 1 << 20, wait_ms, isolation);
+    let outcome = broker.fetch(request(0)).await;
+    let mut parts = outcome.partitions.iter();
+    if parts.all(|part| part.error.is_none() && part.records.is_empty())
+        && is_remote(broker, world, tp, from).await
+    {
+        return broker.fetch(request(DOWNLOAD_WAIT_MS)).await;
+    }
+    outcome
+}
+
+/// Returns whether the broker uses tiered storage and `from` is below the partition's local log start offset.
+pub(crate) async fn is_remote(broker: &Broker, world: &World, tp: Tp, from: i64) -> bool {
+    world.bucket().is_some()
+        && offset(broker, tp, -4)
+            .await
+            .is_ok_and(|(start, _, _)| from < start)
 }
 
 async fn offset(broker: &Broker, tp: Tp, timestamp: i64) -> Result<(i64, i64, i32), i16> {

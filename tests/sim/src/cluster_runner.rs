@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use tailwater_shards::mutant::Mutant;
+use tailwater_sim::TieringStats;
 use tailwater_sim::cluster::run_history;
 
-use crate::Arguments;
+use crate::{Arguments, print_tiering};
 
 #[derive(Default)]
 struct Sums {
@@ -17,6 +18,7 @@ struct Sums {
     faults: u64,
     leader_changes: u64,
     elapsed: Duration,
+    tiering: TieringStats,
     failed: Vec<u64>,
 }
 
@@ -33,7 +35,7 @@ pub(crate) fn main(arguments: &Arguments, mutant: Option<Mutant>) -> ExitCode {
         }));
     }
     let passed = match arguments.seed {
-        Some(seed) => run_history(seed, mutant)
+        Some(seed) => run_history(seed, arguments.features(seed), mutant)
             .inspect(|stats| println!("cluster seed {seed} passed: {stats:?}"))
             .inspect_err(|report| println!("{report}"))
             .is_ok(),
@@ -71,11 +73,12 @@ fn run_all(arguments: &Arguments, mutant: Option<Mutant>) -> bool {
             if !is_due(seed) {
                 return;
             }
-            let result = run_history(seed, mutant);
+            let result = run_history(seed, arguments.features(seed), mutant);
             let mut sums = lock();
             match result {
                 Ok(stats) => {
                     sums.passed += 1;
+                    sums.tiering += stats.tiering;
                     sums.operations += stats.operations;
                     sums.faults += stats.faults;
                     sums.leader_changes += stats.leader_changes;
@@ -106,5 +109,6 @@ fn run_all(arguments: &Arguments, mutant: Option<Mutant>) -> bool {
         sums.failed.len(),
         sums.failed
     );
+    print_tiering(sums.tiering);
     sums.failed.is_empty()
 }

@@ -168,6 +168,11 @@ pub(crate) enum Event {
         wait_ms: u32,
     },
     Fetched(Box<Fetched>),
+    /// The offset that a fetch requested from a partition is only in the bucket.
+    FetchWasRemote {
+        fetch: u64,
+        tp: Tp,
+    },
     FetchEnded {
         fetch: u64,
         /// Whether the fetch failed with a top-level error and has no partition results.

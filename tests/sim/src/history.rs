@@ -1,12 +1,14 @@
 //! Histories: sequences of client commands and faults, generated from a seed before the run. Steps are self-contained,
 //! so a history can be shrunk by removing steps.
 
+use crate::bucket::BucketFault;
 use crate::choices::Rng;
 use crate::corruption::{self, Corruption, CorruptionTarget};
 use crate::disk_faults::{Failing, Operation, Slowed};
 use crate::groups::{self, GroupStep};
 use crate::keyed::{self, ProduceKeyed, ReadKeyed};
 use crate::transactions::{self, Transact};
+use crate::{Options, tiering};
 
 /// The number of topic names used by the basic workload.
 pub(crate) const TOPICS: u8 = 4;
@@ -62,6 +64,10 @@ pub enum Action {
     },
     /// The disk's space limit is removed.
     DiskFreed,
+    /// The object store becomes faulty.
+    BucketFails(BucketFault),
+    /// The object store's faults end.
+    BucketHeals,
     /// An idempotent producer loses its connection and reconnects to the next shard while its requests are still in
     /// flight.
     Reconnects(u8),
@@ -265,8 +271,8 @@ const CHANGES: [(&str, &str); 8] = [
 ];
 
 impl History {
-    /// Generates the history for `seed`. One in `corrupt_one_in` restarts corrupts a file.
-    pub fn of_seed(seed: u64, corrupt_one_in: u64) -> History {
+    /// Generates the history for `seed`.
+    pub fn of_seed(seed: u64, options: &Options) -> History {
         let mut choices = Rng::new(seed);
         let shards = choices.u16(2, 3);
         let mut draw = StepGenerator {
@@ -274,7 +280,7 @@ impl History {
             disk_faults: choices.one_in(2),
             choices,
             jumps_left_s: JUMPS_MAX_S,
-            corrupt_one_in,
+            corrupt_one_in: options.corrupt_one_in,
         };
         let mut steps = Vec::new();
         for topic in 0..u8::try_from(draw.choices.between(2, 3)).expect("value fits") {
@@ -301,6 +307,9 @@ impl History {
         groups::interleave(seed, &mut steps);
         transactions::interleave(seed, &mut steps);
         corruption::interleave(seed, &mut steps);
+        if options.features.is_tiered {
+            tiering::interleave(seed, &mut steps);
+        }
         History {
             seed,
             shards,

@@ -8,13 +8,16 @@
 //!
 //! [`cluster`] simulates several whole servers instead, with clients that use the Kafka protocol.
 
+mod bucket;
 mod checker;
 mod choices;
 mod clients;
 pub mod cluster;
 mod corruption;
 mod disk_faults;
+mod encryption;
 mod event;
+mod features;
 mod groups;
 mod history;
 mod keyed;
@@ -24,11 +27,15 @@ mod print;
 mod properties;
 mod runner;
 mod shrink;
+mod tiering;
 mod transactions;
 mod world;
 
 use tailwater_shards::mutant::{self, Mutant};
 
+pub use bucket::{BucketFault, SimBucket, TieringStats};
+pub use encryption::check_disk_is_encrypted;
+pub use features::Features;
 pub use history::History;
 pub use shrink::{Shrunk, shrink};
 
@@ -41,6 +48,8 @@ pub struct Options {
     pub print: bool,
     /// One in this many restarts corrupts a file.
     pub corrupt_one_in: u64,
+    /// The optional features that the broker uses.
+    pub features: Features,
 }
 
 /// The default corruption rate: one in this many restarts.
@@ -52,6 +61,7 @@ impl Default for Options {
             mutant: None,
             print: false,
             corrupt_one_in: CORRUPT_ONE_IN,
+            features: Features::default(),
         }
     }
 }
@@ -73,6 +83,8 @@ pub struct Stats {
     pub shards: u16,
     /// The number of clients that were given a command.
     pub clients: u16,
+    /// Tiered storage statistics.
+    pub tiering: TieringStats,
     /// A hash of the simulator's event trace.
     pub trace: u64,
 }
@@ -118,7 +130,7 @@ impl std::fmt::Display for Violation {
 /// # Errors
 /// The first property violation.
 pub fn run(seed: u64, options: &Options) -> Result<Stats, Violation> {
-    run_history(&History::of_seed(seed, options.corrupt_one_in), options)
+    run_history(&History::of_seed(seed, options), options)
 }
 
 /// Runs a history.

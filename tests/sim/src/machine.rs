@@ -2,7 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,16 +11,18 @@ use tailwater_broker::{
     Broker, BrokerConfig, BrokerMeshEnds, RecoveredMetadata, broker_mesh, recovery_topics,
 };
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_metadata::{MetadataState, Nodes};
+use tailwater_metadata::{MetadataImage, MetadataState, Nodes};
 use tailwater_shards::sim::{Process, Simulation};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{ShardId, sleep, spawn};
 use tailwater_storage::{
-    MetadataReplay, RecoveredShard, STAGING_DIR_NAME, Storage, StorageConfig, recover, verify_known,
+    MetadataReplay, RecoveredShard, STAGING_DIR_NAME, Storage, StorageConfig, recover,
+    verify_with_progress,
 };
 
 use crate::checker;
 use crate::clients::{self, Client};
+use crate::encryption::master_keys;
 use crate::event::{Event, Started};
 use crate::world::World;
 
@@ -32,6 +34,9 @@ const RESERVE_BYTES: u64 = 256 << 10;
 const REQUEST_BYTES_MAX: usize = 4 * (16 << 10) + 4096;
 /// The response memory limit, small enough that two slow readers exceed it.
 const REPLY_BYTES: u64 = 1 << 20;
+
+/// The interval of the tiered storage tasks. A history lasts only about a second.
+pub(crate) const REMOTE_TASK_INTERVAL_MS: u64 = 4;
 
 const SETTINGS: [(&str, &str); 3] = [
     ("group.initial.rebalance.delay.ms", "0"),
@@ -65,9 +70,16 @@ fn storage_config(staging: Option<&str>, wal_in_flight_max: usize) -> StorageCon
 }
 
 /// Returns settings with few coordinator partitions and frequent snapshots.
-fn settings() -> Result<BrokerSettings, String> {
+fn settings(is_tiered: bool) -> Result<BrokerSettings, String> {
     let pairs = SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let settings = BrokerSettings::from_pairs(&pairs.into());
+    let mut pairs = BTreeMap::from(pairs);
+    if is_tiered {
+        pairs.insert(
+            "remote.log.storage.system.enable".to_owned(),
+            "true".to_owned(),
+        );
+    }
+    let settings = BrokerSettings::from_pairs(&pairs);
     let mut settings = settings.map_err(|error| error.to_string())?;
     settings.groups.snapshot_bytes_min = 1_000;
     Ok(settings)
@@ -125,6 +137,18 @@ impl Boot {
         let mine = boot.clone();
         let process = sim.boot(shards, move |me| mine.clone().main(me));
         (process, boot)
+    }
+
+    fn storage_config(&self) -> StorageConfig {
+        StorageConfig {
+            encryption: self.shared.model.borrow().is_encrypted.then(master_keys),
+            ..storage_config(self.staging, self.wal_in_flight_max)
+        }
+    }
+
+    /// Returns the metadata of the first shard, if it is running.
+    pub(crate) fn image(&self) -> Option<Arc<MetadataImage>> {
+        Some(self.running_shards.borrow().get(&0)?.upgrade()?.0.image())
     }
 
     /// Requests a graceful shutdown.
@@ -189,7 +213,7 @@ impl Boot {
                 None => sleep(Duration::from_micros(500)).await,
             }
         };
-        let config = storage_config(self.staging, self.wal_in_flight_max);
+        let config = self.storage_config();
         let storage = match Storage::start(storage_seed, &config).await {
             Ok(storage) => storage,
             Err(error) => {
@@ -205,6 +229,10 @@ impl Boot {
             is_cluster_node: false,
             nodes: Nodes::one(1),
             data_dir: DATA.to_owned(),
+            remote: self
+                .shared
+                .bucket()
+                .map(|bucket| bucket.config(REMOTE_TASK_INTERVAL_MS)),
         };
         let broker = Broker::start(seed, storage.clone(), mesh.clone(), &config)
             .expect("the stored producer state is valid");
@@ -227,10 +255,10 @@ impl Boot {
     }
 
     async fn recover(&self) -> Result<(), String> {
-        let config = storage_config(self.staging, self.wal_in_flight_max);
+        let config = self.storage_config();
         let mut replayed = None;
         let recovered = recover(&config, 1, self.shards, |replay| {
-            let state = metadata(replay)?;
+            let state = metadata(&self.shared, replay)?;
             let topics = recovery_topics(&state);
             replayed = Some(state);
             Ok(topics)
@@ -310,17 +338,22 @@ impl Boot {
     }
 }
 
-fn metadata(replay: &MetadataReplay) -> Result<MetadataState, String> {
-    let settings = settings()?;
+fn metadata(world: &World, replay: &MetadataReplay) -> Result<MetadataState, String> {
+    let settings = settings(world.bucket().is_some())?;
     let snapshot = replay.snapshot.as_deref();
     MetadataState::replay(Arc::new(settings), snapshot, &replay.entries)
         .map_err(|error| error.to_string())
 }
 
 /// Verifies the files of all existing topics while the broker is down.
-pub(crate) async fn verify() -> Vec<String> {
-    let known = |replay: &MetadataReplay| metadata(replay).map(|state| recovery_topics(&state));
-    let report = verify_known(Path::new(DATA), None, known).await;
+pub(crate) async fn verify(world: Rc<World>) -> Vec<String> {
+    let known =
+        |replay: &MetadataReplay| metadata(&world, replay).map(|state| recovery_topics(&state));
+    let config = StorageConfig {
+        encryption: world.model.borrow().is_encrypted.then(master_keys),
+        ..StorageConfig::new(DATA)
+    };
+    let report = verify_with_progress(&config, known, |_, _| {}).await;
     report.problems.iter().map(ToString::to_string).collect()
 }
 

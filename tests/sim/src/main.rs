@@ -14,7 +14,9 @@ use std::time::Instant;
 
 use clap::Parser;
 use tailwater_shards::mutant::Mutant;
-use tailwater_sim::{CORRUPT_ONE_IN, Options, Stats, run, run_history, shrink};
+use tailwater_sim::{
+    CORRUPT_ONE_IN, Features, Options, Stats, TieringStats, run, run_history, shrink,
+};
 
 /// Run deterministic simulation tests of the broker.
 #[derive(Parser)]
@@ -42,6 +44,15 @@ struct Arguments {
     /// Corrupt a file at one in this many restarts.
     #[arg(long, default_value_t = CORRUPT_ONE_IN, value_parser = clap::value_parser!(u64).range(1..))]
     corrupt_one_in: u64,
+    /// Use tiered storage, with a faulty object store, in every history.
+    #[arg(long)]
+    tiered: bool,
+    /// Use encryption at rest in every history.
+    #[arg(long)]
+    encrypted: bool,
+    /// Let each seed choose whether to use tiered storage and encryption. Replay a seed with the same flags.
+    #[arg(long)]
+    mixed: bool,
     /// Enable the named deliberate bug (requires the `mutants` feature).
     #[arg(long)]
     mutant: Option<String>,
@@ -57,6 +68,23 @@ struct Arguments {
 }
 
 impl Arguments {
+    fn features(&self, seed: u64) -> Features {
+        let chosen = Features::of_seed(seed);
+        Features {
+            is_tiered: self.tiered || self.mixed && chosen.is_tiered,
+            is_encrypted: self.encrypted || self.mixed && chosen.is_encrypted,
+        }
+    }
+
+    fn options(&self, seed: u64, mutant: Option<Mutant>) -> Options {
+        Options {
+            mutant,
+            print: false,
+            corrupt_one_in: self.corrupt_one_in,
+            features: self.features(seed),
+        }
+    }
+
     fn threads(&self) -> usize {
         self.threads
             .unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
@@ -72,6 +100,7 @@ struct Sums {
     cuts: u64,
     recoveries: u64,
     with_unknown_loss: u64,
+    tiering: TieringStats,
     failed: Vec<u64>,
 }
 
@@ -83,15 +112,10 @@ fn main() -> ExitCode {
     if arguments.cluster {
         return cluster_runner::main(&arguments, mutant);
     }
-    let options = Options {
-        mutant,
-        print: false,
-        corrupt_one_in: arguments.corrupt_one_in,
-    };
     if let Some(seed) = arguments.seed {
         let printed = Options {
             print: true,
-            ..options.clone()
+            ..arguments.options(seed, mutant)
         };
         return match run(seed, &printed) {
             Ok(stats) => {
@@ -104,11 +128,12 @@ fn main() -> ExitCode {
             }
         };
     }
-    let sums = run_all(&arguments, &options);
+    let sums = run_all(&arguments, mutant);
     if sums.failed.is_empty() {
         return ExitCode::SUCCESS;
     }
     for seed in &sums.failed {
+        let options = arguments.options(*seed, mutant);
         if let Some(shrunk) = shrink(*seed, &options) {
             println!("{}", shrunk.violation);
             println!(
@@ -136,7 +161,7 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn run_all(arguments: &Arguments, options: &Options) -> Sums {
+fn run_all(arguments: &Arguments, mutant: Option<Mutant>) -> Sums {
     let began = Instant::now();
     let first = arguments.from.unwrap_or(0);
     let next = AtomicU64::new(first);
@@ -150,7 +175,7 @@ fn run_all(arguments: &Arguments, options: &Options) -> Sums {
                     if seed >= end {
                         break;
                     }
-                    let result = run(seed, options);
+                    let result = run(seed, &arguments.options(seed, mutant));
                     let mut sums = sums.lock().expect("the mutex is not poisoned");
                     match result {
                         Ok(stats) => sums.add(&stats),
@@ -175,9 +200,16 @@ fn run_all(arguments: &Arguments, options: &Options) -> Sums {
     sums
 }
 
+fn print_tiering(stats: TieringStats) {
+    if stats != TieringStats::default() {
+        println!("{stats:?}");
+    }
+}
+
 impl Sums {
     fn add(&mut self, stats: &Stats) {
         self.with_unknown_loss += u64::from(stats.unknown_loss_startups > 0);
+        self.tiering += stats.tiering;
         if stats.counts() {
             self.counted += 1;
             self.operations += stats.operations;
@@ -203,5 +235,6 @@ impl Sums {
             self.with_unknown_loss,
             self.failed.len()
         );
+        print_tiering(self.tiering);
     }
 }

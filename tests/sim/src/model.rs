@@ -13,6 +13,7 @@ use tailwater_metadata::Topic;
 use tailwater_shards::sim::DurableView;
 use uuid::Uuid;
 
+use crate::SimBucket;
 use crate::corruption::{InjectedCorruption, Kind};
 use crate::event::{
     BatchId, Ended, Event, FaultChange, Fetched, FetchedBatch, FullRead, Started, Tp,
@@ -114,6 +115,9 @@ const DELETE_RETENTION_MS: i64 = 24 * 3600 * 1000;
 /// The complete state of the reference model.
 pub(crate) struct Model {
     pub(crate) disk: DurableView,
+    /// The bucket, if the broker uses tiered storage.
+    pub(crate) bucket: Option<SimBucket>,
+    pub(crate) is_encrypted: bool,
     pub(crate) now_ns: u64,
     pub(crate) wall_ms: i64,
     pub(crate) wall_ms_min: i64,
@@ -142,6 +146,8 @@ impl Model {
     pub(crate) fn new(disk: DurableView, wall_ms: i64) -> Self {
         Self {
             disk,
+            bucket: None,
+            is_encrypted: false,
             now_ns: 0,
             wall_ms,
             wall_ms_min: wall_ms,
@@ -569,6 +575,8 @@ impl TopicModel {
             ("delete.retention.ms", value) => {
                 self.delete_retention_ms = value.parse().unwrap_or(0);
             }
+            // Disabling deletes the records that are only remote, which may be all.
+            ("remote.storage.enable", "false") => self.retention_bytes_min = 0,
             ("retention.bytes", value) => self.retention_bytes_min = value.parse().unwrap_or(0),
             _ => {}
         }

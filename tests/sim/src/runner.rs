@@ -10,6 +10,7 @@ use std::time::Duration;
 use tailwater_shards::sim::{
     CutKind, CutMoment, EIO, ENOSPC, Matching, Process, ProcessExit, Simulation, StepKind,
 };
+use tailwater_shards::{Counters, ShardId, counters};
 
 use crate::clients::Client;
 use crate::corruption::{Corruption, CorruptionTarget, InjectedCorruption};
@@ -19,7 +20,7 @@ use crate::history::{Action, CrashPoint, End, History, Restart};
 use crate::machine::{self, Boot, DATA, wake};
 use crate::model::Model;
 use crate::world::World;
-use crate::{Options, Stats, Violation};
+use crate::{Options, SimBucket, Stats, TieringStats, Violation, check_disk_is_encrypted};
 
 /// An effectively unlimited disk size.
 const DISK_BYTES: u64 = 1 << 40;
@@ -70,18 +71,32 @@ struct Runner {
     shutdown_requested: bool,
     /// Whether any startup has succeeded.
     has_served: bool,
+    /// Whether a file has ever been corrupted.
+    has_corrupted: bool,
+    /// The counters of each process so far.
+    counters: Vec<Counters>,
 }
 
 pub(crate) fn run(history: &History, options: &Options) -> Result<Stats, Violation> {
     keep_panics();
     let mut sim = Simulation::new(history.seed);
-    let model = Model::new(sim.durable_view(), sim.wall_clock_ms());
+    let mut model = Model::new(sim.durable_view(), sim.wall_clock_ms());
+    let features = options.features;
+    model.is_encrypted = features.is_encrypted;
+    model.bucket = features
+        .is_tiered
+        .then(|| SimBucket::new(features.is_encrypted));
+    let _log = options
+        .print
+        .then(|| crate::cluster::trace::enable_from_environment(sim.now()));
     let shared = World::new(history.seed, model, Client::all(), options.print);
     for client in &shared.clients {
         client.join(&shared);
     }
     let (process, boot) = Boot::begin(&mut sim, history.shards, &shared);
     let mut runner = Runner {
+        counters: Vec::from_iter(sim.enter(process, ShardId(0), counters)),
+        has_corrupted: false,
         sim,
         shared: shared.clone(),
         process,
@@ -106,6 +121,7 @@ pub(crate) fn run(history: &History, options: &Options) -> Result<Stats, Violati
     let violation = shared.violation.borrow_mut().take();
     runner.stats.operations = shared.operations.get();
     runner.stats.ios = runner.sim.io_counts().submitted;
+    runner.stats.tiering = TieringStats::of(&runner.counters);
     runner.stats.trace = runner.sim.trace_hash();
     match violation {
         Some(violation) => Err(violation),
@@ -191,6 +207,12 @@ impl Runner {
                     .report(Event::FaultChanged(FaultChange::Full(true)));
             }
             Action::DiskFreed => self.free_disk(),
+            Action::BucketFails(fault) => {
+                if let Some(bucket) = self.shared.bucket() {
+                    bucket.inject(*fault);
+                }
+            }
+            Action::BucketHeals => self.heal_bucket(),
             Action::Reconnects(client) => {
                 self.shared.clients[usize::from(*client)].disconnected();
                 self.boot.borrow().call_for_connections();
@@ -207,6 +229,12 @@ impl Runner {
     fn report_clock(&self) {
         let wall_ms = self.sim.wall_clock_ms();
         self.shared.report(Event::Clock { wall_ms });
+    }
+
+    fn heal_bucket(&self) {
+        if let Some(bucket) = self.shared.bucket() {
+            bucket.heal();
+        }
     }
 
     fn free_disk(&self) {
@@ -274,6 +302,7 @@ impl Runner {
         self.note_end();
         self.sim.run_until_idle();
         if let Some(corrupted) = InjectedCorruption::choose(&mut self.sim, corruption) {
+            self.has_corrupted = true;
             self.shared.report(Event::Corrupted(corrupted));
         }
         self.check()?;
@@ -353,6 +382,11 @@ impl Runner {
         };
         self.shutdown_requested = false;
         self.shared.report(Event::Ended { how });
+        if self.shared.model.borrow().is_encrypted
+            && let Err(message) = check_disk_is_encrypted(&self.sim.first_machine())
+        {
+            self.shared.violated("encryption", message);
+        }
         if !self.sim.faults().errors_left() {
             let calmed = FaultChange::FailuresCleared;
             self.shared.report(Event::FaultChanged(calmed));
@@ -362,6 +396,8 @@ impl Runner {
     fn begin(&mut self) {
         let (process, boot) = Boot::begin(&mut self.sim, self.next_shards, &self.shared);
         self.process = process;
+        self.counters
+            .extend(self.sim.enter(process, ShardId(0), counters));
         self.boot.replace(boot);
     }
 
@@ -403,10 +439,11 @@ impl Runner {
         Err(PropertyViolated)
     }
 
-    /// Clears all disk faults.
+    /// Clears all disk and bucket faults.
     fn clear_faults(&mut self) {
         self.sim.faults().clear();
         self.free_disk();
+        self.heal_bucket();
     }
 
     /// Lets the clients finish without faults, cuts the power once more, and checks all data: first through the broker,
@@ -415,11 +452,37 @@ impl Runner {
         self.quiesce()?;
         self.sim.power_cut();
         self.restart_if_exited()?;
+        self.wait_for_clean_bucket()?;
         self.sim.kill(self.process);
         self.sim.run_until_idle();
-        let problems = self.sim.run(machine::verify());
+        let problems = self.sim.run(machine::verify(self.shared.clone()));
         self.shared.report(Event::Verified { problems });
         self.check()
+    }
+
+    /// Checks that the broker never took its own objects for another cluster's, and that it removes all orphans. After
+    /// corruption the data directory may really be behind the bucket, or have offline partitions.
+    fn wait_for_clean_bucket(&mut self) -> Result<(), PropertyViolated> {
+        let Some(bucket) = self.shared.bucket().filter(|_| !self.has_corrupted) else {
+            return Ok(());
+        };
+        let until = self.sim.now() + FINISH_MAX;
+        let mut pause = Duration::from_millis(30);
+        loop {
+            self.sim.run_for(pause);
+            pause += pause / 2;
+            if let Err(message) = TieringStats::of(&self.counters).check_no_conflict() {
+                self.shared.violated("bucket", message);
+            }
+            self.restart_if_exited()?;
+            let image = self.boot.borrow().image().expect("the broker is serving");
+            match bucket.check_clean(&image) {
+                Ok(()) => return Ok(()),
+                Err(message) if self.sim.now() > until => self.shared.violated("bucket", message),
+                Err(_) => {}
+            }
+            self.check()?;
+        }
     }
 
     /// Clears all faults and waits for the clients to finish.

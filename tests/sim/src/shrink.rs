@@ -22,14 +22,14 @@ const SEEDS_PER_CANDIDATE: u64 = 4;
 
 /// Shrinks the history for `seed`. Returns `None` if it passes.
 pub fn shrink(seed: u64, options: &Options) -> Option<Shrunk> {
-    let mut history = History::of_seed(seed, options.corrupt_one_in);
+    let mut history = History::of_seed(seed, options);
     let mut violation = run_history(&history, options).err()?;
     let steps_before = history.steps.len();
     history.steps.truncate(violation.step + 1);
     // If the truncated history passes, go back to the full one: a violation found by the final checks may need every
     // step.
     if run_history(&history, options).is_ok() {
-        history = History::of_seed(seed, options.corrupt_one_in);
+        history = History::of_seed(seed, options);
     }
     let mut part = history.steps.len().div_ceil(2);
     let mut tries = 0;

@@ -14,8 +14,9 @@ use tailwater_partition::Isolation;
 use tailwater_record::{BatchHeader, Limits, RecordStream, Workspace, batches};
 use tailwater_shards::sleep;
 
+use crate::checker;
 use crate::choices::Rng;
-use crate::clients::{name, request};
+use crate::clients::name;
 use crate::event::{Event, Tp, TransactionsRead};
 use crate::groups;
 use crate::history::{ADMIN, Action, CONSUMERS, Command, PRODUCERS, Step};
@@ -173,9 +174,8 @@ async fn committed(broker: &Broker, world: &World, tp: Tp) -> Option<Committed> 
     let mut records = Vec::new();
     let mut from = 0;
     loop {
-        let request = request(&[(tp, from, -1)], 1 << 20, 0, Isolation::ReadCommitted);
         let began_ns = tailwater_shards::now().as_nanos();
-        let outcome = broker.fetch(request).await;
+        let outcome = checker::fetch(broker, world, tp, from, Isolation::ReadCommitted).await;
         world.report(Event::PartitionScanned {
             took_ns: tailwater_shards::now().as_nanos() - began_ns,
         });

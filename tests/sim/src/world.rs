@@ -4,13 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use crate::Violation;
 use crate::choices::Rng;
 use crate::clients::Client;
 use crate::event::Event;
 use crate::groups::GroupModel;
 use crate::model::Model;
 use crate::properties::Property;
+use crate::{SimBucket, Violation};
 
 /// The state of one run that lives outside the simulated broker and survives its restarts.
 pub(crate) struct World {
@@ -61,6 +61,11 @@ impl World {
         })
     }
 
+    /// Returns the bucket, if the broker uses tiered storage.
+    pub(crate) fn bucket(&self) -> Option<SimBucket> {
+        self.model.borrow().bucket.clone()
+    }
+
     /// Queues an event, which is processed after the current simulator step.
     pub(crate) fn report(&self, event: Event) {
         self.events.borrow_mut().push_back(event);
@@ -88,6 +93,15 @@ impl World {
                 }
             }
             model.apply(&event);
+        }
+        if let Some(Err(message)) = self
+            .model
+            .borrow()
+            .bucket
+            .as_ref()
+            .map(SimBucket::check_changes)
+        {
+            self.violated("bucket", message);
         }
     }
 

@@ -76,7 +76,7 @@ fn caught(bug: Mutant, wanted: &[&str], first: u64) -> Option<(u64, Violation)> 
         ..Options::default()
     };
     (1..=SEEDS_MAX).find_map(|count| {
-        let history = History::of_seed(first + count, mutated.corrupt_one_in);
+        let history = History::of_seed(first + count, &mutated);
         // Skip irrelevant histories: generating one is cheap, but running it is not.
         if !wanted.iter().any(|property| history.exercises(property)) {
             return None;

@@ -108,6 +108,48 @@ groups:
         annotations:
           summary: Broker {{ $labels.instance }} has found corrupt partitions since it started.
           description: Its log names them. Check the disk. A cluster node copies them from the other replicas.
+  - name: tailwater-tiered-storage
+    rules:
+      - alert: TailwaterRemoteStorageConflict
+        expr: |-
+          tailwater_remote_conflicted_partitions{job=~".*tailwater.*"} > 0
+          or sum by (job, instance) (rate(tailwater_remote_metadata_backup_conflicts_total{job=~".*tailwater.*"}[15m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Broker {{ $labels.instance }} has stopped tiering, because the bucket does not match its logs.
+          description: Another cluster writes to the same prefix, the URL is wrong, or objects were lost. Its log says which.
+      - alert: TailwaterRemoteDataUnreadable
+        expr: |-
+          sum by (job, instance, kind) (rate(tailwater_remote_errors_total{job=~".*tailwater.*", kind=~"corrupt|wrong_key|unsupported"}[15m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Broker {{ $labels.instance }} cannot use objects in the bucket ({{ $labels.kind }}).
+          description: Its log names them. Check the bucket with `tailwater verify`.
+      - alert: TailwaterRemoteRequestsFailing
+        expr: |-
+          sum by (job, instance, kind) (rate(tailwater_remote_errors_total{job=~".*tailwater.*", kind=~"unavailable|denied|full|missing"}[10m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Bucket requests of broker {{ $labels.instance }} keep failing ({{ $labels.kind }}).
+          description: Its log has the response. Segments stay on the local disk until they are uploaded, so watch its free space.
+      - alert: TailwaterUploadLagHigh
+        expr: |-
+          max by (job, topic) (tailwater_topic_upload_lag_seconds{job=~".*tailwater.*"}) > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Uploads of topic {{ $labels.topic }} are {{ $value | humanizeDuration }} behind.
+          description: Check the bucket and its bandwidth. An open transaction also delays uploads; see `tailwater transactions find-hanging`.
+      - alert: TailwaterBackupFailing
+        expr: |-
+          sum by (job, instance) (rate(tailwater_remote_metadata_backup_errors_total{job=~".*tailwater.*"}[15m])) > 0
+          or sum by (job, instance) (rate(tailwater_remote_snapshot_errors_total{job=~".*tailwater.*"}[15m])) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Broker {{ $labels.instance }} cannot back up metadata or compacted topics.
+          description: A restore would return outdated configurations and offsets. Its log has the cause.
   - name: tailwater-clients
     rules:
       - alert: TailwaterProduceLatencyHigh

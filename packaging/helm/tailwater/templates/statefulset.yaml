@@ -32,6 +32,9 @@ spec:
       # The TAILWATER_* variables that Kubernetes injects for services would look like broker settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -98,9 +101,25 @@ spec:
               value: /etc/tailwater/tls/ca.crt
             {{- end }}
             {{- end }}
+            {{- with .Values.remoteStorage.url }}
+            - name: TAILWATER_REMOTE_STORAGE
+              value: {{ quote . }}
+            {{- end }}
+            {{- if .Values.encryption.secretName }}
+            - name: TAILWATER_ENCRYPTION_KEY
+              value: file:/etc/tailwater/encryption/{{ .Values.encryption.key }}
+            {{- with .Values.encryption.previousKey }}
+            - name: TAILWATER_ENCRYPTION_PREVIOUS_KEY
+              value: file:/etc/tailwater/encryption/{{ . }}
+            {{- end }}
+            {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- with .Values.remoteStorage.secretName }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}}
+          {{- end }}
           ports:
             - {name: kafka, containerPort: 9092}
             - {name: admin, containerPort: 9644}
@@ -137,6 +156,9 @@ spec:
             {{- if .Values.tls.secretName }}
             - {name: tls, mountPath: /etc/tailwater/tls, readOnly: true}
             {{- end }}
+            {{- if .Values.encryption.secretName }}
+            - {name: encryption, mountPath: /etc/tailwater/encryption, readOnly: true}
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -148,6 +170,10 @@ spec:
         {{- with .Values.tls.secretName }}
         - name: tls
           secret: {secretName: {{ . }}, defaultMode: 0440}
+        {{- end }}
+        {{- with .Values.encryption.secretName }}
+        - name: encryption
+          secret: {secretName: {{ quote . }}, defaultMode: 0440}
         {{- end }}
         {{- with .Values.extraVolumes }}
         {{- toYaml . | nindent 8 }}

@@ -127,7 +127,7 @@ impl Broker {
         names: Vec<Arc<str>>,
     ) -> Vec<(Arc<str>, Result<(), BrokerError>)> {
         let broker = &self.inner;
-        let enabled = broker.settings().auto_create_topics;
+        let enabled = broker.settings().auto_create_topics && broker.read_only_config().is_none();
         let mut rejected = BTreeMap::new();
         let mut topics = Vec::new();
         let (mut seen, mut work) = (BTreeSet::new(), YieldBudget::default());

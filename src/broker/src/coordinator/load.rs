@@ -221,7 +221,8 @@ fn joined(slices: Vec<Bytes>) -> Vec<Bytes> {
     vec![slices.concat().into()]
 }
 
-async fn replay_batches<M: CoordinatorKind>(
+/// Replays the batches in `bytes` that end after offset `from`, and returns the number of records.
+pub(crate) async fn replay_batches<M: CoordinatorKind>(
     workspace: &mut Workspace,
     partition: &Partition,
     bytes: &[u8],

@@ -29,6 +29,7 @@ use crate::controller_service::MetadataDelta;
 use pending::PendingRequests;
 use runtime::since_start;
 
+pub(crate) use load::replay_batches;
 pub(crate) use memory::CoordinatorMemory;
 #[cfg(test)]
 pub(crate) use partition_of::partition_of;

@@ -31,7 +31,7 @@ fn handle(broker: &Rc<BrokerShard>, request: ShardRequest) -> MeshReply<ShardRep
             }
         }
         ShardRequest::Read(request) => {
-            let mut outcomes = read(&broker.partitions, *request);
+            let mut outcomes = read(broker, *request);
             let read = |outcomes: Parts<_>| ShardReply::Read(outcomes.into_vec());
             match (&mut outcomes).now_or_never() {
                 Some(outcomes) => MeshReply::Now(read(outcomes)),

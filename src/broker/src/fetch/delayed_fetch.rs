@@ -7,6 +7,9 @@
 //! A round that would wait for a segment file gives up, and the data is prefetched into the read cache. The next round
 //! reads from the disk only what the cache had no room for.
 //!
+//! A round never waits for tiered storage. A partition whose records are being downloaded returns nothing, and sends an
+//! urgent signal when the download ends.
+//!
 //! Invariant: between read rounds, a fetch holds neither records nor response memory.
 
 use super::read::{
@@ -169,7 +172,10 @@ fn try_complete(results: &ReadResults, params: &FetchParams, may_wait: bool) -> 
     let bytes = results.bytes();
     let missing = params.bytes_min.saturating_sub(bytes as u64);
     // Respond at once if the available data did not all fit in the response, so that the client fetches the rest.
-    let cannot_wait = |outcome: &ReadOutcome| outcome.is_rejected() || (outcome.more && bytes > 0);
+    // As in Kafka, records from tiered storage do not wait for `min_bytes` either.
+    let cannot_wait = |outcome: &ReadOutcome| {
+        outcome.is_rejected() || ((outcome.more || outcome.is_tiered) && bytes > 0)
+    };
     let waits = missing > 0 && may_wait && !results.values().any(cannot_wait);
     match waits && now() < params.deadline.get() {
         true => FetchDecision::Wait(missing),

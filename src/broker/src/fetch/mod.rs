@@ -21,7 +21,7 @@ use bytes::Bytes;
 use delayed_fetch::{build_response, read_until_complete};
 use replica::{ReplicaMemory, ReplicaParams};
 use session::FetchScope;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +31,7 @@ use tailwater_partition::Isolation;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Instant, ShardId, YieldBudget, now};
 use tailwater_storage::AbortedTransaction;
+use tailwater_tiered::RemoteReader;
 use throttle::Throttles;
 
 pub(crate) use read::{ReadOutcome, ReadRequest, read};
@@ -173,6 +174,21 @@ pub(crate) struct Fetches {
     /// The broker's replication throttles; used on shard 0 only.
     throttles: Throttles,
     watch_set_last: Cell<u64>,
+    /// Created by the first read from tiered storage.
+    remote_reader: OnceCell<Rc<RemoteReader>>,
+}
+
+impl BrokerShard {
+    /// Returns this shard's reader of tiered storage, or a retriable error if the broker has no bucket.
+    pub(crate) fn remote_reader(&self) -> Result<&Rc<RemoteReader>, BrokerError> {
+        let bucket = self.bucket().ok_or_else(|| BrokerError::Storage {
+            detail: "the records are in tiered storage, but --remote-storage is not set".to_owned(),
+        })?;
+        Ok(self
+            .fetches
+            .remote_reader
+            .get_or_init(|| RemoteReader::new(bucket)))
+    }
 }
 
 impl Fetches {
@@ -184,6 +200,7 @@ impl Fetches {
             replica_memory: ReplicaMemory::default(),
             throttles: Throttles::default(),
             watch_set_last: Cell::new(u64::from(shard.0) << 48),
+            remote_reader: OnceCell::new(),
         }
     }
 

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{self, StreamExt};
 use tailwater_group::TopicOffsets;
 use tailwater_partition::{BatchTime, Isolation, OffsetSpec};
 use tailwater_shards::{Instant, ShardId, now, timeout};
@@ -19,6 +20,9 @@ pub const LAG_QUERIES_MAX: usize = 256;
 
 /// The work of reading one batch, in the units of [`ScrapePacer`].
 const READ_WORK: usize = 16;
+
+/// The most batches that a shard downloads concurrently for their timestamps.
+const REMOTE_READS_MAX: usize = 8;
 
 /// The committed offsets of the groups that this broker coordinates.
 #[derive(Debug, Default)]
@@ -79,10 +83,17 @@ impl Broker {
             let look_up = async move |broker: &Rc<BrokerShard>| {
                 let (deadline, mut work) = (now() + read_time_max, ScrapePacer::default());
                 let mut lags = Vec::new();
-                for query in queries {
-                    lags.push(Ok(partition_lag(broker, query, deadline, &mut work).await));
+                for query in &queries {
+                    lags.push(partition_lag(broker, *query, deadline, &mut work).await);
                 }
-                lags
+                if broker.bucket().is_some() && now() < deadline {
+                    let _ = timeout(
+                        deadline - now(),
+                        Box::pin(add_remote_times(broker, &queries, &mut lags)),
+                    )
+                    .await;
+                }
+                lags.into_iter().map(Ok).collect()
             };
             broker.invoke_on(owner, CallKind::Internal, look_up).await
         });
@@ -115,6 +126,32 @@ async fn scan(broker: &BrokerShard, mut offsets_max: usize) -> (CommittedOffsets
     (found, offsets_max)
 }
 
+/// Adds the oldest unread batches that are in tiered storage. They come last, so that a slow bucket takes no time from
+/// local reads.
+async fn add_remote_times(
+    broker: &BrokerShard,
+    queries: &[LagQuery],
+    lags: &mut [Option<PartitionLag>],
+) {
+    let add = async |(query, lag): (&LagQuery, &mut Option<PartitionLag>)| {
+        let lag = lag
+            .as_mut()
+            .filter(|lag| !lag.is_caught_up && lag.oldest.is_none())?;
+        let partition = broker.partitions.borrow().find(query.tp).ok()?;
+        let from = Some(query.offset.max(partition.log_start()))
+            .filter(|from| partition.is_remote(*from))?;
+        let (reader, end) = (broker.remote_reader().ok()?, partition.high_watermark().0);
+        let oldest = partition
+            .first_remote_batch_time(reader, from, end)
+            .await
+            .ok()?;
+        (lag.is_caught_up, lag.oldest) = (oldest.is_none(), oldest);
+        Some(())
+    };
+    let reads = stream::iter(queries.iter().zip(lags)).map(add);
+    reads.buffer_unordered(REMOTE_READS_MAX).count().await;
+}
+
 async fn partition_lag(
     broker: &BrokerShard,
     query: LagQuery,
@@ -133,7 +170,11 @@ async fn partition_lag(
         oldest: (query.oldest).filter(|batch| unread.contains(&batch.last_offset)),
     };
     let started = now();
-    if !lag.is_caught_up && lag.oldest.is_none() && started < deadline {
+    if !lag.is_caught_up
+        && lag.oldest.is_none()
+        && started < deadline
+        && !partition.is_remote(unread.start)
+    {
         let read = partition.first_batch_time(unread.start, unread.end);
         if let Ok(Ok(oldest)) = timeout(deadline - started, read).await {
             (lag.is_caught_up, lag.oldest) = (oldest.is_none(), oldest);

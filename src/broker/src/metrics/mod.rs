@@ -6,6 +6,7 @@ mod lag;
 mod pacer;
 mod traffic;
 
+use tailwater_partition::RemoteStats;
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
@@ -20,12 +21,16 @@ pub use traffic::Traffic;
 pub struct LogMetrics {
     /// The partition.
     pub tp: TopicPartition,
-    /// The log's size in bytes.
+    /// The log's local size in bytes.
     pub size_bytes: u64,
     /// The log start offset.
     pub log_start: i64,
     /// The high watermark.
     pub high_watermark: i64,
+    /// Whether this replica is the leader.
+    pub is_leader: bool,
+    /// The remote part of a tiered partition.
+    pub remote: Option<RemoteStats>,
 }
 
 /// One shard's measurements of topics and partitions.
@@ -52,6 +57,8 @@ impl Broker {
                     size_bytes: partition.size_bytes(),
                     log_start: partition.log_start(),
                     high_watermark: partition.high_watermark().0,
+                    is_leader: partition.is_leader(),
+                    remote: partition.remote_stats(),
                 }));
                 work.spend(1).await;
             }

@@ -1,64 +1,12 @@
 //! The owning shard's side of offset requests.
 
-use super::{EpochQuery, OffsetQuery};
+use super::EpochQuery;
 use crate::{BrokerError, ResponseBudget};
 use std::cell::RefCell;
 use std::time::Duration;
-use tailwater_partition::{
-    ActiveProducer, EpochEnd, Isolation, OffsetFound, OffsetSpec, PartitionTable,
-};
-use tailwater_shards::{YieldBudget, YieldingIterator, now, timeout, yield_now};
+use tailwater_partition::{ActiveProducer, EpochEnd, PartitionTable, RemoteStats};
+use tailwater_shards::{YieldingIterator, now, timeout};
 use tailwater_storage::TopicPartition;
-
-const LATEST: i64 = -1;
-const EARLIEST: i64 = -2;
-const MAX_TIMESTAMP: i64 = -3;
-const EARLIEST_LOCAL: i64 = -4;
-const LATEST_TIERED: i64 = -5;
-const EARLIEST_PENDING_UPLOAD: i64 = -6;
-
-/// Looks up the offsets sequentially. Without `isolation`, they are the local replica's, even if it follows.
-pub(super) async fn handle_list_offsets(
-    partitions: &RefCell<PartitionTable>,
-    isolation: Option<Isolation>,
-    queries: Vec<(TopicPartition, OffsetQuery)>,
-) -> Vec<Result<OffsetFound, BrokerError>> {
-    let mut results = Vec::with_capacity(queries.len());
-    let mut work = YieldBudget::default();
-    for (tp, query) in queries {
-        match query.timestamp {
-            // Yield, because a timestamp lookup reads and decompresses batches, often without ever waiting for the
-            // disk.
-            MAX_TIMESTAMP | 0.. => yield_now().await,
-            _ => work.spend(1).await,
-        }
-        let lookup = async {
-            let partition = partitions.borrow().find(tp)?;
-            let spec = offset_spec(query.timestamp)?;
-            let epoch = query.current_leader_epoch;
-            Ok(match isolation {
-                Some(isolation) => partition.list_offset(spec, isolation, epoch).await?,
-                None => Box::pin(partition.list_replica_offset(spec, epoch)).await?,
-            })
-        };
-        results.push(lookup.await);
-    }
-    results
-}
-
-/// Decodes the `timestamp` field of a ListOffsets request.
-fn offset_spec(timestamp: i64) -> Result<OffsetSpec, BrokerError> {
-    match timestamp {
-        0.. => Ok(OffsetSpec::Timestamp(timestamp)),
-        LATEST => Ok(OffsetSpec::Latest),
-        EARLIEST | EARLIEST_LOCAL => Ok(OffsetSpec::Earliest),
-        MAX_TIMESTAMP => Ok(OffsetSpec::MaxTimestamp),
-        LATEST_TIERED | EARLIEST_PENDING_UPLOAD => Ok(OffsetSpec::Tiered),
-        _ => Err(BrokerError::UnsupportedVersion(format!(
-            "Unsupported ListOffsets timestamp {timestamp}."
-        ))),
-    }
-}
 
 /// Looks up the end offsets of leader epochs.
 pub(super) fn handle_epoch_ends(
@@ -90,13 +38,17 @@ pub(super) async fn handle_delete_records(
     results
 }
 
-/// Returns the size of each partition in bytes, or -1 if it is not on this shard.
-pub(super) fn handle_log_sizes(partitions: &PartitionTable, tps: &[TopicPartition]) -> Vec<i64> {
+/// Returns each partition's local size in bytes and, on its leader, its remote part; `None` if it is not on this shard.
+pub(super) fn handle_log_sizes(
+    partitions: &PartitionTable,
+    tps: &[TopicPartition],
+) -> Vec<Option<(i64, Option<RemoteStats>)>> {
     let size = |tp: &TopicPartition| {
         let partition = partitions.find(*tp).ok()?;
-        i64::try_from(partition.size_bytes()).ok()
+        let remote = partition.remote_stats().filter(|_| partition.is_leader());
+        Some((i64::try_from(partition.size_bytes()).ok()?, remote))
     };
-    tps.iter().map(|tp| size(tp).unwrap_or(-1)).collect()
+    tps.iter().map(size).collect()
 }
 
 /// Returns the active producers of each partition, as far as they fit in `budget`.

@@ -1,11 +1,14 @@
 //! Offset requests: ListOffsets, OffsetForLeaderEpoch, DeleteRecords and DescribeLogDirs.
 
 mod handlers;
+mod list;
 mod requests;
 
 use crate::BrokerError;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tailwater_metadata::TopicTarget;
+use tailwater_partition::RemoteStats;
 
 /// One partition of a ListOffsets request.
 #[derive(Clone, Copy, Debug)]
@@ -17,7 +20,7 @@ pub struct OffsetQuery {
     /// The leader epoch that the caller knows, -1 for none.
     pub current_leader_epoch: i32,
     /// A time in ms, or -1 latest, -2 earliest, -3 maximal timestamp, -4 earliest local,
-    /// -5 latest tiered, -6 earliest pending upload.
+    /// -5 latest tiered.
     pub timestamp: i64,
 }
 
@@ -62,6 +65,8 @@ pub struct LogDir {
     pub usable_bytes: i64,
     /// The sizes of the requested partitions that exist.
     pub topics: Vec<TopicSizes>,
+    /// The remote parts of those that are tiered and led by this broker, by topic name and partition index.
+    pub remote: BTreeMap<(Arc<str>, i32), RemoteStats>,
 }
 
 /// The DeleteRecords result of one partition: the new low watermark.

@@ -1,9 +1,9 @@
 //! The requesting shard's side of offset requests: sends one message per owning shard.
 
 use super::handlers::{
-    handle_delete_records, handle_describe_producers, handle_epoch_ends, handle_list_offsets,
-    handle_log_sizes,
+    handle_delete_records, handle_describe_producers, handle_epoch_ends, handle_log_sizes,
 };
+use super::list::list_offsets_on;
 use super::{
     DeleteRecords, EpochQuery, LogDir, LogDirQuery, LowWatermark, OffsetQuery, TopicSizes,
 };
@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tailwater_metadata::{MetadataError, MetadataImage, TopicTarget};
 use tailwater_partition::{ActiveProducer, EpochEnd, Isolation, OffsetFound};
-use tailwater_shards::{ShardId, timeout};
+use tailwater_shards::{ShardId, now, timeout};
 use tailwater_storage::TopicPartition;
 
 /// The time after a timeout in which another shard's results are still used.
-const OWNER_REPLY_DELAY_MAX: Duration = Duration::from_millis(50);
+pub(super) const OWNER_REPLY_DELAY_MAX: Duration = Duration::from_millis(50);
 
 impl Broker {
     /// Handles ListOffsets. Returns one result per query, in order.
@@ -30,30 +30,30 @@ impl Broker {
         isolation: Isolation,
         queries: Vec<OffsetQuery>,
     ) -> Vec<Result<OffsetFound, BrokerError>> {
-        self.list_offsets_for(Some(isolation), queries).await
+        self.list_offsets_within(Some(isolation), queries, None)
+            .await
     }
 
-    /// Like [`Self::list_offsets`], for this broker's replicas, whether they lead or follow. The latest offset is then
-    /// the log end offset.
-    pub async fn list_replica_offsets(
-        &self,
-        queries: Vec<OffsetQuery>,
-    ) -> Vec<Result<OffsetFound, BrokerError>> {
-        self.list_offsets_for(None, queries).await
-    }
-
-    async fn list_offsets_for(
+    /// Like [`Self::list_offsets`]. Without `isolation`, it uses this broker's replicas whether they lead or follow, and
+    /// the latest offset is the log end offset. A lookup in the bucket fails with `RequestTimedOut` after
+    /// `remote_wait_max` (KIP-1075), and at the latest after `remote.list.offsets.request.timeout.ms`.
+    pub async fn list_offsets_within(
         &self,
         isolation: Option<Isolation>,
         queries: Vec<OffsetQuery>,
+        remote_wait_max: Option<Duration>,
     ) -> Vec<Result<OffsetFound, BrokerError>> {
         let broker = &self.inner;
+        let limit = Duration::from_millis(
+            broker
+                .settings()
+                .remote_list_offsets_timeout_ms
+                .min(u32::MAX.into()),
+        );
+        let deadline = now() + remote_wait_max.map_or(limit, |wait| wait.min(limit));
         let route = |query: OffsetQuery| self.route(query.topic, query.partition, query);
         scatter_gather(queries.into_iter().map(route), async |owner, queries| {
-            let list = async move |broker: &Rc<BrokerShard>| {
-                handle_list_offsets(&broker.partitions, isolation, queries).await
-            };
-            Ok(invoke_with_disk_io(broker, owner, list).await?)
+            list_offsets_on(broker, owner, isolation, queries, deadline).await
         })
         .await
     }
@@ -105,7 +105,7 @@ impl Broker {
         let mut wanted = wanted_partitions(&image, query);
         wanted.retain(|(_, tp)| routing.covers(broker.shard, broker.owner(*tp)));
         let routed = wanted.iter().map(|(_, tp)| Ok((broker.owner(*tp), *tp)));
-        let sizes: Vec<Result<i64, BrokerError>> = scatter_gather(routed, async |owner, tps| {
+        let sizes: Vec<Result<_, BrokerError>> = scatter_gather(routed, async |owner, tps| {
             let measure = async move |broker: &Rc<BrokerShard>| {
                 handle_log_sizes(&broker.partitions.borrow(), &tps)
             };
@@ -113,12 +113,13 @@ impl Broker {
             Ok(sizes.into_iter().map(Ok).collect())
         })
         .await;
+        let mut remote = BTreeMap::new();
         let mut topics: Vec<TopicSizes> = Vec::new();
         for ((name, tp), size) in wanted.into_iter().zip(sizes) {
-            let size = size?;
-            if size < 0 {
+            let Some((size, stats)) = size? else {
                 continue;
-            }
+            };
+            remote.extend(stats.map(|stats| ((Arc::clone(&name), tp.partition), stats)));
             match topics.last_mut() {
                 Some((last, partitions)) if *last == name => partitions.push((tp.partition, size)),
                 _ => topics.push((name, vec![(tp.partition, size)])),
@@ -134,6 +135,7 @@ impl Broker {
             total_bytes: i64::try_from(total).unwrap_or(i64::MAX),
             usable_bytes: i64::try_from(free).unwrap_or(i64::MAX),
             topics,
+            remote,
         })
     }
 
@@ -178,7 +180,7 @@ impl Broker {
 
 /// Runs a call that may wait for disk I/O on `owner`. A call on this shard holds no mesh credit and ends with its caller,
 /// so it needs no permit.
-async fn invoke_with_disk_io<T: Send + 'static>(
+pub(super) async fn invoke_with_disk_io<T: Send + 'static>(
     broker: &Rc<BrokerShard>,
     owner: ShardId,
     call: impl AsyncFnOnce(&Rc<BrokerShard>) -> T + Send + 'static,

@@ -88,12 +88,15 @@ pub struct ProduceRejection {
 
 impl From<BrokerError> for Box<ProduceRejection> {
     /// Omits the error message, as Kafka does except for record-level errors. Only the errors that Kafka lacks keep
-    /// theirs: a shadow topic's names the source cluster, and a full in-memory broker's names the limit.
+    /// theirs: a shadow topic's names the source cluster, a read-only broker's the bucket, and a full in-memory broker's
+    /// the limit.
     fn from(error: BrokerError) -> Self {
         Self::new(ProduceRejection {
             message: matches!(
                 error,
-                BrokerError::Metadata(MetadataError::Shadowed { .. }) | BrokerError::MemoryFull(_)
+                BrokerError::Metadata(
+                    MetadataError::Shadowed { .. } | MetadataError::ReadOnlyBroker(_)
+                ) | BrokerError::MemoryFull(_)
             )
             .then(|| error.to_string()),
             error,

@@ -73,6 +73,7 @@ impl ClusterUpdate {
                 | MetadataRecord::SetOrigin { .. }
                 | MetadataRecord::GrantProducerIds { .. }
                 | MetadataRecord::Secure(_)
+                | MetadataRecord::SetRemoteDeletion { .. }
                 | MetadataRecord::SetFeatureLevel { .. } => {}
             }
         }

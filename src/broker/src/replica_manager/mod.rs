@@ -34,7 +34,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// The replication state of one shard.
 pub(crate) struct ReplicaManager {
-    context: Rc<ReplicaContext>,
+    pub(crate) context: Rc<ReplicaContext>,
     /// The replicas that the fetchers must look at again.
     pub(crate) changed: PartitionQueue,
     /// The replicas whose logs are being dropped. They cannot be opened again until that is durable.

@@ -6,7 +6,7 @@ mod promotion;
 
 use std::collections::BTreeMap;
 
-use tailwater_metadata::config::{SET, alter_topic};
+use tailwater_metadata::config::{REMOTE_STORAGE_CONFIG, SET, alter_topic};
 use tailwater_metadata::request::{DeleteShadowRequest, RaiseEpochsRequest, SyncShadowRequest};
 use tailwater_metadata::{SourceEpoch, SourceTopic};
 use tailwater_storage::TopicPartition;
@@ -77,8 +77,15 @@ impl Broker {
         for (name, value) in configs {
             let set = (name.clone(), SET, Some(value.clone()));
             match alter_topic(&overrides, &[set], &settings) {
-                Ok(more) => overrides = more,
-                Err(_) => left_out.push(format!("{name}={value}")),
+                // A shadow is never tiered, because it is truncated whenever its source is.
+                Ok(more)
+                    if more
+                        .get(REMOTE_STORAGE_CONFIG)
+                        .is_none_or(|value| value == "false") =>
+                {
+                    overrides = more
+                }
+                _ => left_out.push(format!("{name}={value}")),
             }
         }
         let limit = settings.batch_bytes_max;

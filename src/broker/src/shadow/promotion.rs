@@ -22,7 +22,9 @@ const WAIT_STEP: Duration = Duration::from_millis(10);
 
 /// Returns the `shadow.source` entry that DescribeConfigs adds for a shadow topic.
 pub(crate) fn source_entry(topic: &Topic, listing: Listing<'_>) -> Option<ConfigEntry> {
-    let origin = topic.shadow().filter(|_| listing.wants(SOURCE_CONFIG))?;
+    let origin = topic
+        .shadow()
+        .filter(|_| listing.wants(SOURCE_CONFIG) && !topic.is_bucket_view())?;
     let documentation =
         "The cluster that this shadow topic mirrors. Deleting this key promotes the topic.";
     Some(ConfigEntry {
@@ -45,8 +47,11 @@ pub(crate) fn to_promote(image: &MetadataImage, change: &ConfigChange) -> Option
         return None;
     };
     let deletes = matches!(&operations[..], [(name, DELETE, _)] if name == SOURCE_CONFIG);
-    (deletes && change.resource.kind == ResourceKind::Topic && topic.shadow().is_some())
-        .then_some(topic.id)
+    (deletes
+        && change.resource.kind == ResourceKind::Topic
+        && topic.shadow().is_some()
+        && !topic.is_bucket_view())
+    .then_some(topic.id)
 }
 
 /// Runs all three promotion steps for topic `id`.

@@ -477,7 +477,6 @@ fn list_offsets_matches_kafka() {
     assert_eq!(found(&mut machine, -3), (0, 1000));
     assert_eq!(found(&mut machine, -4), (0, -1));
     assert_eq!(found(&mut machine, -5), (-1, -1));
-    assert_eq!(found(&mut machine, -6), (-1, -1));
     assert_eq!(found(&mut machine, 999), (0, 1000));
     assert_eq!(found(&mut machine, 1001), (-1, -1));
     let error = machine.list_offset("t", 0, -7).unwrap_err();

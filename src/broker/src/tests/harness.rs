@@ -457,6 +457,7 @@ fn storage_config() -> StorageConfig {
 
 fn broker_config(nodes: Nodes, is_cluster_node: bool) -> BrokerConfig {
     BrokerConfig {
+        remote: None,
         nodes,
         data_dir: "/data".to_owned(),
         is_cluster_node,

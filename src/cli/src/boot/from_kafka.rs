@@ -7,11 +7,12 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use super::listeners::{Listener, Listeners, items, list};
 use crate::machine;
-use crate::settings::{Settings, SettingsError, advertised};
+use crate::settings::{Settings, SettingsError, advertised, number};
 
 const LISTENERS: &str = "listeners";
 const ADVERTISED: &str = "advertised.listeners";
 const VOTERS: &str = "controller.quorum.voters";
+const REMOTE_TASK_INTERVAL: &str = "remote.log.manager.task.interval.ms";
 const CONTROLLERS: &str = "controller.quorum.bootstrap.servers";
 
 /// Kafka keys that this module handles. They are omitted from the example configuration.
@@ -27,6 +28,8 @@ pub(super) const TRANSLATED_KEYS: &[&str] = &[
     "log.dirs",
     "node.id",
     "process.roles",
+    REMOTE_TASK_INTERVAL,
+    "remote.log.storage.system.enable",
 ];
 
 /// Translates Kafka's keys in `settings` to Tailwater's.
@@ -42,6 +45,9 @@ pub(super) fn translate(settings: &mut Settings) -> Result<(), SettingsError> {
         translate_controller_listener(settings)?;
     }
     settings.translate_key("broker.rack", "rack", |text| Ok(text.to_owned()))?;
+    settings.translate_key(REMOTE_TASK_INTERVAL, "remote-task-interval", |text| {
+        number(text, 1, i64::MAX).map(|ms| format!("{ms}ms"))
+    })?;
     // As in Kafka, `broker.id=-1` means unset, and `log.dirs` overrides `log.dir`.
     if text(settings, "broker.id") == Some("-1") || settings.value("node.id").is_some() {
         check_ids(settings)?;

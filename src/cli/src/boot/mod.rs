@@ -9,6 +9,7 @@ mod listener_keys;
 mod listener_security;
 mod listeners;
 mod otlp;
+mod remote;
 mod unsecured_validator;
 
 use std::collections::BTreeMap;
@@ -150,6 +151,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         check_standalone(settings)?;
     }
     let shards = cpus.len();
+    let encryption = crate::encryption::master_keys(settings)?;
     Ok(ServerConfig {
         cluster,
         listeners,
@@ -177,7 +179,9 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         memory_bytes: settings
             .parse("memory", |text| at_least(text, MEMORY_BYTES_MIN))?
             .unwrap_or_else(|| machine::memory_bytes_default(shards)),
+        encryption,
         shadow: None,
+        remote: remote::remote_config(settings)?,
         limits,
         series_limits: series_limits(settings)?,
         broker,
@@ -436,6 +440,7 @@ fn connections_max(
     if is_cluster_node {
         capacity = capacity.saturating_sub(tailwater_server::cluster_file_descriptors(shards));
     }
+    capacity = capacity.saturating_sub(remote::file_descriptors(settings));
     if capacity == 0 {
         let reason = format!(
             "the open file limit of {files} is too low to allow any connections in addition to the log files: raise it with ulimit -n"

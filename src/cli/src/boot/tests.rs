@@ -166,6 +166,34 @@ fn unsupported_topology_is_rejected_with_reason() {
 }
 
 #[test]
+fn remote_storage_settings_are_applied_and_validated() {
+    let config = |url, text| {
+        let settings = load_text(text, &[("TAILWATER_REMOTE_STORAGE", url)]).unwrap();
+        server_config(&settings).map_err(|error| error.to_string())
+    };
+    let text = "remote.log.storage.system.enable=true\nremote.log.manager.task.interval.ms=250\nremote-roll-interval=2m";
+    let remote = config("file:///bucket", text).unwrap().remote.unwrap();
+    assert_eq!((remote.task_interval_ms, remote.roll_ms), (250, 120_000));
+    for (url, text, expected) in [
+        ("file://relative", "", "file:///PATH"),
+        ("s3://id:secret@bucket", "", "[hidden]"),
+        (
+            "file:///bucket",
+            "remote.log.storage.system.enable=false",
+            "conflicts",
+        ),
+        (
+            "file:///bucket",
+            "log.local.retention.ms=-1",
+            "must not be -1",
+        ),
+    ] {
+        let message = config(url, text).unwrap_err();
+        assert!(message.contains(expected), "{message}");
+    }
+}
+
+#[test]
 fn local_controller_addresses_are_accepted() {
     for text in [
         "controller.quorum.voters=1@localhost:9093",

@@ -36,6 +36,7 @@ mod produce;
 mod profiles;
 mod quickstart;
 mod quotas;
+mod restore;
 mod service_client;
 mod shadow;
 mod shell;
@@ -139,6 +140,8 @@ pub(crate) enum Command {
     /// Run a broker that mirrors topics from another Kafka cluster, or monitor, verify and promote those topics
     #[command(subcommand)]
     Shadow(shadow::Shadow),
+    /// Rebuild a data directory from a tiered storage bucket, after the loss of all disks
+    Restore(restore::Restore),
     /// Manage named connection profiles
     Profile {
         #[command(subcommand)]
@@ -216,6 +219,7 @@ pub(crate) fn run(command: &Command) -> u8 {
         Command::Quotas(quotas) => quotas.run(),
         Command::Tokens(tokens) => tokens.run(),
         Command::Shadow(shadow) => shadow.run(),
+        Command::Restore(restore) => restore.run(),
         Command::Profile { profile, output } => profile.run(output),
         Command::Quickstart(quickstart) => quickstart.run(),
         Command::Shell(shell) => shell.run(),
@@ -240,6 +244,7 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     const NO_LEADER: i16 = 5;
     const MESSAGE_TOO_LARGE: i16 = 10;
     const TOPIC_EXISTS: i16 = 36;
+    const INVALID_CONFIG: i16 = 40;
     const SECURITY_DISABLED: i16 = 54;
     const SASL_AUTHENTICATION_FAILED: i16 = 58;
     const GROUP_UNKNOWN: i16 = 69;
@@ -285,6 +290,7 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             Some(TRANSACTIONAL_ID_UNKNOWN) => {
                 "list the known IDs with `tailwater transactions list`"
             }
+            Some(INVALID_CONFIG) => tiered_storage_hint(&error.to_string())?,
             Some(SECURITY_DISABLED) => {
                 "ACLs need an authorizer: start the broker with --secure, or set authorizer.class.name"
             }
@@ -295,4 +301,28 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
         },
     };
     Some(step)
+}
+
+/// Returns a hint for a rejected tiered storage configuration. These errors differ only in Kafka's message.
+fn tiered_storage_hint(message: &str) -> Option<&'static str> {
+    const HINTS: [(&str, &str); 4] = [
+        (
+            "invalid to disable remote storage",
+            "pass each KEY=VALUE separately, without the comma, in the same command",
+        ),
+        (
+            "Tiered Storage functionality is disabled",
+            "start every broker with --remote-storage URL (remote.log.storage.system.enable in Kafka)",
+        ),
+        (
+            "only supports topics with cleanup.policy=delete",
+            "a topic cannot be both compacted and tiered; with --remote-storage, compacted topics are backed up anyway",
+        ),
+        (
+            "When `remote.log.copy.disable` is set",
+            "set local.retention.ms=-2 and local.retention.bytes=-2 in the same command",
+        ),
+    ];
+    let found = HINTS.iter().find(|(text, _)| message.contains(text));
+    found.map(|(_, hint)| *hint)
 }

@@ -100,6 +100,20 @@ impl ClusterArgs {
         self.query(columns, rows).map(drop)
     }
 
+    /// Like [`ClusterArgs::show`], for rows that all may lack some of the last columns, which are then not printed.
+    pub(super) fn show_present_columns(
+        &self,
+        columns: &[Column],
+        rows: impl FnOnce(&mut BlockingClient) -> anyhow::Result<Vec<Row>>,
+    ) -> anyhow::Result<()> {
+        let rows = match self.output.is_help() {
+            true => Vec::new(),
+            false => rows(&mut self.target.connect()?)?,
+        };
+        let count = rows.first().map_or(columns.len(), Vec::len);
+        self.print(&columns[..count], rows)
+    }
+
     /// Like [`Output::change`], for a change to the cluster.
     pub(super) fn change(
         &self,
@@ -244,7 +258,7 @@ fn display_value(value: &Value) -> String {
 
 /// Formats rows as aligned columns with numbers on the right. If the terminal is too narrow, prints each row as a block
 /// of name-value lines.
-fn table(columns: &[Column], rows: &[Row], terminal_width: Option<usize>) -> String {
+pub(super) fn table(columns: &[Column], rows: &[Row], terminal_width: Option<usize>) -> String {
     let mut table = Table::new();
     table.set_header(columns.iter().map(|Column(name, _)| name.to_uppercase()));
     table.add_rows(rows.iter().map(|row| row.iter().map(display_value)));

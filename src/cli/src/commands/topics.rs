@@ -203,7 +203,7 @@ const LIST: [Column; 4] = [
     ),
 ];
 
-const PARTITIONS: [Column; 8] = [
+const PARTITIONS: [Column; 13] = [
     Column("partition", "partition number"),
     Column("leader", "leader's broker ID"),
     Column("leader_epoch", "leader epoch"),
@@ -211,7 +211,12 @@ const PARTITIONS: [Column; 8] = [
     Column("isr", "broker IDs of the in-sync replicas"),
     Column("log_start_offset", "first available offset"),
     Column("log_end_offset", "offset of the next record to be written"),
-    Column("size_bytes", "size on disk"),
+    Column("size_bytes", "size on the local disk"),
+    Column("remote_bytes", "if tiered: size in the bucket"),
+    Column("local_start_offset", "if tiered: first offset on disk"),
+    Column("remote_end_offset", "if tiered: next offset to upload"),
+    Column("upload_lag_bytes", "if tiered: closed segments to upload"),
+    Column("upload_lag_ms", "if tiered: age of the oldest of them"),
 ];
 
 const CONFIGS: [Column; 3] = [
@@ -306,7 +311,9 @@ impl Describe {
         let cluster_args = &self.cluster_args;
         match self.configs && !self.print_partitions {
             true => cluster_args.show(&CONFIGS, |client| self.configs(client)),
-            false => cluster_args.show(&PARTITIONS, |client| self.partitions(client)),
+            false => {
+                cluster_args.show_present_columns(&PARTITIONS, |client| self.partitions(client))
+            }
         }
     }
 
@@ -330,10 +337,11 @@ impl Describe {
         let bounds = block_on(client.bounds(&topic))?;
         // Not every broker reports sizes.
         let sizes = block_on(client.sizes()).unwrap_or_default();
+        let statuses = block_on(client.remote_statuses(&topic));
         let rows = topic.partitions.iter().map(|partition| {
             // A partition without a leader has no known offsets.
             let bounds = bounds.get(&partition.index);
-            vec![
+            let mut row = vec![
                 json!(partition.index),
                 json!(partition.leader),
                 json!(partition.leader_epoch),
@@ -342,7 +350,18 @@ impl Describe {
                 json!(bounds.map(|(first, _)| first)),
                 json!(bounds.map(|(_, next)| next)),
                 json!(sizes.get(&(Arc::clone(&topic.name), partition.index))),
-            ]
+            ];
+            if !statuses.is_empty() {
+                let remote = statuses.get(&partition.index);
+                row.extend([
+                    json!(remote.map(|it| it.size_bytes)),
+                    json!(remote.map(|it| it.local_log_start)),
+                    json!(remote.map(|it| it.end_offset)),
+                    json!(remote.map(|it| it.upload_lag_bytes)),
+                    json!(remote.map(|it| it.upload_lag_ms)),
+                ]);
+            }
+            row
         });
         Ok(rows.collect())
     }

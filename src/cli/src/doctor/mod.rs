@@ -10,6 +10,7 @@
 mod access;
 mod cores;
 mod disk;
+mod encryption;
 mod finding;
 mod kernel;
 mod memory;
@@ -102,9 +103,12 @@ pub(crate) fn doctor(
             .for_each(|listener| listener.requires_authentication = true);
         inputs
             .keys
-            .extend(crate::secure::key_files(&config.data_dir));
+            .extend(crate::secure::key_files(&crate::secure::directory(
+                &settings,
+            )?));
     }
     let mut findings = run_checks(&System::this(), &inputs, &Probes::run(&inputs));
+    findings.extend(encryption::run_checks(&config, &settings));
     if let Some(client) = client {
         findings.push(access::passwords(client)?);
     }

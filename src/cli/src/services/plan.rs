@@ -39,6 +39,8 @@ pub(crate) struct ServicesPlan {
     listener_name: String,
     /// The broker's own admin API, without its address, if the services can use it.
     own_admin: Option<AdminApi>,
+    /// The environment variables that the child process must not inherit.
+    hidden_variables: Vec<String>,
 }
 
 impl ServicesPlan {
@@ -109,6 +111,11 @@ impl ServicesPlan {
             },
             listener_name: String::new(),
             own_admin: None,
+            hidden_variables: [
+                crate::encryption::key_variables(settings),
+                crate::remote_storage::credential_variables(),
+            ]
+            .concat(),
         })
     }
 
@@ -186,7 +193,7 @@ impl ServicesPlan {
                 Service::Console(_) => {}
             }
         }
-        Supervisor::start(self.handoff, shard_cpus)
+        Supervisor::start(self.handoff, self.hidden_variables, shard_cpus)
             .map_err(|error| format!("cannot start the services: {error}"))
     }
 }

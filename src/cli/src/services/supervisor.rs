@@ -37,6 +37,8 @@ pub(crate) struct Supervisor {
 struct Shared {
     state: Mutex<State>,
     stopping: Condvar,
+    /// The environment variables that the child does not inherit.
+    hidden_variables: Vec<String>,
 }
 
 #[derive(Default)]
@@ -48,8 +50,15 @@ struct State {
 
 impl Supervisor {
     /// Starts the services process, on other CPUs than `shard_cpus` if there are any.
-    pub(super) fn start(handoff: Handoff, shard_cpus: Vec<usize>) -> io::Result<Self> {
-        let shared = Arc::new(Shared::default());
+    pub(super) fn start(
+        handoff: Handoff,
+        hidden_variables: Vec<String>,
+        shard_cpus: Vec<usize>,
+    ) -> io::Result<Self> {
+        let shared = Arc::new(Shared {
+            hidden_variables,
+            ..Shared::default()
+        });
         let own = Arc::clone(&shared);
         let thread = std::thread::Builder::new()
             .name("supervisor".to_owned())
@@ -122,11 +131,17 @@ impl Shared {
             state.socket = Some(Arc::clone(&socket));
         }
         // This path is the running binary even after an upgrade has replaced its file.
-        let mut child = Command::new("/proc/self/exe")
+        let mut command = Command::new("/proc/self/exe");
+        for name in &self.hidden_variables {
+            command.env_remove(name);
+        }
+        let mut child = command
             .arg0("tailwater")
             .args(["services", "--supervised"])
             .stdin(OwnedFd::from(child_socket))
             .spawn()?;
+        // It holds the child's end of the socket, which must close when the child exits.
+        drop(command);
         let sent = handoff.send(&socket);
         if sent.is_ok() {
             wait_until_closed(&socket);

@@ -101,6 +101,36 @@ pub(crate) const KEYS: &[Key] = &[
         doc: "Initial SASL user, whose password is the first line of FILE. The user is created once; change it later with `tailwater users`. Grant it access with ACLs or super.users=User:NAME.",
     },
     Key {
+        name: "read-only",
+        shape: "URL",
+        default: None,
+        doc: "Serve the tiered and compacted topics in another cluster's bucket, without writing to it. The data directory must be this broker's own; it holds no records except the offsets of local consumer groups.",
+    },
+    Key {
+        name: "read-only-cluster-id",
+        shape: "ID",
+        default: None,
+        doc: "The cluster to serve if the bucket of read-only holds several. Default: its only cluster.",
+    },
+    Key {
+        name: "encryption-key",
+        shape: "SOURCE",
+        default: None,
+        doc: "Master key of encryption at rest: file:PATH, env:VARIABLE, or command:COMMAND for a shell command that prints it. Create one with `tailwater keys generate`. A data directory is encrypted from its first startup, or never. Default: no encryption.",
+    },
+    Key {
+        name: "encryption-previous-key",
+        shape: "SOURCE",
+        default: None,
+        doc: "Another master key that is accepted during a rotation. A broker rewraps its data directory's keys with encryption-key at startup.",
+    },
+    Key {
+        name: "secure-dir",
+        shape: "DIR",
+        default: None,
+        doc: "Directory for the private keys and passwords that --secure generates. They are not encrypted, so with encryption-key it must be outside the data directory. Default: `secure` in the data directory.",
+    },
+    Key {
         name: "audit-log",
         shape: "FILE|topic:NAME",
         default: None,
@@ -267,6 +297,36 @@ pub(crate) const KEYS: &[Key] = &[
         shape: "SIZE",
         default: Some("1GiB"),
         doc: "Minimum free disk space. Below it, produce requests fail with KAFKA_STORAGE_ERROR; reads and deletions continue.",
+    },
+    Key {
+        name: "remote-storage",
+        shape: "URL",
+        default: None,
+        doc: "Bucket for tiered storage and backups: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///PATH. It is the same on all nodes. Credentials come from the provider's environment variables or the machine's identity. Default: disabled.",
+    },
+    Key {
+        name: "remote-task-interval",
+        shape: "TIME",
+        default: None,
+        doc: "With remote-storage, the interval between checks for segments to upload or delete; with read-only, between checks for new records. Same as remote.log.manager.task.interval.ms. Default: 30s.",
+    },
+    Key {
+        name: "remote-roll-interval",
+        shape: "TIME",
+        default: None,
+        doc: "With remote-storage, the age at which a tiered partition's active segment is closed and uploaded even if it is not full. Default: 1h.",
+    },
+    Key {
+        name: "remote-backup-interval",
+        shape: "TIME",
+        default: None,
+        doc: "With remote-storage, the interval between snapshots of compacted topics and group offsets. Default: 5m.",
+    },
+    Key {
+        name: "remote-sweep-interval",
+        shape: "TIME",
+        default: None,
+        doc: "With remote-storage, the interval between sweeps for objects that no manifest names. Default: 24h.",
     },
     Key {
         name: "node-id",

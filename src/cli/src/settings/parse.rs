@@ -25,7 +25,7 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
         .map_err(|_| "expected a size such as 268435456, 256MiB or 1GiB".to_owned())
 }
 
-/// Parses a duration in `least..=most`: `500us`, `5ms`, `1s`.
+/// Parses a duration in `least..=most`: `500us`, `5ms`, `1s`, `10m`, `6h`.
 pub(crate) fn duration(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
     let expected =
         || format!("expected a duration such as 500us, 5ms or 1s, from {least:?} to {most:?}");
@@ -37,6 +37,8 @@ pub(crate) fn duration(text: &str, least: Duration, most: Duration) -> Result<Du
         "us" => 1,
         "ms" => 1_000,
         "s" => 1_000_000,
+        "m" => 60_000_000,
+        "h" => 3_600_000_000,
         _ => return Err(expected()),
     };
     let time = Duration::from_micros(number.saturating_mul(micros));

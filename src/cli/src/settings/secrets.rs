@@ -18,8 +18,9 @@ const CERTIFICATE_KEYS: [&str; 2] = [
 pub(super) fn is_hidden(name: &str, value: &str) -> bool {
     // These keys take a file path, but a user may pass the secret itself by mistake.
     matches!(name, "admin-token" | "cluster-secret-file" | "first-user" | "otlp-headers")
+        || crate::encryption::KEY_NAMES.contains(&name)
         // A URL may have credentials in its user information or its query.
-        || (name == "otlp-endpoint" && value.contains(['@', '?']))
+        || (matches!(name, "otlp-endpoint" | "remote-storage" | "read-only") && value.contains(['@', '?']))
         || BrokerSettings::is_secret(name)
         || embeds_secret(value)
 }

@@ -143,7 +143,7 @@ fn durations_require_unit_and_range() {
         "",
         "5",
         "ms",
-        "5m",
+        "5d",
         "-5ms",
         "9us",
         "61s",

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tailwater_client::code_name;
 use tailwater_metadata::error_code;
-use tailwater_partition::PartitionError;
+use tailwater_partition::{PartitionError, TieringError};
 use tailwater_shards::Instant;
 
 /// The first delay after an error. It is short because the usual cause is that one side gets new metadata a little later.
@@ -32,6 +32,12 @@ pub(super) enum FetchError {
     TimedOut,
     #[error("the leader or the replica has changed")]
     Stale,
+    #[error(
+        "the leader has moved records to tiered storage; start this node with the same --remote-storage"
+    )]
+    NoRemoteStorage,
+    #[error(transparent)]
+    Tiering(#[from] TieringError),
     #[error(transparent)]
     Partition(#[from] PartitionError),
 }
@@ -49,6 +55,10 @@ impl FetchError {
             self,
             Self::Stale
                 | Self::Peer(_)
+                | Self::Tiering(
+                    TieringError::NoCurrentManifest(_)
+                        | TieringError::Partition(PartitionError::WrongRole)
+                )
                 | Self::Partition(
                     PartitionError::WrongRole
                         | PartitionError::NotFound

@@ -10,7 +10,6 @@ use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_partition::Truncation;
 use tailwater_shards::sync::Permit;
 use tailwater_shards::{Instant, now, sleep, spawn, timeout};
-use tailwater_storage::TopicPartition;
 use tailwater_wire::fetch::RECORD_BYTES_MAX;
 
 use super::Shared;
@@ -322,19 +321,32 @@ impl Fetcher {
                 partition.truncation_for(epoch, end_offset, false)
             }
             Action::Restart { offset } => Truncation::RestartAt(offset),
+            Action::Attach { log_start } => {
+                let shared = Rc::clone(&self.shared);
+                self.change_log(Rc::clone(replica), async move |replica| {
+                    replica.attach(&shared, log_start).await
+                });
+                return Ok(());
+            }
         };
-        self.truncate(tp, Rc::clone(replica), truncation);
+        self.change_log(Rc::clone(replica), async move |replica| {
+            replica.truncate(truncation).await
+        });
         Ok(())
     }
 
-    /// Truncates a replica in a task of its own, so that all truncations run concurrently and other partitions do not
-    /// wait for them. There is at most one such task per partition.
-    fn truncate(&mut self, tp: TopicPartition, replica: Rc<Replica>, truncation: Truncation) {
-        self.session.remove(tp);
+    /// Truncates or attaches a replica in a task of its own, so that these changes run concurrently and other partitions
+    /// do not wait for them. There is at most one such task per partition.
+    fn change_log(
+        &mut self,
+        replica: Rc<Replica>,
+        change: impl AsyncFnOnce(&Replica) -> Result<(), FetchError> + 'static,
+    ) {
+        self.session.remove(replica.partition.tp());
         self.assignment.pause(&replica, ReplicaState::Paused);
         let assignment = Rc::clone(&self.assignment);
         let task = async move {
-            match replica.truncate(truncation).await {
+            match change(&replica).await {
                 Ok(()) => assignment.resume(&replica),
                 Err(error) => assignment.retry_later(&replica, &error, now()),
             }

@@ -32,6 +32,7 @@ use std::rc::Rc;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_broker::Broker;
 use tailwater_metadata::BrokerRegistration;
+use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{ShardId, Task, spawn};
 use tailwater_storage::{TopicPartition, owner};
 
@@ -39,6 +40,9 @@ use self::assignment::{Assignment, FetcherId};
 use self::fetcher::Fetcher;
 use self::memory::FetcherMemory;
 use crate::{PeerConnection, PeerConnector, PeerError};
+
+/// The most replicas of a shard that load their state from the bucket at a time. Further ones wait.
+const ATTACHES_MAX: u64 = 16;
 
 /// Replicates the partitions that the current shard follows, until the future is dropped. Fetched records that are not
 /// yet stored use at most `memory_bytes`, plus two larger responses.
@@ -63,6 +67,7 @@ async fn run(broker: Broker, connect: Box<Connect>, memory_bytes: u64) {
             broker,
             connect,
             memory: FetcherMemory::new(memory_bytes),
+            attaches: Semaphore::new(ATTACHES_MAX),
         }),
         running: BTreeMap::new(),
         assigned: BTreeMap::new(),
@@ -80,6 +85,7 @@ struct Shared {
     broker: Broker,
     connect: Box<Connect>,
     memory: FetcherMemory,
+    attaches: Semaphore,
 }
 
 /// The fetchers of one shard.

@@ -11,6 +11,7 @@ use tailwater_record::{BatchHeader, BatchRange};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count, count_many, yield_now};
 
+use super::Shared;
 use super::error::{Backoff, FetchError};
 use super::response::{LeaderOffsets, verify_crc};
 use super::session::Position;
@@ -155,6 +156,19 @@ impl Replica {
         } else {
             None
         }
+    }
+
+    /// Replaces the log by the remote records. Not cancellation safe.
+    pub(super) async fn attach(
+        &self,
+        shared: &Shared,
+        leader_log_start: i64,
+    ) -> Result<(), FetchError> {
+        let bucket = shared.broker.bucket().ok_or(FetchError::NoRemoteStorage)?;
+        let _permit = shared.attaches.acquire(1).await;
+        self.leader.set(None);
+        self.check_current()?;
+        Ok(Box::pin(self.partition.attach_as_follower(&bucket, leader_log_start)).await?)
     }
 
     /// Durably truncates the log. Not cancellation safe.

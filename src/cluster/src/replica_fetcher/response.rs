@@ -31,6 +31,8 @@ pub(super) enum Action {
     Diverged { epoch: i32, end_offset: i64 },
     /// Empties the log, and continues at the leader's log start offset.
     Restart { offset: i64 },
+    /// Continues at the end of the remote records. The leader's log starts at this offset.
+    Attach { log_start: i64 },
 }
 
 /// Decides what to do with the response to a fetch at `position`.
@@ -52,6 +54,9 @@ pub(super) fn action_for(
             if is_offset(log_start) && (log_start > position.offset || is_empty) =>
         {
             return Ok(Action::Restart { offset: log_start });
+        }
+        error_code::OFFSET_MOVED_TO_TIERED_STORAGE if is_offset(log_start) => {
+            return Ok(Action::Attach { log_start });
         }
         code => return Err(FetchError::ErrorCode(code)),
     }

@@ -1,12 +1,13 @@
-//! Iteration over all committed offsets, one group and topic at a time, for the consumer lag metrics.
+//! Iteration over all committed offsets, one group and topic at a time, for the consumer lag metrics and for a restore.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
-use tailwater_coordinator::Topics;
+use tailwater_coordinator::{Record, Topics};
 
 use super::Offsets;
 use super::expire::is_of_deleted_topic;
+use crate::records::OffsetValue;
 
 /// The committed offsets of one group in one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +21,27 @@ pub struct TopicOffsets {
 }
 
 impl Offsets {
+    /// See [`GroupCoordinatorShard::clamp_offsets`](crate::GroupCoordinatorShard::clamp_offsets).
+    pub(crate) fn clamp(&self, end_offset: &dyn Fn(&str, i32) -> i64) -> Vec<Record> {
+        let mut records = Vec::new();
+        for (group, by_topic) in &self.by_group {
+            for (topic, partitions) in by_topic {
+                for (partition, value) in partitions {
+                    let offset = end_offset(topic, *partition);
+                    if value.offset > offset {
+                        let clamped = OffsetValue {
+                            offset,
+                            leader_epoch: -1,
+                            ..value.clone()
+                        };
+                        records.push(super::key(group, topic, *partition).record(clamped.encode()));
+                    }
+                }
+            }
+        }
+        records
+    }
+
     /// Returns the offsets of the first group and topic that sort after `after`.
     pub(crate) fn next_topic(
         &self,

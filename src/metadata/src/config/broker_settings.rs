@@ -32,6 +32,8 @@ pub struct BrokerSettings {
     pub num_partitions: i32,
     /// `fetch.max.bytes`: the size limit of a Fetch response, which only its first batch may exceed.
     pub fetch_bytes_max: usize,
+    /// `remote.list.offsets.request.timeout.ms`: the time limit of a timestamp lookup in tiered storage.
+    pub remote_list_offsets_timeout_ms: u64,
     /// `max.incremental.fetch.session.cache.slots`, over all shards.
     pub fetch_sessions_max: usize,
     /// `replica.fetch.*`, `replica.selector.class` and `*.replication.throttled.rate`.
@@ -319,6 +321,7 @@ impl BrokerSettings {
             delete_topics: false,
             num_partitions: 0,
             fetch_bytes_max: 0,
+            remote_list_offsets_timeout_ms: 0,
             fetch_sessions_max: 0,
             replica_fetch: ReplicaFetchConfig::default(),
             described_partitions_max: 0,
@@ -344,6 +347,8 @@ impl BrokerSettings {
         settings.delete_topics = settings.value("delete.topic.enable") == Some("true");
         settings.num_partitions = settings.number("num.partitions");
         settings.fetch_bytes_max = settings.number("fetch.max.bytes");
+        settings.remote_list_offsets_timeout_ms =
+            settings.number("remote.list.offsets.request.timeout.ms");
         settings.fetch_sessions_max = settings.number("max.incremental.fetch.session.cache.slots");
         settings.replica_fetch = ReplicaFetchConfig::resolve(&settings);
         settings.described_partitions_max = settings.number("max.request.partition.size.limit");

@@ -13,6 +13,7 @@ mod plugins;
 mod replica_fetch;
 mod server_keys;
 mod text_tables;
+pub(crate) mod tiering;
 mod topic_config;
 mod topic_keys;
 mod transaction_keys;
@@ -26,6 +27,7 @@ pub(crate) use alter::{check_stored_broker, check_stored_topic, topic_overrides}
 pub use broker_settings::{BrokerScope, BrokerSettings};
 pub use describe::{Listing, broker_entries, topic_entries};
 pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};
+pub use tiering::{REMOTE_STORAGE_CONFIG, REMOTE_STORAGE_SYSTEM_CONFIG};
 pub use topic_config::{Compression, TopicConfig};
 
 /// The topic and broker key for the minimum ISR size.

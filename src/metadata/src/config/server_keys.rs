@@ -258,12 +258,26 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         at_least(1),
         "A partition drops an idempotent producer's epoch and sequence numbers after this many milliseconds without a write, unless it has an open transaction. Later retries are no longer deduplicated.",
     )),
-    of(Key::only_default(
+    dynamic(Key::works(
+        "remote.list.offsets.request.timeout.ms",
+        LONG,
+        "30000",
+        at_least(1),
+        "A ListOffsets lookup that needs tiered storage fails with REQUEST_TIMED_OUT after this many milliseconds, or after the request's timeout if that is shorter.",
+    )),
+    of(Key::works(
+        "remote.log.manager.task.interval.ms",
+        LONG,
+        "30000",
+        at_least(1),
+        "Milliseconds between checks for segments to upload to or delete from remote storage. Same as remote-task-interval.",
+    )),
+    of(Key::works(
         "remote.log.storage.system.enable",
         BOOLEAN,
         "false",
         ANY,
-        "There is no tiered storage.",
+        "Whether topics can use tiered storage. --remote-storage sets it.",
     )),
     of(Key::works(
         "replica.lag.time.max.ms",

@@ -78,6 +78,11 @@ fn default_topic_config_matches_kafka() {
         unclean_leader_election: false,
         delete: true,
         compact: false,
+        remote_storage_enable: false,
+        remote_copy_disable: false,
+        remote_delete_on_disable: false,
+        local_retention_ms: 604_800_000,
+        local_retention_bytes: -1,
         dirty_ratio_min: 0.5,
         delete_retention_ms: 86_400_000,
         compaction_lag_min_ms: 0,
@@ -178,7 +183,6 @@ fn unsupported_values_are_rejected_with_reason() {
         ("config.providers.file.class", "com.example.Provider"),
         ("cordoned.log.dirs", "*"),
         ("log.cleaner.enable", "false"),
-        ("remote.log.storage.system.enable", "true"),
         ("max.connections.per.ip.overrides", "10.0.0.7:3"),
     ] {
         let said = settings(&[(name, value)]).unwrap_err().to_string();
@@ -238,10 +242,6 @@ fn validates_types_and_ranges_like_kafka() {
             &"0:1,".repeat(9_000)
         ),
         "The configuration value cannot be added because it exceeds the maximum value size of 32767 bytes."
-    );
-    assert_eq!(
-        reject("remote.storage.enable", "true"),
-        "Invalid value true for configuration remote.storage.enable: this broker supports only false. There is no tiered storage."
     );
     assert_eq!(
         reject("max.message.bytes", "99999999999"),

@@ -22,6 +22,16 @@ pub struct TopicConfig {
     pub retention_ms: i64,
     /// `retention.bytes`: the oldest segments of a larger partition are deleted; -1 means unlimited.
     pub retention_bytes: i64,
+    /// `remote.storage.enable`: closed segments are uploaded to the bucket (KIP-405).
+    pub remote_storage_enable: bool,
+    /// `remote.log.copy.disable`: uploads are paused, and remote data stays readable (KIP-950).
+    pub remote_copy_disable: bool,
+    /// `remote.log.delete.on.disable`: tiering may be disabled, which deletes the remote data (KIP-950).
+    pub remote_delete_on_disable: bool,
+    /// `local.retention.ms`, or `retention_ms` if that key is -2. Negative means unlimited.
+    pub local_retention_ms: i64,
+    /// `local.retention.bytes`, or `retention_bytes` if that key is -2. Negative means unlimited.
+    pub local_retention_bytes: i64,
     /// `segment.bytes`: the size at which a segment is rolled.
     pub segment_bytes: i32,
     /// `segment.ms`: the age at which a segment is rolled.
@@ -93,9 +103,17 @@ impl TopicConfig {
         let may_wait = resolver.number("flush.messages") == i64::MAX;
         let throttled = |name| ThrottledReplicas::parse(&resolver.text(name));
         let has_policy = |wanted| policy.split(',').any(|word| word == wanted);
+        let remote_storage_enable = super::tiering::is_tiered(overrides);
         Self {
             delete: has_policy("delete"),
-            compact: has_policy("compact"),
+            // A restart can change the static default policy, which must not start compacting a tiered topic.
+            compact: has_policy("compact") && !remote_storage_enable,
+            remote_storage_enable,
+            remote_copy_disable: resolver.text("remote.log.copy.disable") == "true",
+            remote_delete_on_disable: resolver.text("remote.log.delete.on.disable") == "true",
+            local_retention_ms: resolver.local_retention("local.retention.ms", "retention.ms"),
+            local_retention_bytes: resolver
+                .local_retention("local.retention.bytes", "retention.bytes"),
             dirty_ratio_min: resolver
                 .text("min.cleanable.dirty.ratio")
                 .parse()
@@ -139,6 +157,13 @@ impl Resolver<'_> {
             .cloned()
             .or_else(|| self.settings.topic_value(name))
             .expect("every topic configuration has a default")
+    }
+
+    fn local_retention(&self, local: &str, total: &str) -> i64 {
+        match self.number(local) {
+            -2 => self.number(total),
+            value => value,
+        }
     }
 
     fn number(&self, name: &str) -> i64 {

@@ -166,20 +166,20 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         Check::Replicas,
         "Replicas, as PARTITION:BROKER or *, that send to followers outside the ISR within leader.replication.throttled.rate while they lead.",
     ).without_broker_default(),
-    Key::no_effect(
+    Key::works(
         "local.retention.bytes",
         LONG,
         "-2",
         at_least(-2),
-        "Has no effect: there is no tiered storage. Use retention.bytes.",
+        "Size target of the local part of a tiered partition, in bytes. Only uploaded segments are deleted. -2 means the total retention, and -1 unlimited.",
     )
     .default_from("log.local.retention.bytes"),
-    Key::no_effect(
+    Key::works(
         "local.retention.ms",
         LONG,
         "-2",
         at_least(-2),
-        "Has no effect: there is no tiered storage. Use retention.ms.",
+        "Age in milliseconds at which an uploaded segment of a tiered topic is deleted from the local disk. -2 means the total retention, and -1 unlimited.",
     )
     .default_from("log.local.retention.ms"),
     Key::works(
@@ -262,26 +262,26 @@ pub(super) const TOPIC_KEYS: &[TopicKey] = &[
         "How produced batches are validated: <code>full</code> parses every record, decompressing if necessary; <code>header</code> checks only the batch header and its checksum. Not a Kafka configuration.",
     )
     .default_from("log.record.validation"),
-    Key::no_effect(
+    Key::works(
         "remote.log.copy.disable",
         BOOLEAN,
         "false",
         ANY,
-        "Has no effect: there is no tiered storage.",
+        "Pauses the uploads of a tiered topic. Its remote data stays readable. Local retention must then equal total retention.",
     ).without_broker_default(),
-    Key::no_effect(
+    Key::works(
         "remote.log.delete.on.disable",
         BOOLEAN,
         "false",
         ANY,
-        "Has no effect: there is no tiered storage.",
+        "Allows setting remote.storage.enable back to false, which deletes the remote data of the topic.",
     ).without_broker_default(),
-    Key::only_default(
+    Key::works(
         "remote.storage.enable",
         BOOLEAN,
         "false",
         ANY,
-        "There is no tiered storage.",
+        "Uploads closed segments to the bucket given by --remote-storage. Not available for compacted topics.",
     ).without_broker_default(),
     Key::works(
         "retention.bytes",

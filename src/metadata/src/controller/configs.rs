@@ -65,6 +65,7 @@ impl Controller {
                 let topic = self.topic_to_alter(&resource.name)?;
                 topic.check_writable()?;
                 let overrides = change.alteration.of_topic(&topic.overrides, settings)?;
+                self.check_tiering(&topic.name, &topic.overrides, &overrides)?;
                 self.check_topic_config_size(&topic.overrides, &overrides)?;
                 let changed = overrides != topic.overrides;
                 Ok(changed.then_some(MetadataRecord::SetTopicOverrides {
@@ -82,6 +83,7 @@ impl Controller {
                 let current = settings.dynamic(scope);
                 let values = change.alteration.of_broker(current)?;
                 check_per_broker_keys(&values)?;
+                self.check_tiering_defaults(scope, &values)?;
                 if self.is_clustered()
                     && current.contains_key(MIN_ISR_CONFIG)
                     && !values.contains_key(MIN_ISR_CONFIG)

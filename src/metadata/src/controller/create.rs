@@ -57,6 +57,7 @@ impl Controller {
     ) -> Result<CreatedTopic, MetadataError> {
         self.check_name(&topic.name, existing)?;
         let mut overrides = topic_overrides(&topic.configs, self.state.image().settings())?;
+        self.check_tiering(&topic.name, &Overrides::new(), &overrides)?;
         let partitions = self.check_layout(topic)?;
         self.check_partition_limits(partitions, partitions)?;
         self.check_topic_config_size(&Overrides::new(), &overrides)?;

@@ -63,6 +63,8 @@ impl Controller {
             // consumers forever.
             let message = "The transaction state topic cannot be deleted: open transactions could never complete.".to_owned();
             Err(MetadataError::InvalidTopic(message))
+        } else if let Err(error) = self.begin_remote_deletion(&topic, records) {
+            Err(error)
         } else {
             assert!(
                 deleted.insert(topic.id),

@@ -3,8 +3,9 @@
 use uuid::Uuid;
 
 use super::Controller;
+use crate::cluster::TIERED_STORAGE_LEVEL;
 use crate::cluster_request::{QuorumDescription, QuorumMember, UpdateFeaturesRequest};
-use crate::{MetadataError, MetadataRecord, supported_features};
+use crate::{METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord, supported_features};
 use tailwater_shards::ShardId;
 
 impl Controller {
@@ -64,6 +65,12 @@ impl Controller {
         }
         if level < current && !may_downgrade {
             return Err("A downgrade must be requested explicitly.".to_owned());
+        }
+        if name == METADATA_FORMAT_FEATURE
+            && level < TIERED_STORAGE_LEVEL
+            && self.uses_tiering_format()
+        {
+            return Err("The cluster uses tiered storage.".to_owned());
         }
         Ok(current)
     }

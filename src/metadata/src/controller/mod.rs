@@ -11,10 +11,12 @@ mod features;
 #[cfg(test)]
 mod limit_tests;
 mod partitions;
+mod read_only;
 mod security;
 mod shadow;
 #[cfg(test)]
 mod tests;
+mod tiering;
 
 use super::limits::{TOPIC_CONFIG_BYTES_MAX, config_usage};
 use super::record::MetadataRecord;
@@ -28,6 +30,7 @@ pub use security::{AlteredCredentials, QuotaAlteration, SecurityError, SecurityR
 pub use shadow::{SourceEpoch, SourceTopic};
 use std::collections::BTreeSet;
 use tailwater_shards::mutant::{self, Mutant};
+pub use tiering::REMOTE_DELETIONS_MAX;
 
 /// The most partitions that one request may ask for, as in Kafka.
 pub(crate) const REQUEST_PARTITIONS_MAX: usize = 10_000;
@@ -102,6 +105,9 @@ impl Controller {
             Request::DeleteTopics(request) => self
                 .delete_topics(&request.topics)
                 .map(Response::DeleteTopics),
+            Request::FinishRemoteDeletions(request) => self
+                .decide(|this, records| this.finish_remote_deletions(&request.topic_ids, records))
+                .map(Response::FinishRemoteDeletions),
             Request::CreatePartitions(request) => self
                 .create_partitions(&request.topics, request.validate_only)
                 .map(Response::CreatePartitions),
@@ -223,7 +229,11 @@ impl Controller {
 
     /// Allocates a block of producer IDs and returns the first.
     fn allocate_producer_ids(&mut self) -> Decision<Result<i64, MetadataError>> {
-        let first = self.state.next_producer_id().max(self.first_producer_id());
+        let first = self
+            .state
+            .image()
+            .next_producer_id()
+            .max(self.first_producer_id());
         let Some(end) = first.checked_add(PRODUCER_ID_BLOCK) else {
             return self.apply_all(Err(MetadataError::ProducerIdsExhausted), Vec::new());
         };

@@ -73,7 +73,7 @@ impl MetadataState {
             .unwrap_or(i64::MAX)
             .saturating_add(1);
         let first_unused = generations.saturating_mul(PRODUCER_IDS_PER_GENERATION);
-        self.next_producer_id = self.next_producer_id.max(first_unused);
+        self.image.raise_next_producer_id(first_unused);
         // Broker epochs are versions, and must be positive.
         self.image.set_version(self.version() + 1);
         Ok(self)

@@ -1,5 +1,6 @@
 //! The authoritative metadata on shard 0: replayed at startup and then changed by the controller.
 
+mod backup;
 mod cluster;
 
 use super::Origin;
@@ -15,6 +16,9 @@ use std::sync::Arc;
 use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
+/// The flag in a snapshot's version that says that it ends with remote deletions. It is set only if there are any, so
+/// a broker without a bucket writes snapshots that older releases can read.
+const HAS_REMOTE_DELETIONS: u8 = 0x80;
 /// The snapshot format version of a cluster: a standalone snapshot, followed by the cluster's part.
 const WITH_CLUSTER: u8 = 4;
 /// The snapshot format version of a standalone broker.
@@ -31,8 +35,6 @@ const TOPIC_BYTES_MIN: usize = 16 + 4 + 4 + 8 + 4;
 #[derive(Clone, Debug)]
 pub struct MetadataState {
     image: MetadataImage,
-    /// The lowest producer ID that has never been allocated.
-    next_producer_id: i64,
 }
 
 impl MetadataState {
@@ -40,7 +42,6 @@ impl MetadataState {
     pub fn new(settings: Arc<BrokerSettings>) -> Self {
         Self {
             image: MetadataImage::new(settings),
-            next_producer_id: 0,
         }
     }
 
@@ -73,10 +74,6 @@ impl MetadataState {
         self.image.version()
     }
 
-    pub(crate) fn next_producer_id(&self) -> i64 {
-        self.next_producer_id
-    }
-
     /// Applies a record. Fails only for records that the controller never writes. Idempotent, because checkpoints are
     /// taken concurrently with changes and replay may repeat records that the snapshot already includes.
     ///
@@ -95,6 +92,9 @@ impl MetadataState {
             }
             MetadataRecord::DeleteTopic { id } => {
                 self.image.remove(*id);
+            }
+            MetadataRecord::SetRemoteDeletion { id, is_pending } => {
+                self.image.set_remote_deletion(*id, *is_pending);
             }
             MetadataRecord::SetPartitions { id, partitions } => {
                 if let Some(topic) = self.image.topic_by_id(*id) {
@@ -121,7 +121,7 @@ impl MetadataState {
                 self.image.set_settings(Arc::new(settings));
             }
             MetadataRecord::GrantProducerIds { end } => {
-                self.next_producer_id = self.next_producer_id.max(*end);
+                self.image.raise_next_producer_id(*end);
             }
             MetadataRecord::Secure(change) => self.image.secure(change),
             MetadataRecord::CreateShadow {
@@ -216,8 +216,14 @@ impl MetadataState {
     pub fn snapshot(&self) -> Bytes {
         let mut out = Writer::default();
         let cluster = self.image.cluster();
-        out.u8(cluster.map_or(SNAPSHOT_VERSION, |_| WITH_CLUSTER));
-        out.i64(self.next_producer_id);
+        let deletions = self.image.remote_deletions();
+        let flags = if deletions.len() > 0 {
+            HAS_REMOTE_DELETIONS
+        } else {
+            0
+        };
+        out.u8(cluster.map_or(SNAPSHOT_VERSION, |_| WITH_CLUSTER) | flags);
+        out.i64(self.image.next_producer_id());
         out.string_map(self.image.settings().dynamic(BrokerScope::AllBrokers));
         match cluster {
             Some(_) => out.string_map(&Overrides::new()),
@@ -247,12 +253,17 @@ impl MetadataState {
         if let Some(cluster) = cluster {
             self.encode_cluster(cluster, &mut out);
         }
+        if deletions.len() > 0 {
+            out.count(deletions.len());
+            deletions.for_each(|id| out.uuid(id));
+        }
         out.into_vec().into()
     }
 
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
-        let version = from.u8()?;
+        let format = from.u8()?;
+        let version = format & !HAS_REMOTE_DELETIONS;
         if !(WITHOUT_SECURITY..=WITH_CLUSTER).contains(&version) {
             return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
@@ -272,10 +283,8 @@ impl MetadataState {
         if version == WITH_CLUSTER {
             settings = settings.for_cluster();
         }
-        let mut state = Self {
-            image: MetadataImage::new(Arc::new(settings)),
-            next_producer_id,
-        };
+        let mut state = Self::new(Arc::new(settings));
+        state.image.raise_next_producer_id(next_producer_id);
         for _ in 0..from.count(TOPIC_BYTES_MIN)? {
             let (id, name) = (from.uuid()?, Arc::from(from.str()?));
             let (partitions, created_generation) = (from.i32()?, from.u64()?);
@@ -297,6 +306,11 @@ impl MetadataState {
         }
         if version == WITH_CLUSTER {
             state.decode_cluster(&mut from)?;
+        }
+        if format & HAS_REMOTE_DELETIONS != 0 {
+            for _ in 0..from.count(16)? {
+                state.image.set_remote_deletion(from.uuid()?, true);
+            }
         }
         from.finish()?;
         Ok(state)

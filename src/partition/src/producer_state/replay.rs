@@ -104,7 +104,12 @@ impl ProducerStates {
 
     /// Returns an abort marker for each open transaction, with a bumped epoch that fences its producer.
     pub(crate) fn aborts(&self) -> Vec<TxnMarker> {
-        let abort = |id: &i64| {
+        self.aborts_below(i64::MAX)
+    }
+
+    /// Like [`Self::aborts`], for the transactions that start below `offset`.
+    pub(crate) fn aborts_below(&self, offset: i64) -> Vec<TxnMarker> {
+        let abort = |(_, id): (&i64, &i64)| {
             let producer = &self.producers[id];
             let record = EndTxnMarker {
                 commits: false,
@@ -112,7 +117,7 @@ impl ProducerStates {
             };
             TxnMarker::new(*id, producer.epoch.saturating_add(1), record)
         };
-        self.transactions.open.values().map(abort).collect()
+        self.transactions.open.range(..offset).map(abort).collect()
     }
 
     /// Drops all producers whose ID is at least `first`. No transaction may be open.

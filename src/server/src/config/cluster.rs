@@ -30,6 +30,12 @@ impl ServerConfig {
         if self.has_shard_ports() {
             return Err("--shard-direct is not supported in a cluster, where each node is one broker; remove it or --voters".to_owned());
         }
+        if self.is_read_only() {
+            return Err(
+                "a cluster node cannot be read-only; use --read-only on a standalone broker"
+                    .to_owned(),
+            );
+        }
         if self.shadow.is_some() {
             return Err("a cluster node cannot shadow another cluster; shadow on a standalone broker, promote the topics, and then restart it with --convert-to-cluster".to_owned());
         }

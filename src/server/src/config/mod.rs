@@ -13,9 +13,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use tailwater_cluster::ClusterConfig;
+use tailwater_metadata::config::REMOTE_STORAGE_SYSTEM_CONFIG;
 use tailwater_security::tls::ServerTls;
 use tailwater_shadow::ShadowConfig;
 use tailwater_shards::{Engine, PollMode};
+use tailwater_tiered::RemoteConfig;
 
 use crate::config::advertised_brokers::host_and_port;
 use crate::constants::PRODUCE_OVERHEAD_BYTES;
@@ -148,6 +150,8 @@ pub struct ServerConfig {
     pub disk_reserve_bytes: u64,
     /// The size limit of the data directory, including the WALs, if it is on tmpfs. `None` on a disk.
     pub in_memory_bytes: Option<u64>,
+    /// The master keys of encryption at rest. `None` stores data unencrypted.
+    pub encryption: Option<tailwater_storage::MasterKeys>,
     /// This broker's id.
     pub node_id: i32,
     /// The CPUs to pin shards to, one per shard. The length is the number of shards.
@@ -172,9 +176,19 @@ pub struct ServerConfig {
     pub shadow: Option<ShadowConfig>,
     /// The node's place in a cluster, or `None` for a standalone broker.
     pub cluster: Option<ClusterConfig>,
+    /// The bucket for tiered storage, if any. Its memory is capped at a share of `memory_bytes`, and its master keys
+    /// default to `encryption`.
+    pub remote: Option<RemoteConfig>,
 }
 
 impl ServerConfig {
+    /// Returns whether the broker only serves another cluster's bucket (`--read-only`).
+    pub fn is_read_only(&self) -> bool {
+        self.remote
+            .as_ref()
+            .is_some_and(|remote| remote.is_read_only)
+    }
+
     /// Returns the broker configs that were set, plus this struct's fields under their Kafka names, so that
     /// DescribeConfigs reports the effective values.
     pub(crate) fn broker_pairs(&self) -> BTreeMap<String, String> {
@@ -185,6 +199,13 @@ impl ServerConfig {
         }
         for name in ["log.dir", "log.dirs"] {
             put(name, self.data_dir.display().to_string());
+        }
+        if let Some(remote) = &self.remote {
+            put(REMOTE_STORAGE_SYSTEM_CONFIG, "true".to_owned());
+            put(
+                "remote.log.manager.task.interval.ms",
+                remote.task_interval_ms.to_string(),
+            );
         }
         if let Some(cluster) = &self.cluster {
             let voters = cluster.voters.iter();
@@ -229,10 +250,25 @@ impl ServerConfig {
 
     /// Returns the division of `memory_bytes` into each shard's budgets.
     pub(crate) fn memory_plan(&self) -> MemoryPlan {
-        match self.cluster {
+        let plan = match self.cluster {
             Some(_) => MemoryPlan::for_cluster_node(self.memory_bytes, self.cpus.len()),
             None => MemoryPlan::new(self.memory_bytes, self.cpus.len(), self.shadow.is_some()),
+        };
+        match self.remote {
+            Some(_) => plan.with_remote_storage(self.memory_bytes),
+            None => plan,
         }
+    }
+
+    /// Returns each shard's configuration of tiered storage.
+    pub(crate) fn shard_remote_config(&self) -> Option<RemoteConfig> {
+        let remote = self.remote.clone()?;
+        let planned_bytes = usize::try_from(self.memory_plan().remote_bytes).unwrap_or(usize::MAX);
+        Some(RemoteConfig {
+            memory_bytes: remote.memory_bytes.min(planned_bytes),
+            keys: remote.keys.or_else(|| self.encryption.clone()),
+            ..remote
+        })
     }
 
     /// Returns the maximum request size: the configured value, capped by a shard's memory pool for large frames.
@@ -271,6 +307,7 @@ pub(crate) mod tests {
     pub(crate) fn config(memory_bytes: u64, requested: Option<usize>) -> ServerConfig {
         let mut config = ServerConfig {
             shadow: None,
+            remote: None,
             cluster: None,
             listeners: vec![ListenerConfig::plaintext(([127, 0, 0, 1], 0).into())],
             security: SecurityConfig::default(),
@@ -283,6 +320,7 @@ pub(crate) mod tests {
             wal_bypass_bytes_min: 96 << 10,
             disk_reserve_bytes: 0,
             in_memory_bytes: None,
+            encryption: None,
             node_id: 1,
             cpus: vec![0, 1],
             poll: PollMode::Park,

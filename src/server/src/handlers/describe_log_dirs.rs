@@ -1,15 +1,17 @@
-//! DescribeLogDirs: the single log directory, with actual partition sizes.
+//! DescribeLogDirs: the single log directory, with actual partition sizes and the status of tiered partitions.
 
 use std::sync::Arc;
 
 use tailwater_broker::offsets::LogDir;
 use tailwater_metadata::error_code;
+use tailwater_partition::RemoteStats;
 use tailwater_security::Operation;
 use tailwater_wire::Response;
 use tailwater_wire::messages::describe_log_dirs_response::{
     DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 use tailwater_wire::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse};
+use tailwater_wire::remote_status::RemoteStatus;
 
 use super::common::{text, topic_name};
 use crate::request::RequestContext;
@@ -40,12 +42,26 @@ pub(crate) async fn handle(
     })
 }
 
+fn remote_status(stats: &RemoteStats) -> RemoteStatus {
+    RemoteStatus {
+        size_bytes: stats.bytes,
+        local_log_start: stats.local_log_start,
+        end_offset: stats.end_offset,
+        upload_lag_bytes: stats.upload_lag_bytes,
+        upload_lag_ms: stats.upload_lag_ms,
+    }
+}
+
 fn reply(dir: LogDir) -> DescribeLogDirsResult {
     let topics = dir.topics.into_iter().map(|(name, partitions)| {
         let partitions = partitions.into_iter().map(|(index, bytes)| {
-            DescribeLogDirsPartition::default()
+            let partition = DescribeLogDirsPartition::default()
                 .with_partition_index(index)
-                .with_partition_size(bytes)
+                .with_partition_size(bytes);
+            match dir.remote.get(&(Arc::clone(&name), index)) {
+                Some(stats) => remote_status(stats).add_to(partition),
+                None => partition,
+            }
         });
         DescribeLogDirsTopic::default()
             .with_name(topic_name(&name))

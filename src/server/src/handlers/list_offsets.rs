@@ -1,6 +1,7 @@
 //! ListOffsets: earliest, latest, by time, and the largest timestamp.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tailwater_broker::BrokerError;
 use tailwater_broker::offsets::OffsetQuery;
@@ -64,10 +65,15 @@ pub(crate) async fn handle(
         });
     }
     let (broker, isolation) = (&shard.broker, isolation(request.isolation_level));
-    let responses = match request.replica_id.0 == DEBUGGING_REPLICA_ID && broker.is_cluster_node() {
-        true => Box::pin(broker.list_replica_offsets(queries)).await,
-        false => broker.list_offsets(isolation, queries).await,
-    };
+    let is_for_replica = request.replica_id.0 == DEBUGGING_REPLICA_ID && broker.is_cluster_node();
+    let timeout_ms = u64::try_from(request.timeout_ms).ok().filter(|ms| *ms > 0);
+    let (isolation, wait_max) = (
+        (!is_for_replica).then_some(isolation),
+        timeout_ms.map(Duration::from_millis),
+    );
+    let responses = broker
+        .list_offsets_within(isolation, queries, wait_max)
+        .await;
     let mut responses = responses.into_iter();
     let mut rejections = rejections.into_iter();
     let topics = request.topics.into_iter().map(|topic| {

@@ -268,7 +268,7 @@ impl ShardMain {
     /// Waits until the node has joined the cluster, and then accepts clients forever.
     ///
     /// # Errors
-    /// The controller rejects the first user.
+    /// The controller rejects the first user, or a topic is tiered and this node has no bucket.
     async fn serve_clients(
         self: &Rc<Self>,
         node: &Node,
@@ -277,6 +277,10 @@ impl ShardMain {
     ) -> Result<(), String> {
         node.ready().await;
         let broker = self.booted().expect("the broker has started").broker;
+        broker
+            .image()
+            .check_remote_storage()
+            .map_err(|error| error.to_string())?;
         if let Some(first) = &self.context.config.security.first_user {
             refresh::create_first_user_in_cluster(&broker, first).await?;
         }

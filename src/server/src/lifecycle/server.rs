@@ -212,6 +212,10 @@ pub struct StartInfo {
     pub data_dir: PathBuf,
     /// The size limit of the data directory, if it is on tmpfs.
     pub in_memory_bytes: Option<u64>,
+    /// Whether files and objects are encrypted.
+    pub is_encrypted: bool,
+    /// The bucket's URL, if there is one.
+    pub remote_url: Option<String>,
     /// The cluster ID in Kafka's 22-character format; `None` on a node that has not yet joined a cluster.
     pub cluster_id: Option<String>,
     /// The node's place in its cluster; `None` for a standalone broker.
@@ -260,6 +264,8 @@ impl StartInfo {
             poll: config.poll,
             data_dir: config.data_dir.clone(),
             in_memory_bytes: config.in_memory_bytes,
+            is_encrypted: config.encryption.is_some(),
+            remote_url: config.remote.as_ref().map(|remote| remote.url.clone()),
             cluster_id: Some(identity.cluster_id.to_string()),
             cluster: None,
             staging: staging_probe::summary(config, staged),

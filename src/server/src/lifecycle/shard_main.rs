@@ -269,6 +269,11 @@ impl ShardMain {
     ) -> Result<(Vec<Listener>, StartInfo), StartError> {
         let (listeners, info, _) = self.start_shards(mesh).await?;
         let broker = self.broker().expect("the broker has started");
+        if self.context.config.is_read_only() {
+            startup::load_read_only_bucket(&broker)
+                .boxed_local()
+                .await?;
+        }
         if let Some(first) = &self.context.config.security.first_user {
             refresh::create_first_user(&broker, first).await?;
         }

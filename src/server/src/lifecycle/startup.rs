@@ -67,6 +67,12 @@ pub(crate) async fn recover(context: &ServerContext) -> Result<Recovery, StartEr
         false => recover_cluster_node(&config, node_id, shards).await,
     };
     let recovered = recovered.map_err(failed)?;
+    if let Some(Err(error)) = state
+        .as_ref()
+        .map(|state| state.image().check_remote_storage())
+    {
+        return Err(StartError::Config(error.to_string()));
+    }
     let mut summary = describe_recovery(&recovered.report);
     if let Some(error_message) = state
         .as_ref()
@@ -133,6 +139,7 @@ pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -
         bypass_bytes_min: config.wal_bypass_bytes_min,
         disk_reserve_bytes: config.disk_reserve_bytes,
         in_memory_bytes: config.in_memory_bytes,
+        encryption: config.encryption.clone(),
         memory_bytes: usize::try_from(memory).unwrap_or(usize::MAX),
         retention_interval_ms: settings.retention_check_interval_ms,
         ..defaults
@@ -179,6 +186,12 @@ fn describe_recovery(report: &RecoveryReport) -> String {
     summary
 }
 
+/// Loads the bucket of a read-only broker. Fails if the broker would not enforce the ACLs that it finds there.
+pub(crate) async fn load_read_only_bucket(broker: &Broker) -> Result<(), StartError> {
+    let loaded = broker.follow_bucket().await;
+    loaded.map_err(|error| StartError::Config(format!("cannot serve --read-only: {error}")))
+}
+
 /// Starts a shard's storage and the broker on top.
 pub(crate) async fn start(
     context: &ServerContext,
@@ -191,6 +204,7 @@ pub(crate) async fn start(
         .map_err(|error| StartError::Storage(error.to_string()))?;
     let shard_addrs = context.shard_addrs.get().map_or(&[][..], |addrs| addrs);
     let config = BrokerConfig {
+        remote: context.config.shard_remote_config(),
         is_cluster_node: context.config.cluster.is_some(),
         nodes: context.config.broker_nodes(shard_addrs),
         data_dir: context.config.data_dir.display().to_string(),

@@ -33,6 +33,8 @@ pub struct MemoryPlan {
     pub(crate) replies_bytes: u64,
     /// Memory for the data that topic mirroring (the shadow) fetches from the source cluster at a time.
     pub(crate) shadow_bytes: u64,
+    /// Memory for uploads to remote storage, and for the cache of downloads. Zero without a bucket.
+    pub(crate) remote_bytes: u64,
     /// Memory for traffic between the nodes of a cluster. All zero on a standalone broker.
     pub(crate) cluster: ClusterMemory,
 }
@@ -70,6 +72,7 @@ impl MemoryPlan {
             requests_bytes: (each / 4).max(4 * MIB),
             replies_bytes: (each / 4).max(4 * MIB),
             shadow_bytes: shadow,
+            remote_bytes: 0,
             cluster: ClusterMemory::default(),
         }
     }
@@ -91,6 +94,17 @@ impl MemoryPlan {
             ..standalone
         }
     }
+
+    /// Sets aside an eighth of `total_bytes` for remote storage, half from the caches and half from the responses.
+    pub(crate) fn with_remote_storage(self, total_bytes: u64) -> Self {
+        let half = total_bytes / self.shards / 16;
+        Self {
+            caches_bytes: self.caches_bytes - half,
+            replies_bytes: (self.replies_bytes - half).max(4 * MIB),
+            remote_bytes: (2 * half).max(4 * MIB),
+            ..self
+        }
+    }
 }
 
 impl fmt::Display for MemoryPlan {
@@ -101,19 +115,24 @@ impl fmt::Display for MemoryPlan {
             self.requests_bytes + self.working_bytes,
             self.replies_bytes + self.response_build_bytes * 3 / 2,
             self.shadow_bytes,
+            self.remote_bytes,
             cluster.requests_bytes
                 + cluster.working_bytes
                 + cluster.replies_bytes
                 + cluster.fetchers_bytes,
         ];
-        let [caches, requests, replies, shadow, replication] =
+        let [caches, requests, replies, shadow, remote, replication] =
             parts.map(|each| (each * self.shards + MIB / 2) / MIB);
-        let sum = caches + requests + replies + shadow + replication;
+        let sum = caches + requests + replies + shadow + remote + replication;
         write!(
             f,
             "{sum} MiB = {caches} caches and groups + {requests} requests + {replies} responses"
         )?;
-        for (mib, name) in [(shadow, "shadow"), (replication, "replication")] {
+        for (mib, name) in [
+            (shadow, "shadow"),
+            (remote, "remote storage"),
+            (replication, "replication"),
+        ] {
             if mib > 0 {
                 write!(f, " + {mib} {name}")?;
             }
@@ -125,6 +144,14 @@ impl fmt::Display for MemoryPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn remote_storage_takes_its_memory_from_the_same_total() {
+        let plan = MemoryPlan::new(1024 * MIB, 2, false).with_remote_storage(1024 * MIB);
+        let summary =
+            "1024 MiB = 320 caches and groups + 288 requests + 288 responses + 128 remote storage";
+        assert_eq!(plan.to_string(), summary);
+    }
 
     #[test]
     fn total_is_configured_memory_or_per_shard_minimum() {

@@ -75,6 +75,8 @@ pub struct BrokerTotals {
     pub partitions: Vec<(Arc<str>, LogMetrics)>,
     /// The number of local replicas beyond the limit.
     pub partitions_omitted: usize,
+    /// The number of local replicas that have stopped tiering because the bucket does not match their logs.
+    pub remote_conflicts: usize,
 }
 
 /// The lag of the groups that this broker coordinates.
@@ -161,6 +163,12 @@ impl MetricsCollector {
             for log in &report.topics.logs {
                 if let Some(topic) = topics.get_mut(&log.tp.topic) {
                     topic.size_bytes += log.size_bytes;
+                    totals.remote_conflicts +=
+                        usize::from(log.remote.is_some_and(|it| it.is_conflicted));
+                    // All replicas share one copy in the bucket.
+                    if let Some(remote) = log.remote.filter(|_| log.is_leader) {
+                        topic.remote.get_or_insert_default().merge(remote.into());
+                    }
                     totals.partitions.push((Arc::clone(&topic.name), *log));
                 }
             }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tailwater_broker::metrics::Traffic;
+use tailwater_partition::RemoteStats;
 use uuid::Uuid;
 
 use super::consumer_lag::GroupLag;
@@ -45,6 +46,42 @@ pub struct TopicSeries {
     pub traffic: Traffic,
     /// The size of the local replicas in bytes.
     pub size_bytes: u64,
+    /// The totals of the tiered partitions that this broker leads; `None` if there are none.
+    pub remote: Option<RemoteTotals>,
+}
+
+/// The remote size and upload lag of several partitions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RemoteTotals {
+    /// The size of the remote segments.
+    pub size_bytes: u64,
+    /// The number of remote segments.
+    pub segments: u64,
+    /// The size of the closed segments that are not uploaded yet.
+    pub upload_lag_bytes: u64,
+    /// The age of the oldest of those segments, or 0 if there is none.
+    pub upload_lag_ms: u64,
+}
+
+impl From<RemoteStats> for RemoteTotals {
+    fn from(stats: RemoteStats) -> Self {
+        Self {
+            size_bytes: stats.bytes,
+            segments: stats.segments,
+            upload_lag_bytes: stats.upload_lag_bytes,
+            upload_lag_ms: stats.upload_lag_ms,
+        }
+    }
+}
+
+impl RemoteTotals {
+    /// Adds the totals of other partitions.
+    pub(super) fn merge(&mut self, other: Self) {
+        self.size_bytes = self.size_bytes.saturating_add(other.size_bytes);
+        self.segments = self.segments.saturating_add(other.segments);
+        self.upload_lag_bytes += other.upload_lag_bytes;
+        self.upload_lag_ms = self.upload_lag_ms.max(other.upload_lag_ms);
+    }
 }
 
 /// Chooses the topics that have their own series, such that no counter decreases and the counters add up.
@@ -76,6 +113,7 @@ impl TopicSelection {
             (Reverse(bytes), &topic.name)
         });
         let (mut series, mut other_bytes) = (Vec::new(), 0);
+        let mut other_remote: Option<RemoteTotals> = None;
         for (id, topic) in topics {
             let in_other = omitted_before.get(id).copied().unwrap_or_default();
             if self.selected.len() < topics_max {
@@ -90,6 +128,9 @@ impl TopicSelection {
             }
             *self.other.get_or_insert_default() += topic.traffic.since(in_other);
             other_bytes += topic.size_bytes;
+            if let Some(remote) = topic.remote {
+                other_remote.get_or_insert_default().merge(remote);
+            }
             self.omitted.insert(*id, topic.traffic);
         }
         series.sort_by(|a, b| a.name.cmp(&b.name));
@@ -97,6 +138,7 @@ impl TopicSelection {
             name: OTHER.into(),
             traffic,
             size_bytes: other_bytes,
+            remote: other_remote,
         }));
         series
     }

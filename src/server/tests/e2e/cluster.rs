@@ -36,6 +36,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         wal_bypass_bytes_min: 96 << 10,
         disk_reserve_bytes: 1 << 20,
         in_memory_bytes: None,
+        encryption: None,
         node_id: 1,
         cpus: (0..shards).collect(),
         poll: PollMode::Park,
@@ -46,6 +47,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         series_limits: tailwater_server::SeriesLimits::default(),
         broker: BTreeMap::new(),
         shadow: None,
+        remote: None,
     }
 }
 

@@ -11,7 +11,8 @@ use tailwater_client::kafka_protocol::messages::{
 };
 use tailwater_client::kafka_protocol::protocol::{Request, StrBytes};
 use tailwater_client::{
-    Client, Cluster, Committed, ConfigEntry, Error, OffsetQuery, Position, Tokio, Topic,
+    Client, Cluster, Committed, ConfigEntry, Error, OffsetQuery, Position, RemoteStatus, Tokio,
+    Topic,
 };
 use tailwater_security::{Numbered, Operation};
 
@@ -114,6 +115,8 @@ pub(crate) struct Disk {
     pub(crate) total_bytes: f64,
     pub(crate) free_bytes: f64,
     pub(crate) replica_bytes: ByPartition,
+    /// The tiered partitions that it leads.
+    pub(crate) remote: BTreeMap<Position, RemoteStatus>,
 }
 
 impl Disk {
@@ -138,10 +141,13 @@ pub(crate) async fn disk(client: &mut Kafka, broker: i32) -> Result<Disk> {
         disk.free_bytes += dir.usable_bytes.max(0) as f64;
         for topic in dir.topics {
             let name: Arc<str> = Arc::from(&*topic.name.0);
-            let sizes = topic.partitions.iter();
-            disk.replica_bytes.extend(
-                sizes.map(|it| ((Arc::clone(&name), it.partition_index), it.partition_size)),
-            );
+            for partition in &topic.partitions {
+                let at = (Arc::clone(&name), partition.partition_index);
+                if let Some(status) = RemoteStatus::of(partition) {
+                    disk.remote.insert(at.clone(), status);
+                }
+                disk.replica_bytes.insert(at, partition.partition_size);
+            }
         }
     }
     Ok(disk)

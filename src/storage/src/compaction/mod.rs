@@ -121,9 +121,10 @@ impl From<ReadError> for CleanerError {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::Corrupt(corruption) => CleanerError::Corrupt(corruption),
-            ReadError::Dropped | ReadError::Truncated | ReadError::OffsetOutOfRange { .. } => {
-                CleanerError::Stopped
-            }
+            ReadError::Dropped
+            | ReadError::Truncated
+            | ReadError::NotLocal
+            | ReadError::OffsetOutOfRange { .. } => CleanerError::Stopped,
             ReadError::Io { path, what } => CleanerError::Failed(StorageError::Io {
                 doing: "cannot read",
                 path,

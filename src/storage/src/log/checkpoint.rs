@@ -6,7 +6,7 @@ use tailwater_codec::disk::{Reader, Writer};
 use tailwater_codec::{DecodeError, MalformedReason};
 use tailwater_record::EndTxnMarker;
 
-use super::{Aborted, AbortedTransaction, BatchSummary, RecoveredProducers};
+use super::{Aborted, AbortedTransaction, BatchSummary, RecoveredProducers, RemoteCheckpoint};
 use crate::error::Corrupt;
 use crate::ids::{Timeline, TopicPartition};
 use crate::segment::{Segment, SegmentName};
@@ -126,6 +126,7 @@ pub(crate) struct LogCheckpoint {
     pub(crate) timeline: Timeline,
     /// Earlier timelines whose WAL entries still belong to the log, each with the offset at which it was truncated.
     pub(crate) earlier_timelines: Vec<(Timeline, i64)>,
+    pub(crate) remote: Option<RemoteCheckpoint>,
 }
 
 /// Flag: the log was deleted. This and the following constants are bits of the entry's flags byte.
@@ -142,6 +143,8 @@ const FOLLOWER: u8 = 16;
 const HIGH_WATERMARK: u8 = 32;
 /// Flag: the entry ends with the list of earlier timelines.
 const EARLIER_TIMELINES: u8 = 64;
+/// Flag: the state of a tiered log follows all other fields.
+const REMOTE: u8 = 128;
 
 impl LogCheckpoint {
     /// Creates a tombstone. WAL entries from `timeline` on belong to a new log of the partition. With
@@ -164,6 +167,7 @@ impl LogCheckpoint {
             gaps_upto: 0,
             timeline,
             earlier_timelines: Vec::new(),
+            remote: None,
         }
     }
 
@@ -182,7 +186,8 @@ impl LogCheckpoint {
             + u8::from(transactions) * TRANSACTIONS
             + u8::from(self.has_follower_fields()) * FOLLOWER
             + u8::from(self.high_watermark > 0) * HIGH_WATERMARK
-            + u8::from(!self.earlier_timelines.is_empty()) * EARLIER_TIMELINES);
+            + u8::from(!self.earlier_timelines.is_empty()) * EARLIER_TIMELINES
+            + u8::from(self.remote.is_some()) * REMOTE);
         w.i64(self.log_start);
         w.i64(self.tail_offset);
         w.i64(self.end);
@@ -241,6 +246,9 @@ impl LogCheckpoint {
                 w.i64(*end);
             }
         }
+        if let Some(remote) = &self.remote {
+            remote.encode(w);
+        }
     }
 
     fn decode_replica_fields(&mut self, bits: u8, r: &mut Reader<'_>) -> Result<(), DecodeError> {
@@ -251,6 +259,9 @@ impl LogCheckpoint {
             for _ in 0..r.count(12)? {
                 self.earlier_timelines.push((Timeline(r.u32()?), r.i64()?));
             }
+        }
+        if bits & REMOTE != 0 {
+            self.remote = Some(RemoteCheckpoint::decode(r)?);
         }
         Ok(())
     }
@@ -286,10 +297,6 @@ impl LogCheckpoint {
             partition: r.i32()?,
         };
         let bits = r.u8()?;
-        let known = DROPPED | CLEANED | NO_TIMESTAMPS | TRANSACTIONS | FOLLOWER;
-        if bits & !(known | HIGH_WATERMARK | EARLIER_TIMELINES) != 0 {
-            return Err(r.error(MalformedReason::Invalid("log checkpoint flags")));
-        }
         let log_start = r.i64()?;
         let tail_offset = r.i64()?;
         let end = r.i64()?;
@@ -345,6 +352,7 @@ impl LogCheckpoint {
             gaps_upto: 0,
             timeline: Timeline::FIRST,
             earlier_timelines: Vec::new(),
+            remote: None,
         };
         if bits & FOLLOWER != 0 {
             record.decode_follower_fields(r)?;
@@ -394,6 +402,9 @@ impl LogCheckpoint {
                 .earlier_timelines
                 .iter()
                 .all(|(timeline, end)| *timeline < self.timeline && (0..=self.end).contains(end))
+            && self
+                .remote
+                .is_none_or(|remote| remote == remote.clamped(self.end))
             && bases.is_sorted()
             && self.segments.iter().all(|segment| {
                 let complete = segment.closed && segment.durable_len == segment.len;

@@ -83,6 +83,8 @@ struct SegmentWindow<'a> {
     has_waited: bool,
     /// Whether no read needs the data yet, in which case corruption does not take the log offline.
     is_speculative: bool,
+    /// Whether the chunks that are read stay out of the cache.
+    is_uncached: bool,
 }
 
 impl<'a> SegmentWindow<'a> {
@@ -97,6 +99,7 @@ impl<'a> SegmentWindow<'a> {
             first_held: 0,
             has_waited: false,
             is_speculative: false,
+            is_uncached: false,
         })
     }
 
@@ -174,6 +177,9 @@ impl<'a> SegmentWindow<'a> {
         let index = self.index.as_ref();
         if let Some(at) = index.and_then(|index| index.changed_chunk(begin, &bytes)) {
             return Err(self.corrupted(at, CHUNK_CRC_MISMATCH));
+        }
+        if self.is_uncached {
+            return Ok(bytes);
         }
         Ok(self.shared.cache.keep_bytes(key, bytes))
     }
@@ -414,12 +420,20 @@ pub(super) async fn read_segment(
     limits: &ReadLimits,
 ) -> Result<bool, ReadError> {
     let mut window = SegmentWindow::new(log, &source)?;
+    window.is_uncached = limits.is_uncached;
     let from = *at;
     let first = match window.shared.read_ahead.cursor(log, &source, from) {
         Some(cursor) => window.load_checksums().await.map(|()| cursor)?,
         None => window.seek(from).await?,
     };
     window.release_before(first.position);
+    if limits.is_uncached {
+        // There is no read-ahead without the cache, so request the chunks together.
+        let wanted = limits.max_bytes.saturating_sub(read.bytes) as u64;
+        window
+            .hold_until(first.position.saturating_add(wanted).min(source.limit))
+            .await?;
+    }
     let mut taken_bytes = 0;
     let (mut next, mut end_offset, mut more) = (first, from, true);
     while next.position < source.limit {
@@ -449,6 +463,9 @@ pub(super) async fn read_segment(
     }
     *at = end_offset;
     log.check_timeline(window.timeline)?;
+    if limits.is_uncached {
+        return Ok(more);
+    }
     let completed = SegmentRead {
         offsets: from..end_offset,
         first,

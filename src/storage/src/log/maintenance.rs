@@ -1,7 +1,7 @@
 //! The operations that background tasks perform on a log: segment flush, relocation, retention, compaction and
 //! checkpoints.
 //!
-//! This module deletes no files. [`Log::trim`] returns only segments below the durable log start offset, which may be
+//! This module deletes no files. [`Log::trim`] returns only segments below the durable local log start offset, which may be
 //! deleted at once. The files returned by [`Log::replace`] may be deleted once a checkpoint without them is durable.
 
 use std::collections::BTreeMap;
@@ -152,6 +152,10 @@ impl Log {
 impl Log {
     /// See [`retention::retained_from`].
     pub(crate) fn retained_from(&self, now_ms: i64) -> i64 {
+        if self.has_remote_only_records() {
+            // An expired local segment says nothing about the remote ones before it.
+            return self.log_start();
+        }
         let inner = &self.inner;
         let committed = mutant::mutate(
             Mutant::RetentionPassesHighWatermark,
@@ -163,7 +167,7 @@ impl Log {
     }
 
     /// Returns the offset below which all records are durable and, in a replica, committed.
-    fn committed_end(&self) -> i64 {
+    pub(super) fn committed_end(&self) -> i64 {
         let durable = self.inner.offsets.durable();
         self.high_watermark().unwrap_or(durable).min(durable)
     }
@@ -182,7 +186,7 @@ impl Log {
         (is_blocked && inner.cleaner.take_future_warning(first.base)).then(|| first.newest_ms())
     }
 
-    /// Removes the segments that are entirely below the durable log start offset and have no writes in flight. Returns
+    /// Removes the segments that are entirely below the durable local log start offset and have no writes in flight. Returns
     /// their names so that the caller can delete the files.
     pub(crate) fn trim(&self) -> Vec<SegmentName> {
         let inner = &self.inner;
@@ -193,6 +197,7 @@ impl Log {
             |_| offsets.start(),
         );
         let log_start = mutant::mutate(Mutant::TrimmedOneTooFar, log_start, |start| start + 1);
+        let log_start = log_start.max(self.durable_offloaded_end());
         let mut segments = inner.segments.borrow_mut();
         let removed = segments.remove_below(log_start.min(offsets.durable()), offsets.end());
         if removed.is_empty() {
@@ -214,10 +219,20 @@ impl Log {
 impl Log {
     /// Returns the compaction settings, or `None` if the log is not compacted or cannot be.
     pub(crate) fn compaction(&self) -> Option<Compaction> {
-        if !self.inner.health.is_available() || self.inner.cleaner.is_uncleanable() {
+        let cleaner = &self.inner.cleaner;
+        if !self.inner.health.is_available()
+            || cleaner.is_uncleanable()
+            || cleaner.is_paused.get()
+            || self.has_remote_only_records()
+        {
             return None;
         }
         self.inner.config.borrow().compact.clone()
+    }
+
+    /// Stops or resumes the start of compaction passes. A pass that is running continues.
+    pub fn set_compaction_paused(&self, is_paused: bool) {
+        self.inner.cleaner.is_paused.set(is_paused);
     }
 
     /// Returns the first dirty offset, at which the next offset map starts.
@@ -399,6 +414,7 @@ impl Log {
             has_gaps: inner.cleaner.has_gaps(),
             gaps_upto: offsets.gaps_upto(),
             timeline: offsets.timeline(),
+            remote: self.remote_checkpoint(),
             earlier_timelines: inner.tail.borrow().unflushed_before(offsets.timeline()),
         };
         match entry.corruption {

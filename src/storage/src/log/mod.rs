@@ -16,11 +16,12 @@
 //! | [`BypassQueue`] | the large appends, and the changes after them, that have not reached the WAL |
 //! | [`TxnIndex`] | the aborted transactions |
 //! | [`CleanerState`] | the progress of compaction |
+//! | [`RemoteState`] | the local log start offset and the last known manifest of a tiered log |
 //! | [`Health`] | whether the log is dropped, being truncated or offline |
 //! | [`ObserverSlot`] | the partition's callbacks, or the recovered producer state |
 //!
 //! [`Log`] coordinates them, in one module per activity: `append`, `bypass`, `listener` (WAL completions), `wait`,
-//! `read`, `read_ahead`, `scan`, `timestamps`, `truncate`, `shorten` and `maintenance`.
+//! `read`, `read_ahead`, `scan`, `timestamps`, `truncate`, `shorten`, `remote` and `maintenance`.
 //!
 //! Invariant: every byte from the start of the first segment to the log end offset is in the durable part of a segment
 //! file, in the tail, or queued for a WAL batch or the bypass.
@@ -40,6 +41,7 @@ mod offsets;
 mod read;
 mod read_ahead;
 mod recovered;
+mod remote;
 mod retention;
 mod scan;
 mod segments;
@@ -68,6 +70,9 @@ use self::offsets::LogOffsets;
 pub use self::read_ahead::Prefetch;
 pub(crate) use self::read_ahead::ReadAhead;
 pub(crate) use self::recovered::{RecoveredExtent, RecoveredExternal, RecoveredLog};
+pub(crate) use self::remote::RemoteCheckpoint;
+use self::remote::RemoteState;
+pub use self::remote::{LocalRetention, RemoteSummary, UploadBacklog};
 pub use self::scan::ScanStep;
 pub(crate) use self::segments::ObsoleteSegment;
 use self::segments::SegmentList;
@@ -107,6 +112,8 @@ struct LogInner {
     flush: FlushState,
     /// Created by the first append that bypasses the WAL.
     bypass: OnceCell<Rc<BypassQueue>>,
+    /// Created when the first manifest is recorded.
+    remote: OnceCell<Box<RemoteState>>,
     txn_index: TxnIndex,
     cleaner: CleanerState,
     health: Health,
@@ -186,6 +193,7 @@ impl Log {
                 tail: RefCell::new(tail),
                 flush: FlushState::new(unflushed),
                 bypass: OnceCell::new(),
+                remote: OnceCell::new(),
                 txn_index: TxnIndex::new(recovered.aborted),
                 cleaner,
                 health: Health::new(recovered.corruption),
@@ -195,6 +203,9 @@ impl Log {
                 is_replica: Cell::new(false),
             }),
         };
+        if let Some(remote) = recovered.remote {
+            log.recover_remote(remote);
+        }
         log.inner.release_flushed();
         log
     }
@@ -265,7 +276,10 @@ impl Log {
     /// Returns the high watermark from the last checkpoint, clamped to the log's offsets. It may be stale.
     #[must_use]
     pub fn recovered_high_watermark(&self) -> i64 {
-        self.inner.offsets.high_watermark().max(self.log_start())
+        self.inner
+            .offsets
+            .high_watermark()
+            .max(self.local_log_start())
     }
 
     /// Returns the log start offset.
@@ -452,6 +466,6 @@ mod tests {
     #[test]
     fn minimal_log_fits_memory_limit() {
         let bytes = size_of::<LogInner>() + size_of::<Segment>() + size_of::<WalExtent>();
-        assert!(bytes <= 656, "{bytes} bytes");
+        assert!(bytes <= 664, "{bytes} bytes");
     }
 }

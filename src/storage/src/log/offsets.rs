@@ -144,6 +144,13 @@ impl LogOffsets {
         self.truncate_to(offset);
     }
 
+    /// Lowers the log start offset of a log that has just been restarted, to include remote records.
+    pub(super) fn extend_back_to(&self, start: i64) {
+        assert!(start <= self.start() && self.start() == self.end());
+        self.start.set(start);
+        self.durable_start.set(start);
+    }
+
     pub(super) fn check_invariants(&self) {
         assert!(self.durable_start() <= self.start());
         assert!(self.start() <= self.end());

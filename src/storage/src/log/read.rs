@@ -25,6 +25,8 @@ pub(super) struct ReadLimits {
     pub(super) max_bytes: usize,
     /// The size up to which the first batch may exceed `max_bytes`.
     pub(super) first_batch_bytes_max: usize,
+    /// Whether data from segment files stays out of the read cache.
+    pub(super) is_uncached: bool,
 }
 
 impl ReadLimits {
@@ -96,13 +98,42 @@ impl Log {
         max_bytes: usize,
         first_batch_bytes_max: usize,
     ) -> LocalBoxFuture<'_, Result<Read, ReadError>> {
+        let limits = ReadLimits {
+            upto,
+            max_bytes,
+            first_batch_bytes_max,
+            is_uncached: false,
+        };
+        self.read_within(from, limits)
+    }
+
+    /// Reads like [`Self::read`], at least one batch, without evicting consumers' data from the read cache.
+    ///
+    /// # Errors
+    /// Fails like [`Self::read`].
+    pub fn read_uncached(
+        &self,
+        from: i64,
+        upto: i64,
+        max_bytes: usize,
+    ) -> LocalBoxFuture<'_, Result<Read, ReadError>> {
+        let limits = ReadLimits {
+            upto,
+            max_bytes,
+            first_batch_bytes_max: usize::MAX,
+            is_uncached: true,
+        };
+        self.read_within(from, limits)
+    }
+
+    fn read_within(
+        &self,
+        from: i64,
+        mut limits: ReadLimits,
+    ) -> LocalBoxFuture<'_, Result<Read, ReadError>> {
         Box::pin(async move {
-            let upto = upto.min(self.inner.readable());
-            let limits = ReadLimits {
-                upto,
-                max_bytes,
-                first_batch_bytes_max,
-            };
+            limits.upto = limits.upto.min(self.inner.readable());
+            let upto = limits.upto;
             let mut read = Read::default();
             let mut at = from;
             let timeline = self.timeline();
@@ -185,6 +216,7 @@ impl Log {
             upto,
             max_bytes,
             first_batch_bytes_max,
+            is_uncached: false,
         };
         let mut read = Read::default();
         let mut at = from;
@@ -300,6 +332,9 @@ impl Log {
                 end,
             });
         }
+        if from < self.offloaded_end() {
+            return Err(ReadError::NotLocal);
+        }
         Ok(())
     }
 
@@ -317,6 +352,8 @@ impl Log {
         // A read may skip missing offsets only in a compacted log. In any other log they indicate lost data.
         let next = next.filter(|_| self.inner.cleaner.has_gaps());
         let Some(segment) = segment else {
+            // Local retention may have deleted the segment during a read.
+            let next = next.filter(|_| at >= self.offloaded_end());
             return next.map_or(ReadSource::Nowhere, ReadSource::Gap);
         };
         let front = tail

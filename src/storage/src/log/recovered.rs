@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::{Aborted, Epochs, RecoveredProducers, SegmentMetadata, WalExtent};
+use super::{Aborted, Epochs, RecoveredProducers, RemoteCheckpoint, SegmentMetadata, WalExtent};
 use crate::error::Corrupt;
 use crate::ids::Timeline;
 use crate::wal::file::WalFile;
@@ -79,4 +79,14 @@ pub(crate) struct RecoveredLog {
     pub(crate) timeline: Timeline,
     /// Corruption in redundant copies of the log's data, which caused no loss.
     pub(crate) harmless_corruption: Vec<Corrupt>,
+    pub(crate) remote: Option<RemoteCheckpoint>,
+}
+
+impl RecoveredLog {
+    /// Returns the offset below which segment files may already be deleted.
+    pub(crate) fn local_start(&self) -> i64 {
+        self.remote
+            .map_or(0, |remote| remote.local_start)
+            .max(self.log_start)
+    }
 }

@@ -15,7 +15,7 @@ use crate::error::{Corrupt, ReadError};
 const INLINE_DECOMPRESSED_BYTES_MAX: u64 = 2 << 20;
 
 impl Log {
-    /// Returns the first record below offset `upto` whose timestamp is at least `timestamp`.
+    /// Returns the first local record below offset `upto` whose timestamp is at least `timestamp`.
     ///
     /// # Errors
     /// Fails like [`Log::read`].
@@ -29,17 +29,17 @@ impl Log {
                 let segments = self.inner.segments.borrow();
                 segments
                     .iter()
-                    .find(|s| s.max_timestamp >= timestamp)
+                    .find(|s| s.max_timestamp >= timestamp && s.base >= self.offloaded_end())
                     .map(|s| s.base)
             };
             let Some(base) = first else { return Ok(None) };
             let from = Box::pin(offset_before_timestamp(self, base, timestamp)).await?;
-            let from = from.max(self.log_start());
+            let from = from.max(self.local_log_start());
             self.search(from, upto, timestamp).await
         })
     }
 
-    /// Returns the first record with the largest timestamp below offset `upto`.
+    /// Returns the first local record with the largest timestamp below offset `upto`.
     ///
     /// # Errors
     /// Fails like [`Log::read`].
@@ -50,7 +50,8 @@ impl Log {
         Box::pin(async move {
             let mut bounds: Vec<(i64, i64)> = {
                 let segments = self.inner.segments.borrow();
-                segments.iter().map(|s| (s.max_timestamp, s.base)).collect()
+                let local = segments.iter().filter(|s| s.base >= self.offloaded_end());
+                local.map(|s| (s.max_timestamp, s.base)).collect()
             };
             // Visit segments by descending maximum timestamp, earliest segment first on ties. A segment's maximum may
             // come from batches that are not readable yet. The largest readable timestamp in that segment is then
@@ -66,11 +67,13 @@ impl Log {
                     continue;
                 }
                 let from = Box::pin(offset_before_timestamp(self, base, bound)).await?;
-                let found = self.search(from.max(self.log_start()), upto, bound).await?;
+                let found = self
+                    .search(from.max(self.local_log_start()), upto, bound)
+                    .await?;
                 let found = match found {
                     Some(hit) => Some(hit),
                     None => {
-                        self.scan_max_timestamp(base.max(self.log_start()), upto)
+                        self.scan_max_timestamp(base.max(self.local_log_start()), upto)
                             .await?
                     }
                 };
@@ -91,7 +94,7 @@ impl Log {
         timestamp: i64,
     ) -> Result<Option<TimestampHit>, ReadError> {
         let mut at = from;
-        let log_start = self.log_start();
+        let log_start = self.local_log_start();
         while at < upto {
             let step = self.scan_step(at, upto).await?;
             if step.bytes.is_empty() {

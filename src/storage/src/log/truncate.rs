@@ -68,7 +68,7 @@ impl Log {
     /// The truncation is durable when this returns. Concurrent truncations share their checkpoint and fsyncs.
     ///
     /// Returns the new log end offset, which is below `offset` if `offset` was inside a batch or a gap. The log start
-    /// offset is lowered if necessary.
+    /// offset is lowered if necessary. A truncation below the local log start offset removes all records.
     ///
     /// If the log changes, `on_truncated` is called with the new end offset at that moment. From then on, the log's
     /// [observer](super::LogObserver) must report the producer state as of that offset. Do not cancel the future except
@@ -94,6 +94,7 @@ impl Log {
             return Ok(end);
         }
         let target = match offset > self.log_start() {
+            true if offset < self.local_log_start() => Target::EmptyAt(self.log_start()),
             true => Target::Below(offset),
             false => Target::EmptyAt(offset),
         };
@@ -118,14 +119,14 @@ impl Log {
         Box::pin(self.truncate_to_target(Target::EmptyAt(offset), Box::new(on_truncated))).await
     }
 
-    /// Returns an offset from which a scan sees the first batch of every transaction that is open at `offset`.
+    /// Returns an offset from which a scan sees the first local batch of every transaction that is open at `offset`.
     #[must_use]
     pub fn replay_from(&self, offset: i64) -> i64 {
         let segments = self.inner.segments.borrow();
         let before = segments.iter().filter(|segment| segment.base < offset);
         before
             .map(|segment| segment.stable_end)
-            .fold(self.log_start(), i64::max)
+            .fold(self.local_log_start(), i64::max)
     }
 
     /// Returns the log's current timeline, a counter that increases with every truncation.
@@ -321,12 +322,16 @@ impl Log {
         self.inner.offsets.truncate_to(end);
         self.inner.epochs.truncate_to(end);
         self.inner.cleaner.truncate_to(end);
+        if let Some(remote) = self.remote_checkpoint() {
+            self.store_remote(remote);
+        }
     }
 
     /// Empties the log in memory and restarts it at offset `at`.
     pub(super) fn apply_restart(&self, at: i64) -> Leftovers {
         let inner = &self.inner;
         inner.offsets.restart_at(at);
+        self.reset_remote();
         inner.epochs.clear_history();
         inner.cleaner.truncate_to(0);
         inner.txn_index.truncate(0, Vec::new());

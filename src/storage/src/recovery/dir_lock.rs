@@ -1,5 +1,5 @@
 //! First step of recovery: validates that the data directory belongs to this broker and locks it for the life of the
-//! process. Changes nothing except the lock file and what a new directory needs.
+//! process. Changes nothing except the lock file, what a new directory needs, and keys that must be rewrapped.
 #![deny(clippy::indexing_slicing)]
 
 use std::path::Path;
@@ -15,8 +15,10 @@ use crate::checkpoint::reader;
 use crate::checkpoint::writer::directory;
 use crate::config::{BLOCK, StorageConfig};
 use crate::dir_meta::{self, DataDirMeta, LOCK_NAME, Mode};
+use crate::encryption::{Keyring, StoredKeys, new_directory_key};
 use crate::error::StorageError;
 use crate::ids::Generation;
+use crate::restore::{begin_restore, check_not_restoring, check_restore_target};
 
 const LOCK_RETRY: Duration = Duration::from_millis(50);
 
@@ -35,27 +37,50 @@ pub(super) async fn lock_and_load(
     report: &mut RecoveryReport,
 ) -> Result<(DataDirMeta, DirLock), StorageError> {
     // Validate before creating anything, so that a wrong directory is left untouched.
-    check_dir_meta(
-        config,
-        node_id,
-        mode,
-        DataDirMeta::load(&config.data_dir).await?.as_ref(),
-    )
-    .await?;
+    if config.restore.is_some() {
+        Box::pin(check_restore_target(&config.data_dir)).await?;
+    } else {
+        let dir_meta = DataDirMeta::load(&config.data_dir).await?;
+        check_dir_meta(config, node_id, mode, dir_meta.as_ref()).await?;
+    }
     let lock = timed(&mut report.waited_ms, lock_directory(config)).await?;
     let held = DirLock {
         lock,
         previous: Vec::new(),
     };
     // Validate again under the lock, because another process may have changed the directory in the meantime.
-    let dir_meta = DataDirMeta::load(&config.data_dir).await?;
-    check_dir_meta(config, node_id, mode, dir_meta.as_ref()).await?;
+    let mut dir_meta = None;
+    if config.restore.is_some() {
+        Box::pin(begin_restore(config)).await?;
+    } else {
+        dir_meta = DataDirMeta::load(&config.data_dir).await?;
+        check_dir_meta(config, node_id, mode, dir_meta.as_ref()).await?;
+    }
     report.new_directory = dir_meta.is_none();
-    let dir_meta = match dir_meta {
+    let mut dir_meta = match dir_meta {
         Some(dir_meta) => dir_meta,
         None => new_dir_meta(config, node_id, mode).await?,
     };
+    Box::pin(install_keys(config, &mut dir_meta)).await?;
     Ok((dir_meta, held))
+}
+
+/// Unwraps the directory's keys and installs them on this shard. Only if all of them can be unwrapped, rewrites those that
+/// are damaged or wrapped by a previous master key.
+async fn install_keys(
+    config: &StorageConfig,
+    dir_meta: &mut DataDirMeta,
+) -> Result<(), StorageError> {
+    let keys = StoredKeys::load(config, dir_meta).await?;
+    Keyring::install(keys.as_ref().map(StoredKeys::keyring));
+    if let Some((keys, master)) = keys.zip(config.encryption.as_ref()) {
+        for corruption in keys.damaged_copies() {
+            tracing::warn!(%corruption, "repairing a key file");
+        }
+        let rewrapped = keys.rewrap(dir_meta).await?;
+        tracing::info!(master_key_id = %master.current_id(), rewrapped, "encryption at rest is enabled");
+    }
+    Ok(())
 }
 
 /// Awaits `future` and adds the elapsed milliseconds to `sum_ms`.
@@ -75,6 +100,9 @@ async fn check_dir_meta(
     let Some(dir_meta) = dir_meta else {
         return dir_meta::require_empty(&config.data_dir).await;
     };
+    if dir_meta.is_restored {
+        check_not_restoring(&config.data_dir).await?;
+    }
     if dir_meta.mode.is_cluster_node() != mode.is_cluster_node() {
         let what = match dir_meta.mode {
             Mode::Standalone => {
@@ -108,7 +136,13 @@ async fn new_dir_meta(
     node_id: i32,
     mode: Mode,
 ) -> Result<DataDirMeta, StorageError> {
-    let cluster_id = Uuid::from_bytes(tailwater_shards::random_uuid());
+    let (cluster_id, generation) = match config.restore {
+        Some(identity) => (identity.cluster_id, Generation(identity.generation.0 - 1)),
+        None => (
+            Uuid::from_bytes(tailwater_shards::random_uuid()),
+            Generation(0),
+        ),
+    };
     let mut wal_dir_id = Uuid::nil();
     if let Some(wal_dir) = &config.wal_dir {
         create_durably(wal_dir).await?;
@@ -130,17 +164,19 @@ async fn new_dir_meta(
     Ok(DataDirMeta {
         mode,
         cluster_id,
-        generation: Generation(0),
+        generation,
         node_id,
         shards: 0,
         wal_dir_id,
         has_wal: false,
+        is_restored: config.restore.is_some(),
         staging: None,
+        wrapped_key: config.encryption.as_ref().map(new_directory_key),
     })
 }
 
 /// Acquires the data directory's lock file, which stays locked for the life of the process.
-async fn lock_directory(config: &StorageConfig) -> Result<File, StorageError> {
+pub(crate) async fn lock_directory(config: &StorageConfig) -> Result<File, StorageError> {
     let data_dir = &config.data_dir;
     create_durably(data_dir).await?;
     let path = data_dir.join(LOCK_NAME);

@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use super::{RecoveredLog, RecoveryReport, RecoveryTopicInfo};
 use crate::config::StorageConfig;
+use crate::encryption::remove_topic_directory;
 use crate::error::StorageError;
 use crate::ids::TopicPartition;
 use crate::replica_drop::{DELETED_SUFFIX, move_away};
@@ -58,6 +59,10 @@ pub(super) async fn move_orphans_away(
             Some(_) if is_kept(&path).await? => report.kept_directories.push(path),
             Some(topic) => {
                 let names = subdirectories(&path).await?;
+                if names.is_empty() && config.encryption.is_some() {
+                    // A crash has left the key behind.
+                    remove_topic_directory(&path).await;
+                }
                 let indexes = names.iter().filter_map(|name| name.parse().ok());
                 let partitions = indexes.map(|index| TopicPartition::new(topic, index));
                 orphans.extend(partitions.filter(|tp| !recovered.contains(tp)));
@@ -73,7 +78,7 @@ pub(super) async fn move_orphans_away(
 pub(super) async fn mark_kept(directories: &[PathBuf]) -> Result<(), StorageError> {
     for path in directories {
         let mark = path.join(KEPT_NAME);
-        let made = File::open(&mark, OpenOptions::CREATE).await;
+        let made = File::open_unencrypted(&mark, OpenOptions::CREATE).await;
         made.map_err(StorageError::io("cannot create", &mark))?
             .close()
             .await;

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use crate::checkpoint::format::Seal;
 use crate::dir_meta::DataDirMeta;
+use crate::encryption::Keyring;
 use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::log::RecoveredLog;
 use crate::wal::StreamStart;
@@ -110,5 +111,7 @@ pub struct RecoveredShard {
     pub(crate) remove: Vec<PathBuf>,
     /// Location of the memory-mapped file that holds the shard's WAL batches until they are written, if there is one.
     pub(crate) staging: Option<StagingLocation>,
+    /// The keys of an encrypted directory.
+    pub(crate) keyring: Option<Keyring>,
     pub(crate) handoff: Arc<StartupCoordination>,
 }

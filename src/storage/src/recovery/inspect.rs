@@ -14,7 +14,8 @@ use super::{
 };
 use crate::checkpoint::reader;
 use crate::config::StorageConfig;
-use crate::dir_meta::{self, DataDirMeta};
+use crate::dir_meta::DataDirMeta;
+use crate::encryption::{Keyring, StoredKeys};
 use crate::error::{Corrupt, StorageError};
 use crate::ids::TopicPartition;
 use crate::wal::end_marker;
@@ -37,18 +38,14 @@ pub(crate) type KnownTopics<'a> =
 
 /// Reads the root file, checkpoints and WALs. With `known_topics`, returns only the logs of existing topics.
 /// Unreadable metadata is reported as corruption, and all logs are returned in that case. A cluster node has no
-/// metadata here, so `known_topics` is not called for it.
+/// metadata here, so `known_topics` is not called for it. Installs the directory's keys on the current shard.
 pub(crate) async fn inspect(
     config: &StorageConfig,
     known_topics: Option<KnownTopics<'_>>,
 ) -> Result<Inspection, StorageError> {
-    let Some(dir_meta) = DataDirMeta::load(&config.data_dir).await? else {
-        let what = "not a Tailwater data directory: it has no root file".to_owned();
-        return Err(StorageError::Foreign {
-            path: dir_meta::path(&config.data_dir),
-            what,
-        });
-    };
+    let dir_meta = DataDirMeta::require(&config.data_dir).await?;
+    let keys = StoredKeys::load(config, &dir_meta).await?;
+    Keyring::install(keys.as_ref().map(StoredKeys::keyring));
     dir_lock::check_wal_dir(config, &dir_meta).await?;
     let (slots, invalid_checkpoints) =
         reader::read_all(&config.data_dir, dir_meta.cluster_id).await?;
@@ -73,6 +70,7 @@ pub(crate) async fn inspect(
     .await?;
     let mut corruption = std::mem::take(&mut report.corruption);
     corruption.append(&mut replay.unattributed_losses);
+    corruption.extend(keys.iter().flat_map(StoredKeys::damaged_copies));
     let is_cluster_node = dir_meta.mode.is_cluster_node();
     let topics = match is_cluster_node {
         true => None,

@@ -84,7 +84,7 @@ fn possible_causes(checkpoints: Vec<&Path>, wals: BTreeSet<&Path>) -> String {
     causes
 }
 
-/// Returns a segment that has records at or after the log start offset but no file, if there is one.
+/// Returns a segment that has records at or after the local log start offset but no file, if there is one.
 async fn missing(
     config: &StorageConfig,
     tp: TopicPartition,
@@ -94,7 +94,7 @@ async fn missing(
     let ends = ends.chain(std::iter::once(log.end));
     let wanted = log.segments.iter().zip(ends);
     let mut wanted = wanted
-        .filter(|(segment, end)| segment.durable_len > 0 && *end > log.log_start)
+        .filter(|(segment, end)| segment.durable_len > 0 && *end > log.local_start())
         .map(|(segment, _)| segment.name())
         .peekable();
     if wanted.peek().is_none() {

@@ -33,6 +33,7 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{dir, wall_clock_ms};
 use uuid::Uuid;
 
+pub(crate) use self::dir_lock::lock_directory;
 pub use self::handoff::RecoveredShard;
 pub(crate) use self::handoff::{OldFileInfo, StartupCoordination};
 pub(crate) use self::inspect::{KnownTopics, inspect};
@@ -40,6 +41,7 @@ use self::previous::PreviousState;
 use self::replay::{Partition, Replay};
 use crate::config::StorageConfig;
 use crate::dir_meta::{DataDirMeta, LOCK_NAME, Mode};
+use crate::encryption::Keyring;
 use crate::error::{Corrupt, StorageError};
 use crate::ids::{Generation, Timeline, TopicPartition, owner};
 use crate::log::{RecoveredExtent, RecoveredLog};
@@ -181,6 +183,10 @@ async fn recover_all(
     let mut state = Box::pin(reading).await?;
     let selecting = select_logs(config, &mut state, known_topics, &mut report);
     let mut selected = Box::pin(selecting).await?;
+    if let Some(keyring) = Keyring::current() {
+        keyring.require_topic_keys(&selected.logs).await?;
+        keyring.forget(&selected.remove);
+    }
 
     // The root file of the new generation carries the mark, and no evidence of the loss is removed before it is durable.
     let found_loss = report.unknown_losses || !report.offline_partitions.is_empty();
@@ -336,6 +342,7 @@ fn empty_shard_states(
         discarded: Vec::new(),
         remove: Vec::new(),
         staging: dir_meta.staging.clone(),
+        keyring: Keyring::current(),
         handoff: Arc::clone(handoff),
     };
     (0..dir_meta.shards).map(seed).collect()

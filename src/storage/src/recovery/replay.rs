@@ -230,6 +230,7 @@ impl Partition {
         let mut epochs = Vec::new();
         if let Some(record) = record {
             log.log_start = record.log_start;
+            log.remote = record.remote;
             log.end = record.tail_offset;
             log.segments = record.segments;
             log.producers = record.producers;
@@ -273,7 +274,7 @@ impl Partition {
         log.epochs.trim_start(log.log_start);
         // The log is empty and its last segment's file may already be deleted, so the next append must start a new
         // segment.
-        if log.log_start == log.end
+        if log.local_start() == log.end
             && let Some(last) = log.segments.last_mut()
         {
             last.closed = true;

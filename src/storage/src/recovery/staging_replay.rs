@@ -20,7 +20,7 @@ use super::scan::OldWal;
 use crate::dir_meta::DataDirMeta;
 use crate::error::StorageError;
 use crate::wal::reader::OldFile;
-use crate::wal::staging::{Staged, StagingLocation, staged_batches};
+use crate::wal::staging::{Staged, StagingLocation, decrypt_ring, staged_batches};
 
 /// Maximum size of a staging buffer. A larger file was not written by the broker.
 const RING_BYTES_MAX: u64 = 64 << 20;
@@ -57,7 +57,11 @@ async fn read_staged(
     }
     let path = location.path(wal.shard);
     match staging::read(&path, RING_BYTES_MAX).await {
-        Ok(ring) => Ok(staged_batches(&ring, wal.generation, wal.shard)),
+        Ok(ring) => Ok(staged_batches(
+            &decrypt_ring(&path, ring),
+            wal.generation,
+            wal.shard,
+        )),
         // A missing ring file is normal: the machine has rebooted since the ring was created, or the process shut down
         // cleanly.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),

@@ -479,7 +479,8 @@ pub(crate) async fn shrink_before_delete(path: &Path) {
 
 /// Shrinks a file towards `len` bytes in steps, until at most `excess_max` further bytes are left.
 async fn shrink(path: &Path, len: u64, excess_max: u64) {
-    let Ok(file) = File::open(path, OpenOptions::WRITE).await else {
+    // The topic's key may be gone already.
+    let Ok(file) = File::open_unencrypted(path, OpenOptions::WRITE).await else {
         return;
     };
     if let Ok(mut size) = file.size().await {

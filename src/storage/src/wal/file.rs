@@ -393,6 +393,7 @@ async fn fill_with_zeros(
     range: Range<u64>,
     step: &dyn Fn(u64) -> WriteStep,
 ) -> std::io::Result<()> {
+    let file = file.unencrypted();
     let mut zeros: Option<SharedBuf> = None;
     let mut at = range.start;
     while at < range.end {

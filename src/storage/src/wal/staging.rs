@@ -19,12 +19,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use tailwater_codec::disk::{Reader, Writer};
+use tailwater_encryption::FileCipher;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{BLOCK_BYTES, StagingMemory, staging};
 use uuid::Uuid;
 
 use super::file::usize_of;
 use super::format::{WalBatchHeader, entry_headers};
+use crate::encryption::staging_cipher;
 use crate::ids::Generation;
 
 /// Location of a generation's staging buffers, identified by a random ID chosen at startup.
@@ -99,6 +101,8 @@ const fn table_bytes(ring_bytes: usize) -> usize {
 /// One shard's staging buffer.
 pub(crate) struct Staging {
     memory: StagingMemory,
+    /// The cipher of the ring. The table holds only LSNs, and is not encrypted.
+    cipher: Option<Box<FileCipher>>,
     ring_bytes: usize,
     path: PathBuf,
 }
@@ -114,6 +118,7 @@ impl Staging {
         match StagingMemory::create(&path, bytes + table_bytes(bytes)).await {
             Ok(memory) => Some(Self {
                 memory,
+                cipher: staging_cipher(&path),
                 ring_bytes: bytes,
                 path,
             }),
@@ -147,10 +152,22 @@ impl Staging {
             self.set_table_word((at + covered) % self.ring_bytes, NONE);
         }
         let (first, wrapped) = wal_batch.split_at(wal_batch.len().min(self.ring_bytes - at));
-        self.memory.write(at, first);
-        self.memory.write(0, wrapped);
+        self.write_blocks(at, first);
+        self.write_blocks(0, wrapped);
         self.set_table_word(at, lsn | BEGINS);
         true
+    }
+
+    /// Writes whole blocks to the ring. They are encrypted first, because the kernel may write a page back at any time.
+    fn write_blocks(&self, at: usize, blocks: &[u8]) {
+        let Some(cipher) = &self.cipher else {
+            return self.memory.write(at, blocks);
+        };
+        let mut encrypted = [0; BLOCK_BYTES];
+        for (at, block) in (at..).step_by(BLOCK_BYTES).zip(blocks.chunks(BLOCK_BYTES)) {
+            cipher.encrypt(at as u64, block, &mut encrypted);
+            self.memory.write(at, &encrypted);
+        }
     }
 
     /// Writes the table word for a block.
@@ -174,6 +191,23 @@ pub(crate) struct Staged {
     /// The header's checksum, which the next batch stores as `prev_crc`.
     pub(crate) crc: u32,
     pub(crate) bytes: Vec<u8>,
+}
+
+/// Decrypts the contents of the staging buffer at `path`, if the data directory is encrypted.
+pub(crate) fn decrypt_ring(path: &Path, mut contents: Vec<u8>) -> Vec<u8> {
+    if let Some(cipher) = staging_cipher(path) {
+        let blocks = contents.len() / (BLOCK_BYTES + WORD_BYTES);
+        let ring = contents
+            .as_chunks_mut::<BLOCK_BYTES>()
+            .0
+            .iter_mut()
+            .take(blocks);
+        for (at, block) in (0..).step_by(BLOCK_BYTES).zip(ring) {
+            let encrypted = *block;
+            cipher.decrypt(at, &encrypted, block);
+        }
+    }
+    contents
 }
 
 /// Returns the complete batches of one WAL from the contents of its staging buffer, in LSN order.

@@ -13,7 +13,8 @@ use tailwater_shards::sim::{CutKind, CutMoment, IoKind, Matching, ProcessExit, S
 use tailwater_shards::{ShardId, dir, sleep};
 use tailwater_storage::{
     AbortedTransaction, CLUSTER_DIR_NAME, Compaction, Durability, Log, LogConfig, LogObserver,
-    Storage, StorageConfig, is_standalone_directory, recover, recover_cluster_node, verify,
+    Storage, StorageConfig, is_standalone_directory, recover, recover_cluster_node,
+    verify_directory,
 };
 
 use crate::corruption::{large_wal, wal};
@@ -32,7 +33,9 @@ type Body = Rc<dyn Fn(ShardId, Started) -> LocalBoxFuture<'static, ()>>;
 /// Runs a cluster node with `body` on every shard, and returns whether it ran to completion.
 pub fn run_node(sim: &mut Simulation, config: &StorageConfig, shards: u16, body: Body) -> bool {
     let (config, states) = (config.clone(), Rc::new(RefCell::new(BTreeMap::new())));
+    let running = Rc::new(Cell::new(shards));
     let process = sim.boot(shards, move |shard| {
+        let running = Rc::clone(&running);
         let (config, states, body) = (config.clone(), Rc::clone(&states), Rc::clone(&body));
         async move {
             if shard.0 == 0 {
@@ -54,6 +57,11 @@ pub fn run_node(sim: &mut Simulation, config: &StorageConfig, shards: u16, body:
             let finished =
                 tailwater_shards::timeout(Duration::from_secs(600), body(shard, started));
             finished.await.expect("the test must not be stuck");
+            // As in a broker, no shard exits while others accept appends: they may be waiting for a key that it is storing.
+            running.update(|count| count - 1);
+            while config.encryption.is_some() && running.get() > 0 {
+                sleep(Duration::from_millis(1)).await;
+            }
         }
     });
     let exit = sim.run_until_ended(process);
@@ -74,7 +82,10 @@ pub fn node<F: Future<Output = ()> + 'static>(
 
 pub fn assert_verifies(sim: &mut Simulation) {
     sim.run_until_idle();
-    assert_eq!(sim.run(verify(Path::new(DATA), None)).problems, []);
+    assert_eq!(
+        sim.run(async { verify_directory(&small()).await }).problems,
+        []
+    );
 }
 
 /// The observer of a replica.

@@ -18,7 +18,7 @@ use tailwater_storage::{
 use uuid::Uuid;
 
 use crate::compaction_model::{Batch, DELETE_RETENTION_MS, Model, check, check_start, read_some};
-use crate::harness::{DATA, below, small};
+use crate::harness::{below, small};
 
 const PARTITIONS: i32 = 2;
 const TOPIC: Uuid = Uuid::from_u128(0x1234_5678_9abc_def0_1122_3344_5566_7788);
@@ -106,7 +106,7 @@ impl World {
         }
         let report = self
             .sim
-            .run(async { tailwater_storage::verify(std::path::Path::new(DATA), None).await });
+            .run(async { tailwater_storage::verify_directory(&small()).await });
         assert!(report.problems.is_empty(), "{:?}", report.problems);
     }
 }

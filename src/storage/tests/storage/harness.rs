@@ -41,6 +41,7 @@ pub fn small() -> StorageConfig {
         retention_interval_ms: 200,
         end_marker_interval_ms: 5,
         cleaner_interval_ms: 20,
+        encryption: crate::encryption::default_keys(),
         ..StorageConfig::new(DATA)
     }
 }
@@ -208,10 +209,10 @@ impl World {
     /// Waits for in-flight I/O, then verifies every checksum, WAL chain and index.
     pub fn verify(&mut self) {
         self.sim.run_until_idle();
-        let wal_dir = self.config.wal_dir.clone();
-        let report = self.sim.run(async move {
-            tailwater_storage::verify(std::path::Path::new(DATA), wal_dir.as_deref()).await
-        });
+        let config = self.config.clone();
+        let report = self
+            .sim
+            .run(async move { tailwater_storage::verify_directory(&config).await });
         let problems = &report.problems;
         assert!(
             problems.is_empty(),

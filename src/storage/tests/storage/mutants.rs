@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
-const BUGS: [Mutant; 49] = [
+const BUGS: [Mutant; 50] = [
     Mutant::AppendOvertakesBypass,
     Mutant::BypassSkipsBacklog,
     Mutant::BypassNotSynced,
@@ -45,6 +45,7 @@ const BUGS: [Mutant; 49] = [
     Mutant::SegmentDirectoryNotSynced,
     Mutant::SegmentNotSynced,
     Mutant::GroupFlushNotSynced,
+    Mutant::TopicKeyNotSynced,
     Mutant::PartialExtentInSegment,
     Mutant::RecordLostAtRoll,
     Mutant::ReadStuckAtRoll,
@@ -110,6 +111,9 @@ fn failure(bug: Mutant, seed: u64) -> Option<String> {
         }
         _ if bug == Mutant::ReturningReplicaReusesTimeline => returning_replicas::history(seed),
         _ if bug == Mutant::GroupFlushNotSynced => crate::many_partitions::history(seed),
+        _ if bug == Mutant::TopicKeyNotSynced => {
+            crate::encryption::encrypted(crashes::history, seed)
+        }
         _ if bug == Mutant::LossMarkNotSet => {
             cluster_node::check_loss_mark_survives_crash(seed, cluster_node::CUTS[0]);
         }

@@ -3,7 +3,6 @@
 //! result.
 
 use std::cell::RefCell;
-use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -13,11 +12,12 @@ use tailwater_record::{BatchBuilder, BatchHeader, NewRecord, batches};
 use tailwater_shards::sim::{ProcessExit, Simulation};
 use tailwater_shards::{random_u64, sleep, spawn};
 use tailwater_storage::{
-    AbortedTransaction, Compaction, Durability, Log, LogConfig, ReadError, StorageError, verify,
+    AbortedTransaction, Compaction, Durability, Log, LogConfig, ReadError, StorageError,
+    verify_directory,
 };
 
 use crate::cluster_node::{CUTS, node};
-use crate::harness::{DATA, small};
+use crate::harness::small;
 use crate::single_shard::{Started, boot, both, logged, solo, tp};
 
 /// Number of logs in a history. The last is compacted, but loses nothing because no record has a key.
@@ -270,7 +270,10 @@ fn run(sim: &mut Simulation, mode: Mode, models: &Models, steps: u32) -> bool {
 fn check_at_last(sim: &mut Simulation, mode: Mode, models: &Models) {
     run(sim, mode, models, 0);
     sim.run_for(Duration::from_secs(1));
-    assert_eq!(sim.run(verify(Path::new(DATA), None)).problems, []);
+    assert_eq!(
+        sim.run(async { verify_directory(&small()).await }).problems,
+        []
+    );
 }
 
 /// Restarts repeatedly, each time with a crash at a random I/O operation.

@@ -98,6 +98,9 @@ async fn create(
 
 async fn delete(broker: &Broker, client: &Client, topic: &Topic) {
     let id = topic.id;
+    if let Some(bucket) = client.world().bucket() {
+        bucket.mark_deleted([id]);
+    }
     client.world().report(Event::DeleteBegan { id });
     client
         .world()

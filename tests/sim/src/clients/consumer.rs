@@ -17,6 +17,7 @@ use tailwater_record::{
 use tailwater_shards::{allocation_of, sleep, spawn};
 
 use super::{Client, tp_of};
+use crate::checker::is_remote;
 use crate::event::{Event, Fetched, FetchedBatch, Tp};
 use crate::history::{CONSUMERS, Fetch, From, PRODUCERS};
 use crate::model::Model;
@@ -89,6 +90,11 @@ pub(super) async fn fetch(broker: &Broker, client: &Rc<Client>, fetch: &Fetch) {
             follow(client, &world, &fetched);
         }
         world.report(Event::Fetched(Box::new(fetched)));
+    }
+    for (tp, from, _) in wants {
+        if is_remote(broker, &world, tp, from).await {
+            world.report(Event::FetchWasRemote { fetch: id, tp });
+        }
     }
     world.report(Event::FetchEnded { fetch: id, refused });
 }

@@ -11,7 +11,7 @@ use tailwater_client::kafka_protocol::ResponseError;
 use tailwater_client::kafka_protocol::messages::{
     self as m, BrokerId, alter_partition_reassignments_request as reassign,
     create_topics_request as create, delete_records_request as delete,
-    elect_leaders_request as elect,
+    elect_leaders_request as elect, incremental_alter_configs_request as alter,
 };
 use tailwater_partition::Isolation;
 
@@ -92,6 +92,27 @@ impl KafkaClient {
         RequestError::check(self.call(node, 5, &request).await?.responses[0].error_code)
     }
 
+    /// Sets configurations of a topic.
+    pub async fn alter_topic(
+        &mut self,
+        node: i32,
+        topic: &str,
+        configs: &[(&str, &str)],
+    ) -> Result<(), RequestError> {
+        const TOPIC_RESOURCE: i8 = 2;
+        let config = |(key, value): &(&str, &str)| {
+            alter::AlterableConfig::default()
+                .with_name(text(key))
+                .with_value(Some(text(value)))
+        };
+        let resource = alter::AlterConfigsResource::default()
+            .with_resource_type(TOPIC_RESOURCE)
+            .with_resource_name(text(topic))
+            .with_configs(configs.iter().map(config).collect());
+        let request = m::IncrementalAlterConfigsRequest::default().with_resources(vec![resource]);
+        RequestError::check(self.call(node, 1, &request).await?.responses[0].error_code)
+    }
+
     /// Starts a reassignment, or cancels one if `replicas` is `None`.
     pub async fn reassign(
         &mut self,
@@ -168,9 +189,15 @@ impl KafkaClient {
             Vec::new(),
         );
         while offset < end {
-            let fetched = self
-                .fetch(leader, name, FetchFrom::new(offset, isolation))
-                .await?;
+            let mut from = FetchFrom::new(offset, isolation);
+            let mut fetched = self.fetch(leader, name, from).await?;
+            if fetched.batches.is_empty()
+                && offset < self.list_offset(leader, name, -4, isolation).await?
+            {
+                // Remote records are returned once they have been downloaded.
+                from.wait_ms = self.broker_timeout_ms();
+                fetched = self.fetch(leader, name, from).await?;
+            }
             assert!(
                 fetched.next_offset > offset,
                 "{name:?} has no batch from offset {offset} to its latest offset {end}"
@@ -205,6 +232,9 @@ impl SimCluster {
                 ignoring(ResponseError::TopicAlreadyExists, RequestError::check(code))
             },
         );
+        if self.node(1).config.cluster.is_none() {
+            return;
+        }
         for (partition, _) in (0..).zip(assignment) {
             self.wait_for_leader(topic, partition, &[]);
         }

@@ -10,14 +10,15 @@ use std::time::Duration;
 use tailwater_broker::Broker;
 use tailwater_metadata::MetadataImage;
 use tailwater_server::{ServerConfig, Voter};
-use tailwater_shards::Instant;
 use tailwater_shards::sim::{ClientTask, Machine, Process, ProcessExit, Simulation};
+use tailwater_shards::{Counter, Instant};
 use tracing::subscriber::DefaultGuard;
 
 use super::client::{Addresses, KafkaClient};
 use super::monitor::Monitor;
 use super::node::{CLIENT_PORT, Node, voter};
 use super::trace::{self, seconds};
+use crate::SimBucket;
 
 /// The virtual time within which a healthy cluster must start, stop a node or complete a request.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -27,7 +28,7 @@ pub const WAIT_MAX: Duration = Duration::from_secs(60);
 pub struct ClusterSpec {
     /// The number of shards of each node. Node IDs are counted from 1.
     pub shards: Vec<u16>,
-    /// The number of voters, which are the first nodes.
+    /// The number of voters, which are the first nodes. With none, each node is a standalone broker.
     pub voters: usize,
     /// The racks, which are assigned to the nodes in turn. May be empty.
     pub racks: Vec<&'static str>,
@@ -52,6 +53,15 @@ impl ClusterSpec {
             .with("group.initial.rebalance.delay.ms", "0")
     }
 
+    /// Describes one standalone broker with one shard. It has no [replicas](SimCluster::replicas) or partition states.
+    pub fn standalone() -> Self {
+        let spec = Self {
+            voters: 0,
+            ..Self::new(1)
+        };
+        spec.with("min.insync.replicas", "1")
+    }
+
     /// Sets a broker configuration on every node.
     #[must_use]
     pub fn with(mut self, key: &str, value: &str) -> Self {
@@ -72,6 +82,7 @@ pub struct SimCluster {
     pub check_interval: Duration,
     pub(super) nodes: Vec<Node>,
     pub(super) monitor: Monitor,
+    pub(super) bucket: Option<SimBucket>,
     spec: ClusterSpec,
     voters: Vec<Voter>,
     addresses: Addresses,
@@ -91,6 +102,7 @@ impl SimCluster {
             check_interval: Duration::from_millis(2),
             nodes: Vec::new(),
             monitor: Monitor::default(),
+            bucket: None,
             voters: voters.map(|(id, machine)| voter(id, machine)).collect(),
             addresses: Addresses::default(),
             start: sim.now(),
@@ -131,8 +143,26 @@ impl SimCluster {
                 .broker
                 .insert("broker.rack".to_owned(), (*rack).to_owned());
         }
+        if let Some(bucket) = &self.bucket {
+            bucket.configure(&mut node.config);
+        }
         self.nodes.push(node);
         id
+    }
+
+    /// Gives every node `bucket` and its master keys from the next startup on, and adds
+    /// [`SimBucket::check_changes`] to the invariants.
+    pub fn use_bucket(&mut self, bucket: &SimBucket) {
+        for node in &mut self.nodes {
+            bucket.configure(&mut node.config);
+        }
+        self.bucket = Some(bucket.clone());
+    }
+
+    /// Returns the sum of a counter over all shards and all processes that a node has run.
+    pub fn counter(&self, node: i32, counter: Counter) -> u64 {
+        let processes = self.node(node).counters.iter();
+        processes.map(|counters| counters.total(counter)).sum()
     }
 
     /// Returns the IDs of all nodes.
@@ -194,6 +224,9 @@ impl SimCluster {
 
     /// Returns whether a node accepts clients and, as far as it knows, is not fenced.
     pub fn is_ready(&self, node: i32) -> bool {
+        if self.node(node).config.cluster.is_none() {
+            return self.is_running(node) && self.node(node).has_started();
+        }
         let status = self
             .node(node)
             .context()
@@ -311,11 +344,31 @@ impl SimCluster {
         )
     }
 
+    /// Waits until the bucket, if there is one, passes [`SimBucket::check_clean`]. A node must be running.
+    pub fn wait_for_clean_bucket(&mut self) {
+        let Some(bucket) = self.bucket.clone() else {
+            return;
+        };
+        let end = self.elapsed() + WAIT_MAX;
+        let mut pause = Duration::from_millis(50);
+        loop {
+            let image = self.newest_image().expect("a node is running");
+            match bucket.check_clean(&image) {
+                Ok(()) => return,
+                Err(violation) if self.elapsed() > end => self.fail(&violation),
+                Err(_) => self.run_for(pause),
+            }
+            pause += pause / 2;
+        }
+    }
+
     pub(super) fn are_all_ready(&self) -> bool {
         let running = || self.node_ids().filter(|node| self.is_running(*node));
         let knows_all = |image: Arc<MetadataImage>| {
             let broker = |node| image.cluster()?.broker(node);
-            running().all(|node| broker(node).is_some_and(|broker| broker.is_active()))
+            let mut members = running().filter(|node| self.node(*node).config.cluster.is_some());
+            image.cluster().is_none()
+                || members.all(|node| broker(node).is_some_and(|broker| broker.is_active()))
         };
         running().all(|node| self.is_ready(node) && self.image(node).is_some_and(knows_all))
     }
@@ -348,6 +401,12 @@ impl SimCluster {
                 let reason = node.failure(&self.sim).unwrap_or_default();
                 return Err(format!("node {id} exited unexpectedly: {reason}"));
             }
+        }
+        if let Some(bucket) = &self.bucket {
+            for image in self.node_ids().filter_map(|node| self.image(node)) {
+                bucket.mark_deleted(image.remote_deletions());
+            }
+            bucket.check_changes()?;
         }
         self.monitor.check(&self.sim, &self.nodes)
     }

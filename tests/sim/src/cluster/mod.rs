@@ -35,7 +35,7 @@ mod monitor;
 mod node;
 mod replicas;
 mod requests;
-mod trace;
+pub(crate) mod trace;
 
 pub use admin::Election;
 pub use batch::{Batch, Record, build_batch};

@@ -14,7 +14,7 @@ use tailwater_server::{
 use tailwater_shards::sim::{
     Machine, MachineId, Process, ProcessExit, Simulation, current_machine,
 };
-use tailwater_shards::{ShardId, shard};
+use tailwater_shards::{Counters, ShardId, counters, shard};
 
 /// The port of every node's client listener.
 pub const CLIENT_PORT: u16 = 9092;
@@ -54,7 +54,18 @@ struct Run {
     shards: u16,
     context: Arc<ServerContext>,
     started: Receiver<Result<StartInfo, StartError>>,
-    start_error: RefCell<Option<String>>,
+    startup: RefCell<Option<Result<(), String>>>,
+}
+
+impl Run {
+    /// Returns the result of the startup, once there is one.
+    fn startup(&self) -> Option<Result<(), String>> {
+        if let Ok(result) = self.started.try_recv() {
+            let result = result.map(drop).map_err(|error| error.to_string());
+            self.startup.replace(Some(result));
+        }
+        self.startup.borrow().clone()
+    }
 }
 
 pub(super) struct Node {
@@ -65,6 +76,8 @@ pub(super) struct Node {
     pub(super) may_exit: bool,
     /// Whether a graceful shutdown of the current process was requested.
     pub(super) is_stopping: bool,
+    /// The counters of each process so far.
+    pub(super) counters: Vec<Counters>,
     run: Option<Run>,
 }
 
@@ -87,6 +100,7 @@ impl Node {
             wal_bypass_bytes_min: 5 << 10,
             disk_reserve_bytes: 1 << 20,
             in_memory_bytes: None,
+            encryption: None,
             node_id,
             cpus: (0..usize::from(shards)).collect(),
             poll: PollMode::Park,
@@ -97,17 +111,16 @@ impl Node {
             series_limits: Default::default(),
             broker: BTreeMap::new(),
             shadow: None,
-            cluster: Some(ClusterConfig::new(
-                voters,
-                listen,
-                cluster_address(&machine),
-            )),
+            remote: None,
+            cluster: (!voters.is_empty())
+                .then(|| ClusterConfig::new(voters, listen, cluster_address(&machine))),
         };
         Self {
             machine,
             config,
             may_exit: false,
             is_stopping: false,
+            counters: Vec::new(),
             run: None,
         }
     }
@@ -123,13 +136,15 @@ impl Node {
         let process = sim.boot_on(&self.machine, shards, move |me| {
             Arc::clone(&program).run(me)
         });
+        self.counters
+            .extend(sim.enter(process, ShardId(0), counters));
         self.is_stopping = false;
         self.run = Some(Run {
             process,
             shards,
             context,
             started,
-            start_error: RefCell::default(),
+            startup: RefCell::default(),
         });
         Ok(())
     }
@@ -137,6 +152,11 @@ impl Node {
     /// Returns the latest process, which may have exited.
     pub(super) fn process(&self) -> Option<Process> {
         self.run.as_ref().map(|run| run.process)
+    }
+
+    /// Returns whether the latest process has completed its startup.
+    pub(super) fn has_started(&self) -> bool {
+        self.run.as_ref().and_then(Run::startup) == Some(Ok(()))
     }
 
     pub(super) fn context(&self) -> Option<&ServerContext> {
@@ -153,10 +173,7 @@ impl Node {
         if let Some(ProcessExit::Fatal(reason) | ProcessExit::Panicked(reason)) = self.exit(sim) {
             return Some(reason);
         }
-        if let Ok(Err(error)) = run.started.try_recv() {
-            run.start_error.replace(Some(error.to_string()));
-        }
-        let at_startup = run.start_error.borrow().clone();
+        let at_startup = run.startup().and_then(Result::err);
         at_startup.or_else(|| run.context.node_status()?.failure().map(str::to_owned))
     }
 

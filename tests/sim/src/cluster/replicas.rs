@@ -34,6 +34,8 @@ pub struct ReplicaView {
     pub write_caching: bool,
     /// The log start offset.
     pub log_start: i64,
+    /// The first offset on the local disk.
+    pub local_log_start: i64,
     /// The last stable offset.
     pub last_stable_offset: i64,
     /// The high watermark.
@@ -60,8 +62,9 @@ impl fmt::Display for ReplicaView {
         )?;
         write!(
             f,
-            "start {} LSO {} HW {} stored {} end {}; ",
+            "start {} local {} LSO {} HW {} stored {} end {}; ",
             self.log_start,
+            self.local_log_start,
             self.last_stable_offset,
             self.high_watermark,
             self.stored_end,
@@ -99,6 +102,7 @@ pub(super) fn replicas_of(broker: &Broker, node: i32) -> Vec<ReplicaView> {
                 is_online: replica.check_online().is_ok(),
                 write_caching: replica.write_caching(),
                 log_start: replica.log_start(),
+                local_log_start: replica.local_log_start(),
                 last_stable_offset: replica.last_stable_offset().0,
                 high_watermark: replica.high_watermark().0,
                 stored_end: replica.stored_end(),
@@ -111,10 +115,18 @@ pub(super) fn replicas_of(broker: &Broker, node: i32) -> Vec<ReplicaView> {
 }
 
 async fn read_committed_log(replica: Rc<Partition>) -> Result<Vec<Batch>, String> {
-    let (mut from, upto, mut batches) =
-        (replica.log_start(), replica.high_watermark().0, Vec::new());
+    let (mut from, upto, mut batches) = (
+        replica.local_log_start(),
+        replica.high_watermark().0,
+        Vec::new(),
+    );
     while from < upto {
         let read = replica.replay(from, upto, 1 << 20).await;
+        if read.is_err() && from < replica.local_log_start() {
+            // Local retention has overtaken the read.
+            (from, batches) = (replica.local_log_start(), Vec::new());
+            continue;
+        }
         let read = read.map_err(|error| format!("at offset {from}: {error}"))?;
         batches.extend(Batch::parse_all(&read.slices.concat().into())?);
         from = read.next.max(from + 1);
@@ -219,7 +231,7 @@ impl SimCluster {
         self.monitor.lossy_topics.insert(topic.to_owned());
     }
 
-    /// Reads a replica's batches from its log start offset to its high watermark, without using the network.
+    /// Reads a replica's batches from its local log start offset to its high watermark, without using the network.
     ///
     /// # Errors
     /// The node has no such replica, or a read failed.

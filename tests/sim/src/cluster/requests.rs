@@ -196,7 +196,8 @@ impl KafkaClient {
         })
     }
 
-    /// Returns the offset for `timestamp`: -1 for the latest offset, -2 for the earliest.
+    /// Returns the offset for `timestamp`: -1 for the latest offset, -2 for the earliest, -4 for the earliest local
+    /// one and -5 for the latest tiered one.
     pub async fn list_offset(
         &mut self,
         leader: Leader,
@@ -215,7 +216,8 @@ impl KafkaClient {
             .with_replica_id((-1).into())
             .with_isolation_level(isolation_level(isolation))
             .with_topics(vec![topic]);
-        let response = self.call(leader.node, 7, &request).await?;
+        let version = if timestamp < -3 { 9 } else { 7 };
+        let response = self.call(leader.node, version, &request).await?;
         let response = &response.topics[0].partitions[0];
         RequestError::check(response.error_code).map(|()| response.offset)
     }

@@ -37,7 +37,7 @@ pub(super) fn seconds(time: Duration) -> String {
 }
 
 /// Sends this thread's log messages to standard error until the guard is dropped, if [`LOG_VARIABLE`] is set.
-pub(super) fn enable_from_environment(start: Instant) -> Option<DefaultGuard> {
+pub(crate) fn enable_from_environment(start: Instant) -> Option<DefaultGuard> {
     let filter = std::env::var(LOG_VARIABLE).ok()?;
     let filter: Targets = filter
         .parse()

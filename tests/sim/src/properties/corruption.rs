@@ -73,7 +73,10 @@ impl Property for Corruption {
                 let taken = started.out_of_service.len();
                 let costs = |corrupted: &&InjectedCorruption| corrupted.kind != Kind::Snapshot;
                 let most = model.corruption.iter().filter(costs).count();
-                if model.corruption.iter().all(InjectedCorruption::is_one_bit) && taken > most {
+                // Decryption turns one flipped bit into 16 random bytes.
+                let are_single_bits = !model.is_encrypted
+                    && model.corruption.iter().all(InjectedCorruption::is_one_bit);
+                if are_single_bits && taken > most {
                     return Err(format!(
                         "{} single-bit flips, the last in {path}, took too many partitions offline: {:?}",
                         model.corruption.len(),

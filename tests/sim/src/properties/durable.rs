@@ -1,11 +1,13 @@
 //! Property: records acknowledged with acks=all, or exposed by the high watermark, are durable at the moment of the
-//! response. The check inspects the simulated disk directly.
+//! response. The check inspects the simulated disk and bucket directly. It cannot search an encrypted disk, where only
+//! the reads after a power loss check durability.
 
 use memchr::memmem;
 use tailwater_shards::BLOCK_BYTES;
+use tailwater_storage::TopicPartition;
 
 use super::Property;
-use crate::event::Event;
+use crate::event::{Event, Tp};
 use crate::model::Model;
 
 /// One in this many batches is searched for on the disk.
@@ -35,6 +37,12 @@ fn is_durable(model: &Model, batch: &[u8]) -> bool {
     is_on_disk(model, sent) || is_on_disk_in_two_parts(model, sent)
 }
 
+fn is_uploaded(model: &Model, tp: Tp, offset: i64) -> bool {
+    let tp = TopicPartition::new(tp.0, tp.1);
+    let manifest = model.bucket.as_ref().and_then(|bucket| bucket.manifest(tp));
+    manifest.is_some_and(|of| (of.log_start..of.end_offset()).contains(&offset))
+}
+
 fn is_on_disk(model: &Model, bytes: &[u8]) -> bool {
     let finder = memmem::Finder::new(bytes);
     model.disk.any_run(|run| finder.find(run).is_some())
@@ -59,6 +67,7 @@ impl Property for Durable {
 
     fn observe(&mut self, model: &Model, event: &Event) -> Result<(), String> {
         match event {
+            _ if model.is_encrypted => {}
             Event::Answered {
                 batch: id,
                 result: Ok(base),
@@ -80,6 +89,7 @@ impl Property for Durable {
                     && !model.may_be_offline(batch.tp)
                     && self.is_chosen()
                     && !is_durable(model, &batch.body)
+                    && !is_uploaded(model, batch.tp, *base)
                 {
                     return Err(format!(
                         "{} was acknowledged at {base} but is not durable on disk",
@@ -99,6 +109,7 @@ impl Property for Durable {
                     && !model.may_be_offline(fetched.tp)
                     && self.is_chosen()
                     && !is_durable(model, &last.bytes)
+                    && !is_uploaded(model, fetched.tp, last.base)
                 {
                     return Err(format!(
                         "{} was seen at {} but is not durable on disk",

@@ -14,6 +14,8 @@ struct Parked {
     wants: Vec<(Tp, i64)>,
     /// The deadline for the response.
     due_ns: u64,
+    /// The earlier deadline of each partition that has had an acknowledged record.
+    woken_ns: BTreeMap<Tp, u64>,
 }
 
 #[derive(Default)]
@@ -35,7 +37,14 @@ impl Property for FetchWakeup {
             } => {
                 let due_ns = model.now_ns + u64::from(*wait_ms) * 1_000_000 + SLACK_NS;
                 let wants = wants.clone();
-                self.parked.insert(*fetch, Parked { wants, due_ns });
+                self.parked.insert(
+                    *fetch,
+                    Parked {
+                        wants,
+                        due_ns,
+                        woken_ns: BTreeMap::new(),
+                    },
+                );
             }
             Event::Answered {
                 batch,
@@ -50,19 +59,29 @@ impl Property for FetchWakeup {
                 };
                 for parked in self.parked.values_mut().filter(|parked| wanted(parked)) {
                     if sent.acks == -1 {
-                        parked.due_ns = parked.due_ns.min(model.now_ns + SLACK_NS);
+                        parked
+                            .woken_ns
+                            .entry(sent.tp)
+                            .or_insert(model.now_ns + SLACK_NS);
                     }
+                }
+            }
+            // New records do not help a fetch that waits for a download.
+            Event::FetchWasRemote { fetch, tp } => {
+                if let Some(parked) = self.parked.get_mut(fetch) {
+                    parked.woken_ns.remove(tp);
                 }
             }
             Event::FetchEnded { fetch, .. } => {
                 let parked = self.parked.remove(fetch);
-                if let Some(parked) = parked
-                    && model.now_ns > parked.due_ns
+                let due_ns = parked.map(|of| of.woken_ns.into_values().fold(of.due_ns, u64::min));
+                if let Some(due_ns) = due_ns
+                    && model.now_ns > due_ns
                     && !model.was_slow_lately()
                 {
                     return Err(format!(
                         "a fetch completed {} ms late",
-                        (model.now_ns - parked.due_ns) / 1_000_000
+                        (model.now_ns - due_ns) / 1_000_000
                     ));
                 }
             }
@@ -71,6 +90,7 @@ impl Property for FetchWakeup {
             Event::PartitionScanned { took_ns } => {
                 for parked in self.parked.values_mut() {
                     parked.due_ns += took_ns;
+                    parked.woken_ns.values_mut().for_each(|due| *due += took_ns);
                 }
             }
             Event::Ended { .. } => self.parked.clear(),

@@ -1,4 +1,5 @@
-//! Property: a fetch does not return empty if records were visible at its offset when it began.
+//! Property: a fetch does not return empty if records were visible at its offset when it began. Remote records
+//! may still be downloading; the checker, which waits for them, must find them.
 
 use std::collections::BTreeMap;
 
@@ -33,6 +34,11 @@ impl Property for NothingMissed {
                     self.missed.remove(&fetched.fetch);
                 } else if fetched.error.is_some() || fetched.diverging.is_some() {
                     missed.remove(&fetched.tp);
+                }
+            }
+            Event::FetchWasRemote { fetch, tp } => {
+                if let Some(missed) = self.missed.get_mut(fetch) {
+                    missed.remove(tp);
                 }
             }
             Event::FetchEnded { fetch, refused } => {

@@ -2,6 +2,7 @@
 
 use super::ReadMode;
 use super::reader::Reader;
+use crate::broker::BrokerShard;
 use crate::response_memory::RetainedBuffers;
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
@@ -86,6 +87,8 @@ pub(crate) struct ReadOutcome {
     pub(crate) more: bool,
     /// Whether nothing was read because [`ReadMode::Prefetched`] found data missing from the read cache.
     pub(crate) needs_prefetch: bool,
+    /// Whether the records come from tiered storage.
+    pub(crate) is_tiered: bool,
     /// The partition's tail snapshot (a shared copy of its offsets and newest batches), for a fetch on another shard
     /// that has caught up. Later reads try the snapshot first.
     pub(crate) tail_snapshot: Option<Arc<TailSnapshotCell>>,
@@ -132,6 +135,7 @@ impl ReadOutcome {
             oversized_batch_bytes: 0,
             more: false,
             needs_prefetch: false,
+            is_tiered: false,
         }
     }
 }
@@ -160,6 +164,16 @@ struct Readable {
     partition: Rc<Partition>,
     range: ReadRange,
     bytes_max: usize,
+    /// Followers never read from tiered storage.
+    is_follower: bool,
+}
+
+impl Readable {
+    /// Returns whether the records must be read from tiered storage. That can become true at any await.
+    #[inline]
+    fn is_tiered(&self) -> bool {
+        self.partition.is_remote(self.range.start()) && !self.is_follower
+    }
 }
 
 /// The results so far and the byte budget for the remaining partitions.
@@ -176,7 +190,7 @@ impl ReadProgress {
     }
 
     /// Completes a partition's read from the cache. If the read needs the disk, returns it instead.
-    fn read_cached(&mut self, part: Validated) -> Option<Readable> {
+    fn read_cached(&mut self, broker: &BrokerShard, part: Validated) -> Option<Readable> {
         let part = match part {
             Validated::Done(outcome) => {
                 self.outcomes.push(outcome);
@@ -184,6 +198,10 @@ impl ReadProgress {
             }
             Validated::Readable(part) => part,
         };
+        if part.is_tiered() {
+            self.read_tiered(broker, &part);
+            return None;
+        }
         let bytes_max = self.bytes_max(&part);
         let Some(result) =
             part.partition
@@ -195,10 +213,29 @@ impl ReadProgress {
         None
     }
 
+    /// Completes a partition's read with the records that have been downloaded, which may be none.
+    #[cold]
+    fn read_tiered(&mut self, broker: &BrokerShard, part: &Readable) {
+        let reader = match broker.remote_reader() {
+            Ok(reader) => reader,
+            Err(error) => return self.outcomes.push(ReadOutcome::failed(error)),
+        };
+        let (partition, bytes_max) = (&part.partition, self.bytes_max(part));
+        match partition.try_read_remote(reader, &part.range, bytes_max, self.first_batch_bytes_max)
+        {
+            Some(result) => {
+                self.push(part, result);
+                self.outcomes.last_mut().expect("just pushed").is_tiered = true;
+            }
+            None => self.outcomes.push(ReadOutcome::empty(partition.offsets())),
+        }
+    }
+
     /// Reads `first`, which is not in the tail cache, and then the other partitions. With [`ReadMode::Prefetched`],
     /// the disk reads end at the first partition that needs a prefetch.
     async fn read_uncached(
         mut self,
+        broker: Rc<BrokerShard>,
         first: Readable,
         rest: impl Iterator<Item = Validated>,
         mode: ReadMode,
@@ -206,7 +243,7 @@ impl ReadProgress {
         let (mut work, mut needs_prefetch) = (YieldBudget::default(), false);
         self.retained.expect_large_read();
         for part in [Validated::Readable(first)].into_iter().chain(rest) {
-            let Some(part) = self.read_cached(part) else {
+            let Some(part) = self.read_cached(&broker, part) else {
                 continue;
             };
             let (partition, bytes_max) = (&part.partition, self.bytes_max(&part));
@@ -221,6 +258,11 @@ impl ReadProgress {
             }
             let read = partition.read(&part.range, bytes_max, self.first_batch_bytes_max);
             let result = read.await;
+            if part.is_tiered() {
+                // The segment was deleted locally during the read, perhaps before its transaction index was read.
+                self.read_tiered(&broker, &part);
+                continue;
+            }
             let bytes = result.as_ref().map_or(0, |records| records.read.bytes);
             self.push(&part, result);
             work.spend(bytes / BYTES_PER_WORK_UNIT).await;
@@ -264,7 +306,7 @@ pub(crate) type PendingReads =
 
 /// Registers the watches and then reads the partitions in order. Cached data is read before this returns; only disk
 /// reads are awaited.
-pub(crate) fn read(partitions: &RefCell<PartitionTable>, request: ReadRequest) -> PendingReads {
+pub(crate) fn read(broker: &Rc<BrokerShard>, request: ReadRequest) -> PendingReads {
     let mut progress = ReadProgress {
         outcomes: Parts::with_capacity(request.parts.len()),
         first_batch_bytes_max: request.first_batch_bytes_max,
@@ -273,7 +315,7 @@ pub(crate) fn read(partitions: &RefCell<PartitionTable>, request: ReadRequest) -
     let mut parts = Parts::with_capacity(request.parts.len());
     for part in request.parts {
         parts.push(watch_and_validate(
-            partitions,
+            &broker.partitions,
             part,
             request.isolation,
             request.set,
@@ -285,7 +327,7 @@ pub(crate) fn read(partitions: &RefCell<PartitionTable>, request: ReadRequest) -
     }
     let mut parts = parts.into_iter();
     while let Some(part) = parts.next() {
-        let Some(uncached) = progress.read_cached(part) else {
+        let Some(uncached) = progress.read_cached(broker, part) else {
             continue;
         };
         if request.mode == ReadMode::SmallCached {
@@ -297,7 +339,7 @@ pub(crate) fn read(partitions: &RefCell<PartitionTable>, request: ReadRequest) -
             continue;
         }
         // This partition and all later ones are read asynchronously.
-        let rest = progress.read_uncached(uncached, parts, request.mode);
+        let rest = progress.read_uncached(Rc::clone(broker), uncached, parts, request.mode);
         return Either::Right(rest.boxed_local());
     }
     Either::Left(ready(progress.outcomes))
@@ -310,6 +352,9 @@ async fn prefetch(parts: Parts<Validated>, mut bytes_left: usize) -> Parts<ReadO
         let Validated::Readable(part) = part else {
             continue;
         };
+        if part.is_tiered() {
+            continue;
+        }
         let bytes_max = part.bytes_max.min(bytes_left);
         let prefetch = part.partition.prefetch(&part.range, bytes_max).await;
         bytes_left -= prefetch.bytes().min(bytes_max);
@@ -379,6 +424,7 @@ fn watch_and_validate(
                 partition,
                 range,
                 bytes_max: part.bytes_max,
+                is_follower: matches!(part.reader, Reader::Follower { .. }),
             });
         }
         Ok(FetchStart::CaughtUp) => ReadOutcome {
@@ -422,7 +468,11 @@ fn rejection(error: PartitionError, reader: &Reader) -> ReadOutcome {
             outcome.leader_epoch = Some(current)
         }
         // This saves the follower a ListOffsets request per partition.
-        (PartitionError::OffsetOutOfRange { log_start, .. }, Reader::Follower { .. }) => {
+        (
+            PartitionError::OffsetOutOfRange { log_start, .. }
+            | PartitionError::OffsetMovedToTieredStorage { log_start },
+            Reader::Follower { .. },
+        ) => {
             outcome.log_start_offset = log_start;
         }
         _ => {}

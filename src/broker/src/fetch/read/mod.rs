@@ -316,7 +316,7 @@ async fn start_read(
     request: ReadRequest,
 ) -> PendingReads {
     if owner == broker.shard {
-        return read(&broker.partitions, request);
+        return read(broker, request);
     }
     let count = request.parts.len();
     let request = ShardRequest::Read(Box::new(request));

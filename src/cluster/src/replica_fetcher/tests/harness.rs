@@ -101,6 +101,7 @@ impl Node {
             metadata: empty.clone(),
         };
         let config = BrokerConfig {
+            remote: None,
             nodes: Nodes::one(FOLLOWER),
             data_dir: "/data".to_owned(),
             is_cluster_node: true,

@@ -44,6 +44,7 @@ impl Controller {
                 "Broker-level {MIN_ISR_CONFIG} cannot be altered while ELR is enabled."
             )));
         }
+        self.check_tiering_defaults(BrokerScope::ThisBroker, &values)?;
         BROKER_CONFIGS.check(config_usage(&current), config_usage(&values))?;
         Ok((values != current).then_some(MetadataRecord::SetBrokerConfigs { id, values }))
     }

@@ -1,7 +1,9 @@
 //! The topics, and one topic's partitions, consumers and configuration.
 
+use std::collections::BTreeMap;
+
 use maud::{Markup, html};
-use tailwater_client::{Cluster, ConfigEntry, OffsetQuery, Position, Topic};
+use tailwater_client::{Cluster, ConfigEntry, OffsetQuery, Position, RemoteStatus, Topic};
 
 use super::groups::GroupLags;
 use super::overview::throughput_charts;
@@ -53,6 +55,7 @@ struct Logs {
     starts: ByPartition,
     ends: ByPartition,
     sizes: ByPartition,
+    remote: BTreeMap<Position, RemoteStatus>,
 }
 
 impl Logs {
@@ -66,10 +69,15 @@ impl Logs {
                 .await
                 .unwrap_or_default(),
         };
+        let disks = kafka::disks(client, cluster).await;
         Self {
             starts,
             ends,
-            sizes: kafka::partition_sizes(kafka::disks(client, cluster).await),
+            remote: disks
+                .values()
+                .flat_map(|disk| disk.remote.clone())
+                .collect(),
+            sizes: kafka::partition_sizes(disks),
         }
     }
 
@@ -85,6 +93,14 @@ impl Logs {
         kafka::of_topic(&self.sizes, &topic.name)
             .reduce(i64::saturating_add)
             .map(|bytes| bytes as f64)
+    }
+
+    /// Returns a topic's remote size and upload lag in bytes, or `None` if it is not tiered.
+    fn remote_bytes(&self, topic: &Topic) -> Option<(f64, f64)> {
+        self.remote
+            .range((topic.name.clone(), 0)..=(topic.name.clone(), i32::MAX))
+            .map(|(_, it)| (it.size_bytes as f64, it.upload_lag_bytes as f64))
+            .reduce(|sum, next| (sum.0 + next.0, sum.1 + next.1))
     }
 }
 
@@ -168,7 +184,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         "configs" => or_problem(configs(cx, &name).await),
         _ => partitions(cx, &topic, &logs),
     };
-    let summary = stats(&[
+    let mut summary = vec![
         ("Partitions", format::count(topic.partitions.len())),
         (
             "Replication factor",
@@ -179,11 +195,16 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
             logs.messages(&topic)
                 .map_or_else(|| format::UNKNOWN.to_owned(), format::integer),
         ),
-        (
-            "Size",
-            format::or_unknown(logs.bytes(&topic), format::bytes),
-        ),
-    ]);
+    ];
+    let size = format::or_unknown(logs.bytes(&topic), format::bytes);
+    match logs.remote_bytes(&topic) {
+        Some((remote, lag)) => summary.extend([
+            ("Local size", size),
+            ("Remote size", format::bytes(remote)),
+            ("Upload lag", format::bytes(lag)),
+        ]),
+        None => summary.push(("Size", size)),
+    }
     let points = |rate| cx.console.history.topic_rates.points(&(name.clone(), rate));
     let (period, has_charts) = (
         Period::of(&cx.location),
@@ -191,7 +212,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     );
     let fields = html! { (form::hidden("topic", &name)) (form::required("New total number of partitions", "total", &(topic.partitions.len() + 1).to_string())) };
     let body = html! {
-        (summary)
+        (stats(&summary))
         (tabs(&Location::topic(&name), &[("partitions", "Partitions"), ("consumers", "Consumers"), ("configs", "Configuration")], &tab))
         @if has_charts { div.grid { (throughput_charts(points, period, "No traffic was recorded in this period.")) } }
         section.card { (content) }
@@ -206,6 +227,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
 }
 
 fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
+    let is_tiered = logs.remote_bytes(topic).is_some();
     let rows = topic.partitions.iter().map(|partition| {
         let at = (topic.name.clone(), partition.index);
         let [start, end, size] = [&logs.starts, &logs.ends, &logs.sizes].map(|values| values.get(&at).copied());
@@ -215,7 +237,7 @@ fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
                 a.badge.(if is_in_sync { "neutral" } else { "bad" }) href=(Location::broker(*id)) { (id) @if !is_in_sync { " out of sync" } } " "
             }
         };
-        vec![
+        let mut cells = vec![
             Cell::id(partition.index.into(), Some(&Location::messages(&topic.name).with("partition", partition.index))),
             partition.leader.map_or_else(|| Cell::badge("Offline", Tone::Bad), |id| Cell::id(id.into(), None)),
             Cell::custom(&format::list(&partition.replicas), replicas),
@@ -223,20 +245,29 @@ fn partitions(cx: &Context, topic: &Topic, logs: &Logs) -> Markup {
             Cell::integer(end),
             Cell::integer(start.zip(end).map(|(start, end)| (end - start).max(0))),
             Cell::number(size.map(|bytes| bytes as f64), format::bytes),
-        ]
+        ];
+        if is_tiered {
+            let remote = logs.remote.get(&at);
+            cells.push(Cell::number(remote.map(|it| it.size_bytes as f64), format::bytes));
+            cells.push(Cell::number(remote.map(|it| it.upload_lag_bytes as f64), format::bytes));
+        }
+        cells
     });
-    let columns = &[
+    let mut columns = vec![
         "Partition",
         "Leader",
         "Replicas",
         "Start offset",
         "End offset",
         "Messages",
-        "Size",
     ];
+    match is_tiered {
+        true => columns.extend(["Local size", "Remote size", "Upload lag"]),
+        false => columns.push("Size"),
+    }
     Table {
         id: "partitions",
-        columns,
+        columns: &columns,
         order: "Partition",
         if_empty: "The topic has no partitions yet.",
     }

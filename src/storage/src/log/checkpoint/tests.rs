@@ -18,6 +18,7 @@ fn log_checkpoint_round_trips_and_rejects_truncated_input() {
         tp: TopicPartition::new(Uuid::from_u128(1), 3),
         dropped: false,
         log_start: 2,
+        remote: None,
         tail_offset: 11,
         end: 12,
         high_watermark: 0,

@@ -2,11 +2,16 @@
 
 use bytes::{BufMut, BytesMut};
 use kafka_protocol::messages;
+use kafka_protocol::messages::describe_log_dirs_response::{
+    DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
+};
+use kafka_protocol::protocol::Encodable;
 use proptest::prelude::*;
 use tailwater_codec::{DecodeError, MalformedReason};
 
 use super::*;
 use crate::prevalidate::generate;
+use crate::remote_status::{REMOTE_STATUS_TAG, RemoteStatus};
 use crate::testing::{TestRng, mutate};
 
 fn frame(api: ApiKey, version: i16, body: &[u8]) -> Vec<u8> {
@@ -99,6 +104,40 @@ fn densest_responses_are_decoded_within_the_limit() {
             (api.response_codec().decode)(version, frame)
         });
     }
+}
+
+fn log_dirs_frame(partition: DescribeLogDirsPartition) -> Vec<u8> {
+    let topic = DescribeLogDirsTopic::default().with_partitions(vec![partition; 5_000]);
+    let dir = DescribeLogDirsResult::default().with_topics(vec![topic]);
+    let response = messages::DescribeLogDirsResponse::default().with_results(vec![dir]);
+    let mut body = BytesMut::new();
+    response.encode(&mut body, 4).unwrap();
+    frame(ApiKey::DescribeLogDirs, 4, &body)
+}
+
+#[test]
+fn remote_status_survives_prevalidation() {
+    let status = RemoteStatus {
+        size_bytes: 1,
+        local_log_start: 2,
+        end_offset: 3,
+        upload_lag_bytes: 4,
+        upload_lag_ms: 5,
+    };
+    let frame = log_dirs_frame(status.add_to(DescribeLogDirsPartition::default()));
+    let (_, response) = decode::<messages::DescribeLogDirsRequest>(4, &frame.into()).unwrap();
+    let partition = &response.results[0].topics[0].partitions[0];
+    assert_eq!(RemoteStatus::of(partition), Some(status));
+}
+
+#[test]
+fn empty_remote_status_is_ignored_within_the_limit() {
+    let partition = DescribeLogDirsPartition::default()
+        .with_unknown_tagged_field(REMOTE_STATUS_TAG.into(), Bytes::new());
+    assert_eq!(RemoteStatus::of(&partition), None);
+    assert_bounded(log_dirs_frame(partition), |frame| {
+        decode::<messages::DescribeLogDirsRequest>(4, frame).map(drop)
+    });
 }
 
 proptest! {

@@ -27,6 +27,8 @@ use self::topics::CACHED;
 use super::fixture::panic_message;
 use super::{ClusterSpec, Election, SimCluster, WAIT_MAX};
 use crate::choices::Rng;
+use crate::encryption::master_keys;
+use crate::{Features, SimBucket, TieringStats, check_disk_is_encrypted};
 
 /// The number of operations that must succeed in each history.
 const OPERATIONS_MIN: u64 = 100;
@@ -42,6 +44,8 @@ pub struct HistoryStats {
     pub leader_changes: u64,
     /// The virtual time taken.
     pub elapsed: Duration,
+    /// Tiered storage statistics.
+    pub tiering: TieringStats,
     /// A hash of the simulator's event trace.
     pub trace: u64,
 }
@@ -50,9 +54,13 @@ pub struct HistoryStats {
 ///
 /// # Errors
 /// The report of the first violation: a line with the seed and the property, then the events and all replicas.
-pub fn run_history(seed: u64, mutant: Option<Mutant>) -> Result<HistoryStats, String> {
+pub fn run_history(
+    seed: u64,
+    features: Features,
+    mutant: Option<Mutant>,
+) -> Result<HistoryStats, String> {
     mutant::set(mutant);
-    let result = catch_unwind(AssertUnwindSafe(|| Run::new(seed).run()));
+    let result = catch_unwind(AssertUnwindSafe(|| Run::new(seed, features).run()));
     mutant::set(None);
     result.map_err(|payload| panic_message(&*payload))
 }
@@ -60,6 +68,7 @@ pub fn run_history(seed: u64, mutant: Option<Mutant>) -> Result<HistoryStats, St
 /// A history in progress.
 struct Run {
     cluster: SimCluster,
+    features: Features,
     rng: Rng,
     ledger: Rc<RefCell<Ledger>>,
     /// The node whose disk was corrupted or wiped.
@@ -67,7 +76,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, features: Features) -> Self {
         let mut rng = Rng::new(seed);
         let nodes = rng.pick(&[3, 3, 4, 4, 5]);
         let spec = ClusterSpec {
@@ -82,8 +91,13 @@ impl Run {
         let mut cluster = SimCluster::new(seed, spec);
         for node in cluster.node_ids() {
             cluster.config_mut(node).staging_dir = rng.one_in(3).then(|| "staging".into());
+            cluster.config_mut(node).encryption = features.is_encrypted.then(master_keys);
+        }
+        if features.is_tiered {
+            cluster.use_bucket(&SimBucket::new(features.is_encrypted));
         }
         Self {
+            features,
             cluster,
             rng,
             ledger: Rc::default(),
@@ -105,6 +119,7 @@ impl Run {
         }
         let faults = self.inject_faults();
         self.cluster.note("the faults have ended");
+        self.check_disks_are_encrypted();
         self.wait_until_recovered();
         ledger.borrow_mut().is_ending = true;
         if !self.wait_restarting(|_| ledger.borrow().running.is_empty()) {
@@ -117,7 +132,14 @@ impl Run {
         if let Err(violation) = verify::verify(&mut self.cluster, &ledger.borrow()) {
             self.cluster.fail(&violation);
         }
+        self.check_disks_are_encrypted();
+        let tiering = TieringStats::of(self.cluster.nodes.iter().flat_map(|node| &node.counters));
+        if let Err(violation) = tiering.check_no_conflict() {
+            self.cluster.fail(&violation);
+        }
+        self.cluster.wait_for_clean_bucket();
         let stats = HistoryStats {
+            tiering,
             operations: ledger.borrow().operations,
             faults,
             leader_changes: self.cluster.monitor.leader_changes,
@@ -128,6 +150,18 @@ impl Run {
             self.cluster.fail("the history has no leader change");
         }
         stats
+    }
+
+    fn check_disks_are_encrypted(&self) {
+        for node in self
+            .cluster
+            .node_ids()
+            .filter(|_| self.features.is_encrypted)
+        {
+            if let Err(violation) = check_disk_is_encrypted(self.cluster.machine(node)) {
+                self.cluster.fail(&format!("{violation} on node {node}"));
+            }
+        }
     }
 
     /// Runs until `is_done`, for at most `limit`. Fails as soon as a client finds a violation.

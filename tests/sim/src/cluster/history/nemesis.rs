@@ -6,6 +6,7 @@ use tailwater_shards::sim::{CutKind, CutMoment};
 
 use super::Run;
 use super::topics::{ALL, CACHED, PLAIN};
+use crate::bucket::{BucketFault, SERVER_TASK_INTERVAL_MS};
 
 /// Long enough for a silent node to be fenced and replaced.
 const FAILOVER_MAX: Duration = Duration::from_secs(3);
@@ -75,6 +76,7 @@ impl Run {
         let mut tp = PLAIN;
         for _ in 0..count {
             self.repair_some();
+            self.disturb_bucket();
             if self.rng.one_in(3) {
                 tp = self.rng.pick(&ALL);
             }
@@ -94,6 +96,17 @@ impl Run {
         self.repair_network();
         self.cluster.node_ids().for_each(|node| self.repair(node));
         count + 1
+    }
+
+    fn disturb_bucket(&mut self) {
+        if let Some(bucket) = self.cluster.bucket.clone()
+            && self.rng.one_in(2)
+        {
+            let fault = BucketFault::choose(&mut self.rng, SERVER_TASK_INTERVAL_MS);
+            self.cluster
+                .note(format!("the bucket is {fault:?} until the network heals"));
+            bucket.inject(fault);
+        }
     }
 
     fn force_leader_change(&mut self) {
@@ -230,6 +243,9 @@ impl Run {
 
     fn repair_network(&mut self) {
         self.cluster.heal();
+        if let Some(bucket) = &self.cluster.bucket {
+            bucket.heal();
+        }
         for from in self.cluster.node_ids() {
             for to in self.cluster.node_ids() {
                 self.cluster.sim.network().link_delay(

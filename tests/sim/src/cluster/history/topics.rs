@@ -20,6 +20,23 @@ pub(super) const ALL: [Tp; 6] = [
     CACHED,
 ];
 
+/// The partition on which tiered storage is disabled and enabled. Only histories with tiered storage have it.
+pub(super) const TOGGLED: Tp = ("toggled", 0);
+
+/// Returns the configuration that makes a topic tiered, or nothing if the cluster has no bucket.
+pub(super) fn tiered_configs(
+    cluster: &SimCluster,
+    rng: &mut Rng,
+) -> Vec<(&'static str, &'static str)> {
+    if cluster.bucket.is_none() {
+        return Vec::new();
+    }
+    vec![
+        ("remote.storage.enable", "true"),
+        ("local.retention.bytes", rng.pick(&["0", "1", "20000"])),
+    ]
+}
+
 /// Returns three different nodes in random order.
 pub(super) fn pick_replicas(rng: &mut Rng, nodes: &[i32]) -> [i32; 3] {
     let mut left = nodes.to_vec();
@@ -49,6 +66,14 @@ pub(super) fn create(cluster: &mut SimCluster, rng: &mut Rng) {
         let partitions = ALL.iter().filter(|tp| tp.0 == topic);
         let assignment: Vec<_> = partitions.map(|_| pick_replicas(rng, &nodes)).collect();
         let assignment: Vec<&[i32]> = assignment.iter().map(|replicas| &replicas[..]).collect();
-        cluster.create_topic(topic, &assignment, configs);
+        let mut configs = configs.to_vec();
+        if topic != COMPACTED.0 {
+            configs.extend(tiered_configs(cluster, rng));
+        }
+        cluster.create_topic(topic, &assignment, &configs);
+    }
+    if cluster.bucket.is_some() {
+        let configs = tiered_configs(cluster, rng);
+        cluster.create_topic(TOGGLED.0, &[&pick_replicas(rng, &nodes)], &configs);
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::ledger::{Decision, Ledger, RecordId};
-use super::topics::{ALL, COMPACTED, PLAIN, TRIMMED, Tp};
+use super::topics::{ALL, COMPACTED, PLAIN, TOGGLED, TRIMMED, Tp};
 use crate::cluster::{CoordinatorKey, Isolation, SimCluster, WAIT_MAX};
 
 type Log = BTreeMap<i64, RecordId>;
@@ -39,6 +39,10 @@ pub(super) fn verify(cluster: &mut SimCluster, ledger: &Ledger) -> Result<(), St
         check_once_and_in_order(ledger, tp, &contents.all)?;
         check_readings(ledger, tp, &contents)?;
         committed.extend(contents.committed.into_values());
+    }
+    if cluster.bucket.is_some() {
+        let log = read(cluster, TOGGLED, Isolation::ReadUncommitted);
+        check_nothing_lost(ledger, TOGGLED, &log)?;
     }
     for (group, last) in check_transactions(ledger, &committed)? {
         let offset = committed_offset(cluster, group);
@@ -82,6 +86,8 @@ fn check_nothing_lost(ledger: &Ledger, tp: Tp, log: &Log) -> Result<(), String> 
             None => {
                 tp == TRIMMED && *offset < ledger.deleted_before
                     || tp == COMPACTED && is_superseded()
+                    // Disabling tiered storage deletes a prefix, but leaves no gap.
+                    || tp == TOGGLED && log.range(..offset).next().is_none()
             }
         };
         if !is_kept && !ledger.may_lose(tp) {

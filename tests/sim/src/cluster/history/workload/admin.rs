@@ -8,16 +8,20 @@ use super::{Context, Outcome, Workload};
 use crate::cluster::history::topics::{ALL, TRIMMED, pick_replicas};
 use crate::cluster::{Election, Isolation, RequestError, ResponseError};
 
-const SCRATCH: &str = "scratch";
+pub(super) const SCRATCH: &str = "scratch";
 const INTERNAL: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
 
 pub(super) struct Admin {
     nodes: Vec<i32>,
+    scratch_configs: Vec<(&'static str, &'static str)>,
 }
 
 impl Admin {
-    pub(super) fn new(nodes: Vec<i32>) -> Self {
-        Self { nodes }
+    pub(super) fn new(nodes: Vec<i32>, scratch_configs: Vec<(&'static str, &'static str)>) -> Self {
+        Self {
+            nodes,
+            scratch_configs,
+        }
     }
 }
 
@@ -51,7 +55,7 @@ impl Workload for Admin {
             1 => {
                 context
                     .client
-                    .create_topic(node, SCRATCH, &[&replicas], &[])
+                    .create_topic(node, SCRATCH, &[&replicas], &self.scratch_configs)
                     .await
             }
             2 => context.client.delete_topic(node, SCRATCH).await,

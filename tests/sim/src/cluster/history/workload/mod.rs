@@ -4,6 +4,7 @@ mod admin;
 mod consumers;
 mod groups;
 mod producers;
+mod tiering;
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -16,8 +17,11 @@ use self::admin::Admin;
 use self::consumers::{Consumer, LatestOffsetProbe};
 use self::groups::{ClassicMember, ConsumerMember, OffsetCommitter};
 use self::producers::{IdempotentProducer, PlainProducer, TransactionalProducer};
+use self::tiering::{RestartingConsumer, ScratchProducer, TieringAdmin};
 use super::ledger::{Ledger, RecordId};
-use super::topics::{ALL, CACHED, COMPACTED, PLAIN, TRANSACTIONAL, TRIMMED, Tp};
+use super::topics::{
+    ALL, CACHED, COMPACTED, PLAIN, TOGGLED, TRANSACTIONAL, TRIMMED, Tp, tiered_configs,
+};
 use crate::choices::Rng;
 use crate::cluster::client::RETRY_BACKOFF;
 use crate::cluster::{
@@ -152,7 +156,7 @@ impl Spawner<'_> {
 
 /// Starts all clients.
 pub(super) fn spawn_all(cluster: &mut SimCluster, rng: &mut Rng, ledger: &Rc<RefCell<Ledger>>) {
-    let admin = Admin::new(cluster.node_ids().collect());
+    let admin = Admin::new(cluster.node_ids().collect(), tiered_configs(cluster, rng));
     let mut clients = Spawner {
         cluster,
         rng,
@@ -208,4 +212,30 @@ pub(super) fn spawn_all(cluster: &mut SimCluster, rng: &mut Rng, ledger: &Rc<Ref
         clients.spawn("consumer group member", ConsumerMember::default());
     }
     clients.spawn("admin", admin);
+    if clients.cluster.bucket.is_some() {
+        spawn_tiering_clients(&mut clients);
+    }
+}
+
+fn spawn_tiering_clients(clients: &mut Spawner<'_>) {
+    for (tp, isolation) in [
+        (PLAIN, Isolation::ReadUncommitted),
+        (TRANSACTIONAL[0], Isolation::ReadCommitted),
+    ] {
+        let consumer = RestartingConsumer {
+            tp,
+            isolation,
+            consumer: None,
+        };
+        clients.spawn(&format!("restarting consumer of {tp:?}"), consumer);
+    }
+    clients.spawn(
+        "toggled topic producer",
+        PlainProducer {
+            tp: TOGGLED,
+            acks: -1,
+        },
+    );
+    clients.spawn("scratch topic producer", ScratchProducer);
+    clients.spawn("tiering admin", TieringAdmin);
 }

@@ -1,0 +1,319 @@
+//! The metadata backup: its contents, its encoding, and its objects `metadata/<number>` in the bucket.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tailwater_codec::disk::{Reader, Writer};
+use tailwater_metadata::config::BrokerSettings;
+use tailwater_metadata::{
+    MetadataError, MetadataImage, MetadataRecord, MetadataState, PartitionState, Topic,
+};
+use tailwater_shards::object_store::PutMode;
+use tailwater_shards::{Counter, count, spawn_blocking};
+use tailwater_storage::StorageError;
+use tailwater_tiered::{Bucket, ManifestKind, RemoteConfig, RemoteError};
+use uuid::Uuid;
+
+const DIRECTORY: &str = "metadata";
+const FORMAT_VERSION: u8 = 1;
+/// The number of backups that pruning keeps.
+const KEPT_BACKUPS: usize = 5;
+/// The step in which the leader epoch bound rises, so that elections and restarts rarely need a new backup.
+const EPOCH_STEP: i32 = 1000;
+/// The encoded size of a [`TopicEntry`] and its ID.
+const TOPIC_ENTRY_BYTES: usize = 16 + 4 + 2 + 1;
+
+/// The reason why a metadata backup could not be found, read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// A bucket request failed.
+    #[error(transparent)]
+    Remote(#[from] RemoteError),
+    /// The backup's number could not be read from or recorded in the data directory.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The backup is malformed, or was written by a newer version.
+    #[error("metadata backup {number} cannot be decoded: {detail}")]
+    Invalid {
+        /// The backup's number.
+        number: u64,
+        /// The decoding error.
+        detail: String,
+    },
+    /// The bucket has no cluster, or not the requested one.
+    #[error("no metadata backup found in {0}; check the URL, and the cluster ID if you gave one")]
+    NotFound(String),
+    /// The bucket has several clusters, and none was selected.
+    #[error(
+        "the bucket holds several clusters; select one of {0:?} with --cluster-id, or for `serve` with --read-only-cluster-id"
+    )]
+    SeveralClusters(Vec<Uuid>),
+    /// The newest backup is of a metadata version that this node has not reached.
+    #[error("the backup is of metadata version {0}, which this node has not reached")]
+    AheadOfNode(u64),
+}
+
+/// Returns `wanted` if the bucket has that cluster, or without `wanted` the bucket's only cluster.
+///
+/// # Errors
+/// Fails if there is no such cluster or more than one, or if the bucket cannot be listed.
+pub async fn choose_cluster(
+    config: &RemoteConfig,
+    wanted: Option<Uuid>,
+) -> Result<Uuid, BackupError> {
+    let mut ids = Bucket::cluster_ids(config).await?;
+    ids.retain(|id| wanted.is_none_or(|wanted| wanted == *id));
+    match ids[..] {
+        [] => Err(BackupError::NotFound(config.url.clone())),
+        [id] => Ok(id),
+        _ => Err(BackupError::SeveralClusters(ids)),
+    }
+}
+
+/// The process that wrote a backup, and the position of its metadata in the cluster's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Provenance {
+    /// The number of the producer ID range in use. It rises when a standalone broker restarts or is converted, and by a
+    /// wide margin in a restore. In a running cluster it is constant.
+    pub(crate) generation: u64,
+    /// The metadata version, which orders the backups of one generation.
+    pub(crate) version: u64,
+    pub(crate) node_id: i32,
+    pub(crate) incarnation: Uuid,
+}
+
+/// The properties of a topic that a backup holds besides its metadata record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TopicEntry {
+    pub(crate) partitions: i32,
+    pub(crate) replication_factor: u16,
+    /// The kind of the topic's manifests, if it is uploaded. That can depend on static settings, which a restore lacks.
+    pub(crate) kind: Option<ManifestKind>,
+}
+
+/// Returns how a topic's records are uploaded, if at all.
+pub(crate) fn manifest_kind(topic: &Topic) -> Option<ManifestKind> {
+    match topic.config.compact {
+        true => Some(ManifestKind::Snapshot),
+        false => topic
+            .config
+            .remote_storage_enable
+            .then_some(ManifestKind::Tiered),
+    }
+}
+
+/// The part of a backup whose change requires a new one.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct BackupContents {
+    /// An upper bound of all leader epochs, and of the [generation](Provenance::generation) of all producer IDs.
+    pub(crate) epoch_bound: i32,
+    pub(crate) topics: BTreeMap<Uuid, TopicEntry>,
+    /// The encoded [`MetadataImage::backup_records`].
+    pub(crate) records: Vec<Bytes>,
+}
+
+impl BackupContents {
+    /// Captures an image. Takes time in proportion to the number of partitions, so call it off the shard.
+    pub(crate) fn capture(image: &MetadataImage, generation: u64) -> Self {
+        let mut epoch_max = i32::try_from(generation).unwrap_or(i32::MAX);
+        let mut topics = BTreeMap::new();
+        for topic in image.backup_topics() {
+            let mut replicas = 1;
+            for partition in 0..topic.partitions {
+                let derived = PartitionState::unreplicated(topic, partition, generation, 0);
+                let state = topic.state(partition).unwrap_or(&derived);
+                epoch_max = epoch_max.max(state.leader_epoch);
+                replicas = replicas.max(
+                    state
+                        .replicas
+                        .len()
+                        .saturating_sub(state.adding_replicas.len()),
+                );
+            }
+            let entry = TopicEntry {
+                partitions: topic.partitions,
+                replication_factor: u16::try_from(replicas).unwrap_or(u16::MAX),
+                kind: manifest_kind(topic),
+            };
+            topics.insert(topic.id, entry);
+        }
+        Self {
+            epoch_bound: (epoch_max / EPOCH_STEP + 2).saturating_mul(EPOCH_STEP),
+            topics,
+            records: image
+                .backup_records()
+                .iter()
+                .map(MetadataRecord::encode)
+                .collect(),
+        }
+    }
+}
+
+/// One backup of a cluster's topics, dynamic configuration, ACLs, credentials, quotas and delegation tokens.
+#[derive(Clone)]
+pub struct MetadataBackup {
+    /// The backup's number, counted from 1.
+    pub number: u64,
+    /// The time at which it was written, in Unix ms.
+    pub written_ms: i64,
+    pub(crate) provenance: Provenance,
+    pub(crate) contents: Arc<BackupContents>,
+}
+
+fn object_name(number: u64) -> String {
+    format!("{DIRECTORY}/{number:020}")
+}
+
+/// Lists the numbers of all backups, in ascending order.
+async fn list_numbers(bucket: &Bucket) -> Result<Vec<u64>, RemoteError> {
+    let names = bucket.list_cluster_objects(DIRECTORY).await?;
+    let numbers = names.iter().filter_map(|name| name.parse().ok());
+    Ok(numbers.filter(|number| *number < u64::MAX / 2).collect())
+}
+
+impl MetadataBackup {
+    /// Returns the number of the newest backup, with one listing.
+    ///
+    /// # Errors
+    /// Fails if the listing does.
+    pub async fn latest_number(bucket: &Bucket) -> Result<Option<u64>, BackupError> {
+        Ok(list_numbers(bucket).await?.pop())
+    }
+
+    /// Loads the newest backup, or returns `None` if there is none.
+    ///
+    /// # Errors
+    /// Fails if a request fails, the master key is wrong or the backup is corrupt.
+    pub async fn load_latest(bucket: &Bucket) -> Result<Option<Self>, BackupError> {
+        match Self::latest_number(bucket).await? {
+            Some(number) => Self::load(bucket, number).await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    pub(crate) async fn load(bucket: &Bucket, number: u64) -> Result<Self, BackupError> {
+        let object = object_name(number);
+        let bytes = bucket.get_cluster_object(&object).await?;
+        let bytes = bytes.ok_or(RemoteError::Missing { object })?;
+        let decoded = spawn_blocking(move || Self::decode(number, &bytes)).await;
+        decoded.map_err(|error| invalid(number, &error))
+    }
+
+    /// Creates the backup's object, and prunes old ones. Returns `false` if another backup has this or a higher number.
+    pub(crate) async fn store(&self, bucket: &Bucket) -> Result<bool, RemoteError> {
+        let (backup, name) = (self.clone(), object_name(self.number));
+        let bytes = spawn_blocking(move || backup.encode()).await;
+        match bucket
+            .put_cluster_object(&name, bytes, PutMode::Create)
+            .await
+        {
+            Err(RemoteError::Conflict { .. }) => return Ok(false),
+            other => other?,
+        }
+        count(Counter::RemoteMetadataBackups);
+        // The put of a stale writer also succeeds if its number has been pruned.
+        let numbers = list_numbers(bucket).await?;
+        for old in numbers.iter().rev().skip(KEPT_BACKUPS) {
+            bucket.delete_cluster_object(&object_name(*old)).await?;
+        }
+        Ok(numbers.last() == Some(&self.number))
+    }
+
+    /// Returns an upper bound of the leader epochs in all manifests that were written before the next backup.
+    pub fn leader_epoch_bound(&self) -> i32 {
+        self.contents.epoch_bound
+    }
+
+    /// Builds the metadata of a standalone broker, on top of its static `settings`.
+    ///
+    /// # Errors
+    /// Returns [`BackupError::Invalid`] if a record is malformed.
+    pub fn state(&self, settings: Arc<BrokerSettings>) -> Result<MetadataState, BackupError> {
+        let state = MetadataState::from_backup(settings, &self.contents.records);
+        state.map_err(|error| invalid(self.number, &error))
+    }
+
+    fn encode(&self) -> Bytes {
+        let mut out = Writer::default();
+        out.u8(FORMAT_VERSION);
+        out.i64(self.written_ms);
+        out.u64(self.provenance.generation);
+        out.u64(self.provenance.version);
+        out.i32(self.provenance.node_id);
+        out.uuid(self.provenance.incarnation);
+        out.i32(self.contents.epoch_bound);
+        out.count(self.contents.topics.len());
+        for (id, topic) in &self.contents.topics {
+            out.uuid(*id);
+            out.i32(topic.partitions);
+            out.u16(topic.replication_factor);
+            out.u8(match topic.kind {
+                None => 0,
+                Some(ManifestKind::Tiered) => 1,
+                Some(ManifestKind::Snapshot) => 2,
+            });
+        }
+        out.count(self.contents.records.len());
+        for record in &self.contents.records {
+            out.bytes(record);
+        }
+        out.into_vec().into()
+    }
+
+    fn decode(number: u64, bytes: &Bytes) -> Result<Self, MetadataError> {
+        let unknown = |what: &str, value: u8| {
+            MetadataError::StoredMetadata(format!("unknown {what} {value}"))
+        };
+        let mut from = Reader::new(bytes);
+        match from.u8()? {
+            FORMAT_VERSION => {}
+            other => return Err(unknown("format version", other)),
+        }
+        let written_ms = from.i64()?;
+        let provenance = Provenance {
+            generation: from.u64()?,
+            version: from.u64()?,
+            node_id: from.i32()?,
+            incarnation: from.uuid()?,
+        };
+        let epoch_bound = from.i32()?;
+        let mut topics = BTreeMap::new();
+        for _ in 0..from.count(TOPIC_ENTRY_BYTES)? {
+            let (id, partitions, replication_factor) = (from.uuid()?, from.i32()?, from.u16()?);
+            let kind = match from.u8()? {
+                0 => None,
+                1 => Some(ManifestKind::Tiered),
+                2 => Some(ManifestKind::Snapshot),
+                other => return Err(unknown("manifest kind", other)),
+            };
+            topics.insert(
+                id,
+                TopicEntry {
+                    partitions,
+                    replication_factor,
+                    kind,
+                },
+            );
+        }
+        let records =
+            (0..from.count(4)?).map(|_| from.bytes().map(|record| bytes.slice_ref(record)));
+        let records = records.collect::<Result<_, _>>()?;
+        from.finish()?;
+        Ok(Self {
+            number,
+            written_ms,
+            provenance,
+            contents: Arc::new(BackupContents {
+                epoch_bound,
+                topics,
+                records,
+            }),
+        })
+    }
+}
+
+fn invalid(number: u64, error: &MetadataError) -> BackupError {
+    let detail = error.to_string();
+    BackupError::Invalid { number, detail }
+}

@@ -1,0 +1,286 @@
+//! Keeps a backup of the cluster metadata in the bucket.
+//!
+//! Shard 0 of every node tracks the newest backup, and passes it to the other shards. After a change, the active broker
+//! with the lowest ID writes the next one. The others wait in the order of their IDs, and write only if it has not.
+//!
+//! # Invariants
+//!
+//! - A backup never replaces one of a later metadata version or generation.
+//! - A partition's manifest is written only after a backup names the partition and bounds its leader epoch, so every
+//!   completed upload can be restored.
+//! - A topic's objects are deleted only after a backup omits the topic.
+
+pub(crate) mod format;
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_metadata::{MetadataImage, MetadataRecord, PRODUCER_IDS_PER_GENERATION};
+use tailwater_shards::{
+    Counter, Instant, ShardId, count, now, random_uuid, sleep, spawn, spawn_blocking, wall_clock_ms,
+};
+use tailwater_storage::TopicPartition;
+use tailwater_tiered::Bucket;
+use uuid::Uuid;
+
+use self::format::{BackupContents, Provenance, manifest_kind};
+pub use self::format::{BackupError, MetadataBackup, choose_cluster};
+use crate::broker::BrokerShard;
+
+/// The most task intervals for which a node leaves the next backup to nodes with lower IDs.
+const DEFERRAL_INTERVALS_MAX: usize = 6;
+/// The shortest time between two log messages about failures.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Returns whether a leader in `leader_epoch` may write the partition's manifest.
+pub(crate) fn is_backed_up(broker: &BrokerShard, tp: TopicPartition, leader_epoch: i32) -> bool {
+    let (backup, image) = (broker.backup.borrow(), broker.image.borrow());
+    let (Some(backup), Some(topic)) = (&*backup, image.topic_by_id(tp.topic)) else {
+        return false;
+    };
+    let entry = backup.topics.get(&tp.topic);
+    leader_epoch <= backup.epoch_bound
+        && entry.is_some_and(|entry| {
+            tp.partition < entry.partitions && entry.kind == manifest_kind(topic)
+        })
+}
+
+/// Returns whether the objects of a deleted topic may be deleted.
+pub(crate) fn is_deletion_backed_up(broker: &BrokerShard, topic: Uuid) -> bool {
+    let backup = broker.backup.borrow();
+    // A backup from before the topic's creation omits it too, so look for the deletion itself. Deletions are the last
+    // records, in order, and their encoding sorts after that of all others.
+    let deletion = MetadataRecord::SetRemoteDeletion {
+        id: topic,
+        is_pending: true,
+    }
+    .encode();
+    backup.as_ref().is_some_and(|backup| {
+        let index = backup.records.partition_point(|record| *record < deletion);
+        backup.records.get(index) == Some(&deletion) && !backup.topics.contains_key(&topic)
+    })
+}
+
+/// Starts the backup task if this is shard 0. `interval` is the time between two checks for metadata changes.
+pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
+    if broker.shard != ShardId(0) {
+        return;
+    }
+    let task = BackupTask {
+        broker: Rc::clone(broker),
+        interval,
+        incarnation: Uuid::from_bytes(random_uuid()),
+        latest: None,
+        checked_version: None,
+        next_refresh: now(),
+        is_fenced: false,
+    };
+    spawn("metadata backup", Box::pin(task.run())).detach();
+}
+
+struct BackupTask {
+    broker: Rc<BrokerShard>,
+    interval: Duration,
+    /// Identifies this process if it is a standalone broker.
+    incarnation: Uuid,
+    /// The newest backup that is known to be this cluster's.
+    latest: Option<MetadataBackup>,
+    /// The last metadata version that needed no further backup.
+    checked_version: Option<u64>,
+    /// The time of the next listing, which detects a restore or a lost backup even if the metadata does not change.
+    next_refresh: Instant,
+    /// Whether the newest backup is that of a restored or copied cluster. It stays set until a restart.
+    is_fenced: bool,
+}
+
+impl BackupTask {
+    async fn run(mut self) {
+        let mut next_log = now();
+        while !self.broker.is_stopping() && !self.is_fenced {
+            if let Err(error) = self.update().await {
+                count(Counter::RemoteMetadataBackupErrors);
+                if now() >= next_log {
+                    next_log = now() + LOG_INTERVAL;
+                    tracing::warn!(%error, "failed to back up the metadata; new partitions are not uploaded until this succeeds");
+                }
+            }
+            sleep(self.interval).await;
+        }
+        if self.is_fenced {
+            self.broker
+                .broadcast(async |broker: &Rc<BrokerShard>| broker.halt_remote())
+                .await;
+        }
+        while !self.broker.is_stopping() {
+            count(Counter::RemoteMetadataBackupConflicts);
+            tracing::error!(
+                "a restored or copied cluster with the same ID writes to the bucket; this broker no longer uploads or deletes objects"
+            );
+            sleep(LOG_INTERVAL).await;
+        }
+    }
+
+    /// Writes a backup if the newest one is out of date.
+    async fn update(&mut self) -> Result<(), BackupError> {
+        let image = self.broker.image();
+        let (Some(bucket), Some(provenance)) = (self.broker.bucket(), self.provenance(&image))
+        else {
+            return Ok(());
+        };
+        if now() >= self.next_refresh {
+            self.refresh(&bucket).await?;
+        }
+        if self.is_fenced
+            || self.broker.is_remote_halted()
+            || self.checked_version == Some(provenance.version)
+        {
+            return Ok(());
+        }
+        let deferral = self.deferral(&image);
+        let capture = move || Arc::new(BackupContents::capture(&image, provenance.generation));
+        let contents = spawn_blocking(capture).await;
+        if self.needs_backup(provenance, &contents).await? {
+            sleep(deferral).await;
+            self.refresh(&bucket).await?;
+            if self.needs_backup(provenance, &contents).await? {
+                return self.write(&bucket, provenance, contents).await;
+            }
+        }
+        self.checked_version = Some(provenance.version);
+        Ok(())
+    }
+
+    /// Returns the provenance of a backup of `image`, or `None` if this node has not joined its cluster.
+    fn provenance(&self, image: &MetadataImage) -> Option<Provenance> {
+        let node_id = self.broker.broker_id();
+        let (generation, incarnation) = match self.broker.is_cluster_node {
+            true => (
+                (image.next_producer_id() / PRODUCER_IDS_PER_GENERATION).unsigned_abs(),
+                image.cluster()?.broker(node_id)?.identity.incarnation,
+            ),
+            false => (self.broker.generation.0, self.incarnation),
+        };
+        Some(Provenance {
+            generation,
+            version: image.version(),
+            node_id,
+            incarnation,
+        })
+    }
+
+    /// Returns how long this node leaves the next backup to nodes with lower IDs.
+    fn deferral(&self, image: &MetadataImage) -> Duration {
+        let brokers = image
+            .cluster()
+            .into_iter()
+            .flat_map(|cluster| cluster.brokers());
+        let earlier = brokers
+            .filter(|other| other.is_active() && other.identity.id < self.broker.broker_id());
+        // Each takes up to one interval to notice the change, and gets another to write.
+        self.interval * (2 * earlier.count()).min(DEFERRAL_INTERVALS_MAX) as u32
+    }
+
+    async fn needs_backup(
+        &self,
+        own: Provenance,
+        contents: &Arc<BackupContents>,
+    ) -> Result<bool, BackupError> {
+        let Some(latest) = &self.latest else {
+            return Ok(!self.is_fenced);
+        };
+        let (old, new) = (Arc::clone(&latest.contents), Arc::clone(contents));
+        if spawn_blocking(move || old == new).await {
+            return Ok(false);
+        }
+        let Provenance {
+            generation,
+            version,
+            ..
+        } = latest.provenance;
+        if generation == own.generation && version > self.broker.image().version() {
+            return Err(BackupError::AheadOfNode(version));
+        }
+        Ok((generation, version) < (own.generation, own.version))
+    }
+
+    async fn write(
+        &mut self,
+        bucket: &Bucket,
+        provenance: Provenance,
+        contents: Arc<BackupContents>,
+    ) -> Result<(), BackupError> {
+        let mut number = self.latest.as_ref().map_or(1, |latest| latest.number + 1);
+        if !self.broker.is_cluster_node {
+            // A bucket can appear empty for a while: a failing server, a missing mount or a wrong URL. If that lowered
+            // the recorded number, this broker would later take its own backups for those of a copy.
+            number = number.max(self.broker.storage.load_backup_number().await?.unwrap_or(0));
+            self.broker.storage.store_backup_number(number).await?;
+        }
+        let backup = MetadataBackup {
+            number,
+            written_ms: wall_clock_ms(),
+            provenance,
+            contents,
+        };
+        // A put that fails may still take effect, and then matters even if the metadata has changed back.
+        let next_refresh = std::mem::replace(&mut self.next_refresh, now());
+        if backup.store(bucket).await? {
+            self.set_latest(Some(backup)).await;
+            (self.next_refresh, self.checked_version) = (next_refresh, Some(provenance.version));
+        }
+        Ok(())
+    }
+
+    /// Finds the newest backup, and checks that this cluster wrote it.
+    async fn refresh(&mut self, bucket: &Bucket) -> Result<(), BackupError> {
+        let number = MetadataBackup::latest_number(bucket).await?;
+        let is_known = number == self.latest.as_ref().map(|latest| latest.number);
+        let latest = match number {
+            _ if is_known => self.latest.clone(),
+            Some(number) => Some(MetadataBackup::load(bucket, number).await?),
+            None => None,
+        };
+        // A cluster node may only now have reached the version at which it can judge a known backup.
+        if let Some(latest) = latest
+            .as_ref()
+            .filter(|_| !is_known || self.broker.is_cluster_node)
+        {
+            self.is_fenced = self.is_foreign(latest).await?;
+        }
+        if !is_known || self.is_fenced {
+            self.set_latest(latest.filter(|_| !self.is_fenced)).await;
+        }
+        self.next_refresh = now() + Duration::from_millis(bucket.config().backup_interval_ms);
+        Ok(())
+    }
+
+    /// Returns whether a restore, or a copy of this cluster, wrote `backup`.
+    async fn is_foreign(&self, backup: &MetadataBackup) -> Result<bool, BackupError> {
+        let (image, other) = (self.broker.image(), backup.provenance);
+        let own = self.provenance(&image).expect("a node stays in its images");
+        if other.generation > own.generation {
+            return Ok(true);
+        }
+        let is_same_generation = other.generation == own.generation;
+        let Some(cluster) = image.cluster() else {
+            let recorded = self.broker.storage.load_backup_number().await?;
+            return Ok(recorded.is_some_and(|recorded| backup.number > recorded)
+                || (is_same_generation && other.incarnation != own.incarnation));
+        };
+        // A registration that is older than the backup and still current identifies the only possible writer.
+        let is_other_process = cluster.broker(other.node_id).is_some_and(|writer| {
+            writer.epoch.unsigned_abs() < other.version
+                && writer.identity.incarnation != other.incarnation
+        });
+        Ok(is_same_generation && other.version <= own.version && is_other_process)
+    }
+
+    async fn set_latest(&mut self, latest: Option<MetadataBackup>) {
+        let contents = latest.as_ref().map(|latest| Arc::clone(&latest.contents));
+        (self.latest, self.checked_version) = (latest, None);
+        let set = async move |broker: &Rc<BrokerShard>| *broker.backup.borrow_mut() = contents;
+        // Ignore errors: a shard is unreachable only when the process is shutting down.
+        self.broker.broadcast(set).await;
+    }
+}

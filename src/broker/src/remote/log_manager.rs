@@ -1,0 +1,286 @@
+//! Schedules the tiering of a shard's partitions, like Kafka's `RemoteLogManager`.
+//!
+//! Each tiered partition has one task, so its steps are serial. The tasks wait in order for permits, and release their
+//! permit after each segment, so a partition with a backlog does not starve the others. Tasks end by themselves instead
+//! of being cancelled, because a step may be writing a checkpoint. Shutdown does not wait for them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use futures_util::{StreamExt, stream};
+use tailwater_partition::{
+    FollowerTiering, LeaderTiering, Partition, PartitionError, TieringError,
+};
+use tailwater_shards::sync::Semaphore;
+use tailwater_shards::{
+    Counter, Instant, ShardId, YieldBudget, count, now, random_u64, sleep, spawn, timeout,
+};
+use tailwater_storage::TopicPartition;
+use tailwater_tiered::{Bucket, RemoteError};
+
+use super::backup;
+use crate::broker::BrokerShard;
+use crate::cross_shard::CallKind;
+
+/// The most segments that a shard uploads at a time. Further partitions wait.
+const UPLOADS_MAX: u64 = 4;
+/// The most partitions of a shard that read, update or sweep their manifest at a time. Further ones wait.
+const MAINTENANCE_MAX: u16 = 16;
+/// The longest delay after repeated failures, in task intervals.
+const BACKOFF_INTERVALS_MAX: u32 = 16;
+/// The limit on that delay, unless the task interval is longer.
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// The longest delay before a leader that waits for the bucket tries again.
+const EMPTY_LEADER_RETRY_MAX: Duration = Duration::from_secs(1);
+/// The shortest time between two log messages of one level on a shard.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The shared state of a shard's tiering tasks.
+struct RemoteLogManager {
+    broker: Rc<BrokerShard>,
+    interval: Duration,
+    /// The partitions that have a task.
+    running: RefCell<BTreeSet<TopicPartition>>,
+    uploads: Semaphore,
+    maintenance: Semaphore,
+    last_warning: Cell<Option<Instant>>,
+    last_error: Cell<Option<Instant>>,
+}
+
+/// The state of one partition's task.
+struct TieringTask {
+    partition: Rc<Partition>,
+    bucket: Bucket,
+    leader: Option<LeaderTiering>,
+    follower: FollowerTiering,
+}
+
+/// Starts this shard's tiering. `interval` is `remote.log.manager.task.interval.ms`.
+pub(super) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
+    let manager = Rc::new(RemoteLogManager {
+        broker: Rc::clone(broker),
+        interval,
+        running: RefCell::default(),
+        uploads: Semaphore::new(UPLOADS_MAX),
+        maintenance: Semaphore::new(MAINTENANCE_MAX.into()),
+        last_warning: Cell::new(None),
+        last_error: Cell::new(None),
+    });
+    if broker.is_cluster_node {
+        let task = Box::pin(Rc::clone(&manager).recover_empty_leaders());
+        spawn("empty leaders", task).detach();
+    }
+    spawn("remote log manager", manager.run()).detach();
+}
+
+impl RemoteLogManager {
+    /// Periodically starts tasks for new tiered partitions, and rolls segments. Never waits for the bucket, so that the
+    /// upload lag also grows while requests hang.
+    async fn run(self: Rc<Self>) {
+        let (broker, mut work) = (&self.broker, YieldBudget::default());
+        while self.pause(self.interval).await {
+            let (Some(bucket), image) = (broker.bucket(), broker.image()) else {
+                continue;
+            };
+            // A shadow topic is tiered only after its promotion.
+            let topics = image.topics().filter(|topic| topic.shadow().is_none());
+            for tp in topics.flat_map(|topic| broker.own_partitions(topic)) {
+                work.spend(1).await;
+                let Some(partition) = self.partition(tp).filter(|of| of.uses_tiering()) else {
+                    continue;
+                };
+                partition.roll_for_upload(&bucket);
+                if self.running.borrow_mut().insert(tp) {
+                    let task = TieringTask {
+                        partition,
+                        bucket: bucket.clone(),
+                        leader: None,
+                        follower: FollowerTiering::default(),
+                    };
+                    spawn("tiering", Rc::clone(&self).run_partition(task)).detach();
+                }
+            }
+        }
+    }
+
+    /// Runs a partition's steps until it is closed.
+    async fn run_partition(self: Rc<Self>, mut task: TieringTask) {
+        let (partition, mut backoff_intervals) = (Rc::clone(&task.partition), 0);
+        let tp = partition.tp();
+        while !self.broker.is_stopping()
+            && self
+                .partition(tp)
+                .is_some_and(|open| Rc::ptr_eq(&open, &partition))
+        {
+            let result = Box::pin(self.step(&mut task)).await;
+            let has_failed = result
+                .as_ref()
+                .is_err_and(|error| self.report(&partition, error));
+            match &result {
+                Err(TieringError::ForeignManifest { .. }) => Box::pin(self.halt()).await,
+                Err(TieringError::ManifestLost { .. }) => partition.set_remote_conflicted(true),
+                Err(_) => {}
+                Ok(_) => partition.set_remote_conflicted(self.broker.is_remote_halted()),
+            }
+            backoff_intervals = match has_failed {
+                true => (backoff_intervals * 2).clamp(1, BACKOFF_INTERVALS_MAX),
+                false => 0,
+            };
+            if !matches!(result, Ok(true)) {
+                sleep(self.delay(backoff_intervals)).await;
+            }
+        }
+        self.running.borrow_mut().remove(&tp);
+    }
+
+    /// Returns the time until a partition's next step. Retries are jittered, because all partitions fail together.
+    fn delay(&self, backoff_intervals: u32) -> Duration {
+        if backoff_intervals == 0 {
+            return self.interval;
+        }
+        let delay = self
+            .interval
+            .saturating_mul(backoff_intervals)
+            .min(BACKOFF_MAX.max(self.interval));
+        delay / 100 * (50 + (random_u64() % 51) as u32)
+    }
+
+    /// Does what is due for a partition, with at most one upload. Returns whether there was an upload.
+    async fn step(&self, task: &mut TieringTask) -> Result<bool, TieringError> {
+        let (broker, partition) = (&self.broker, &task.partition);
+        let permit = self.maintenance.acquire(1).await;
+        task.leader.take_if(|leader| !leader.is_current());
+        if broker.is_remote_halted()
+            || !partition.uses_tiering()
+            || partition.check_available().is_err()
+        {
+            return Ok(false);
+        }
+        if !partition.is_leader() {
+            task.follower.maintain(partition, &task.bucket).await?;
+            return Ok(false);
+        }
+        let leader = task
+            .leader
+            .get_or_insert_with(|| LeaderTiering::new(Rc::clone(partition), task.bucket.clone()));
+        let may_write = || {
+            !broker.is_remote_halted()
+                && backup::is_backed_up(broker, partition.tp(), partition.leader_epoch())
+        };
+        match Box::pin(leader.maintain(may_write())).await {
+            // A damaged page stops remote retention, but must not fill the disk.
+            Err(
+                error @ TieringError::Remote(
+                    RemoteError::Missing { .. } | RemoteError::Corrupt { .. },
+                ),
+            ) if leader.has_upload() => {
+                self.report(partition, &error);
+            }
+            result => result?,
+        }
+        drop(permit);
+        if !leader.has_upload() {
+            return Ok(false);
+        }
+        let _permit = self.uploads.acquire(1).await;
+        if !may_write() {
+            return Ok(false);
+        }
+        Box::pin(leader.upload(broker.settings().producer_id_expiration_ms)).await?;
+        Ok(true)
+    }
+
+    /// Lets the elected replicas with empty logs lead, once they have looked for remote records.
+    async fn recover_empty_leaders(self: Rc<Self>) {
+        let queue = &self.broker.replica_manager().context.empty_leaders;
+        let recover = async |tp| {
+            let (Some(partition), Some(bucket)) = (self.partition(tp), self.broker.bucket()) else {
+                return;
+            };
+            if let Err(error) = Box::pin(partition.recover_empty_leader(&bucket)).await {
+                self.report(&partition, &error);
+                queue.push(tp);
+            }
+        };
+        loop {
+            let (elected, stopping) = (
+                pin!(queue.take(usize::MAX)),
+                pin!(self.broker.stopping.notified()),
+            );
+            let Either::Left((tps, _)) = select(elected, stopping).await else {
+                return;
+            };
+            stream::iter(tps)
+                .for_each_concurrent(usize::from(MAINTENANCE_MAX), &recover)
+                .await;
+            if !self.pause(self.interval.min(EMPTY_LEADER_RETRY_MAX)).await {
+                return;
+            }
+        }
+    }
+
+    /// Counts and logs a failure. Returns `false` if it only reflects a concurrent change of the replica.
+    fn report(&self, partition: &Partition, error: &TieringError) -> bool {
+        let is_due = |last: &Cell<Option<Instant>>| {
+            let is_due = last.get().is_none_or(|at| now() - at >= LOG_INTERVAL);
+            if is_due {
+                last.set(Some(now()));
+            }
+            is_due
+        };
+        let partition = partition.name();
+        match error {
+            TieringError::Partition(
+                PartitionError::WrongRole
+                | PartitionError::NotFound
+                | PartitionError::ShuttingDown
+                | PartitionError::OffsetOutOfRange { .. },
+            ) => return false,
+            TieringError::ForeignManifest { .. } => {
+                count(Counter::RemoteManifestMismatches);
+                tracing::error!(%partition, %error, "another cluster writes to this bucket prefix; uploads and deletions are stopped until a restart");
+            }
+            TieringError::ManifestLost { .. } => {
+                count(Counter::RemoteManifestMismatches);
+                if is_due(&self.last_error) {
+                    tracing::error!(%partition, %error, "manifest is missing or outdated; the partition's uploads and deletions are stopped");
+                }
+            }
+            TieringError::Partition(_)
+            | TieringError::Remote(_)
+            | TieringError::NoCurrentManifest(_) => {
+                count(Counter::RemoteTieringErrors);
+                if is_due(&self.last_warning) {
+                    tracing::warn!(%partition, %error, "tiering failed; keeping local segments and retrying");
+                }
+            }
+        }
+        true
+    }
+
+    /// Stops uploads and deletions on all shards.
+    async fn halt(&self) {
+        self.broker.halt_remote();
+        for shard in (0..self.broker.shards).map(ShardId) {
+            let halt = async |broker: &Rc<BrokerShard>| broker.halt_remote();
+            // This fails only if the shard has stopped.
+            _ = self.broker.invoke_on(shard, CallKind::Internal, halt).await;
+        }
+    }
+
+    fn partition(&self, tp: TopicPartition) -> Option<Rc<Partition>> {
+        self.broker.partitions.borrow().find(tp).ok()
+    }
+
+    /// Sleeps for `duration`. Returns `false`, without delay, if the broker stops.
+    async fn pause(&self, duration: Duration) -> bool {
+        if !self.broker.is_stopping() {
+            _ = timeout(duration, self.broker.stopping.notified()).await;
+        }
+        !self.broker.is_stopping()
+    }
+}

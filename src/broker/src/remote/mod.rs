@@ -1,0 +1,108 @@
+//! A shard's background work on the bucket. Nothing here runs without `--remote-storage` or `--read-only`.
+//!
+//! - `log_manager` schedules the uploads and the retention of tiered partitions.
+//! - `backup` copies the cluster metadata, and `snapshot` the compacted partitions.
+//! - `topic_deletion` removes the objects of deleted topics.
+//! - `read_only` follows another cluster's bucket, instead of all of the above.
+
+pub(crate) mod backup;
+mod log_manager;
+pub(crate) mod read_only;
+mod snapshot;
+mod topic_deletion;
+
+use std::cell::{Cell, OnceCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_tiered::{Bucket, RemoteConfig};
+
+use crate::Broker;
+use crate::broker::BrokerShard;
+
+/// A shard's access to the bucket.
+pub(crate) struct RemoteStorage {
+    pub(crate) config: RemoteConfig,
+    /// Created once the cluster ID is known.
+    bucket: OnceCell<Bucket>,
+    is_halted: Cell<bool>,
+}
+
+impl RemoteStorage {
+    pub(crate) fn new(config: RemoteConfig) -> Self {
+        Self {
+            config,
+            bucket: OnceCell::new(),
+            is_halted: Cell::new(false),
+        }
+    }
+}
+
+/// Starts this shard's tasks, if the broker has a bucket.
+pub(crate) fn start(broker: &Rc<BrokerShard>) {
+    let Some(RemoteStorage { config, .. }) = &broker.remote else {
+        return;
+    };
+    if config.is_read_only {
+        return;
+    }
+    let interval = Duration::from_millis(config.task_interval_ms.max(1));
+    log_manager::start(broker, interval);
+    backup::start(broker, interval);
+    snapshot::start(broker, config);
+    topic_deletion::start(broker, interval);
+}
+
+impl BrokerShard {
+    /// See [`Broker::bucket`].
+    pub(crate) fn bucket(&self) -> Option<Bucket> {
+        let remote = self.remote.as_ref()?;
+        if remote.config.is_read_only {
+            return remote.bucket.get().cloned();
+        }
+        let cluster_id = match self.is_cluster_node {
+            true => self.image.borrow().cluster()?.id(),
+            false => self.cluster_id,
+        };
+        Some(
+            remote
+                .bucket
+                .get_or_init(|| Bucket::new(remote.config.clone(), cluster_id))
+                .clone(),
+        )
+    }
+
+    /// Returns the configuration of the bucket if this is a read-only broker.
+    pub(crate) fn read_only_config(&self) -> Option<&RemoteConfig> {
+        Some(&self.remote.as_ref()?.config).filter(|config| config.is_read_only)
+    }
+
+    /// Selects the cluster whose objects a read-only broker serves.
+    fn open_bucket_of(&self, cluster_id: uuid::Uuid) {
+        if let Some(remote) = &self.remote {
+            remote
+                .bucket
+                .get_or_init(|| Bucket::new(remote.config.clone(), cluster_id));
+        }
+    }
+
+    /// Returns whether another cluster was found to write to the bucket. Nothing may then be written or deleted.
+    pub(crate) fn is_remote_halted(&self) -> bool {
+        self.remote
+            .as_ref()
+            .is_some_and(|remote| remote.is_halted.get())
+    }
+
+    fn halt_remote(&self) {
+        if let Some(remote) = &self.remote {
+            remote.is_halted.set(true);
+        }
+    }
+}
+
+impl Broker {
+    /// Returns this shard's handle to the bucket, or `None` if there is none or the node has not joined its cluster yet.
+    pub fn bucket(&self) -> Option<Bucket> {
+        self.inner.bucket()
+    }
+}

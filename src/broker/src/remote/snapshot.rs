@@ -1,0 +1,91 @@
+//! The task that periodically copies the compacted partitions that this shard leads to the bucket, one at a time.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_partition::{Partition, PartitionError, RemoteSnapshot, TieringError};
+use tailwater_shards::{Counter, YieldBudget, count, sleep, spawn};
+use tailwater_storage::TopicPartition;
+use tailwater_tiered::{Bucket, ManifestKind, RemoteConfig};
+
+use super::backup::format::manifest_kind;
+use super::backup::is_backed_up;
+use crate::broker::BrokerShard;
+
+type Snapshots = BTreeMap<TopicPartition, RemoteSnapshot>;
+
+/// Starts this shard's task. Its first round follows the first metadata backup.
+pub(super) fn start(broker: &Rc<BrokerShard>, config: &RemoteConfig) {
+    let broker = Rc::clone(broker);
+    let (startup_ms, interval_ms) = (config.task_interval_ms, config.backup_interval_ms);
+    spawn("remote snapshots", async move {
+        let mut snapshots = Snapshots::new();
+        while !broker.is_stopping() {
+            let mut pause_ms = startup_ms;
+            if let Some(bucket) = broker.bucket().filter(|_| broker.backup.borrow().is_some()) {
+                snapshots = Box::pin(update_all(&broker, &bucket, snapshots)).await;
+                pause_ms = interval_ms;
+            }
+            sleep(Duration::from_millis(pause_ms)).await;
+        }
+    })
+    .detach();
+}
+
+/// Runs one round, and returns the writers that remain usable. Logs only the round's first failure.
+async fn update_all(broker: &BrokerShard, bucket: &Bucket, mut previous: Snapshots) -> Snapshots {
+    let (mut current, mut work, mut has_logged) = (Snapshots::new(), YieldBudget::default(), false);
+    let partitions = broker.partitions.borrow().all();
+    for partition in partitions {
+        work.spend(1).await;
+        let snapshot = previous.remove(&partition.tp());
+        match update(broker, bucket, &partition, snapshot).await {
+            Ok(snapshot) => current.extend(snapshot.map(|snapshot| (partition.tp(), snapshot))),
+            Err(TieringError::Partition(
+                PartitionError::WrongRole
+                | PartitionError::FencedLeaderEpoch { .. }
+                | PartitionError::NotFound
+                | PartitionError::ShuttingDown,
+            )) => {}
+            Err(error) => {
+                count(Counter::RemoteSnapshotErrors);
+                if !std::mem::replace(&mut has_logged, true) {
+                    tracing::warn!(partition = %partition.name(), %error, "failed to update the snapshot of a compacted partition");
+                }
+            }
+        }
+    }
+    current
+}
+
+async fn update(
+    broker: &BrokerShard,
+    bucket: &Bucket,
+    partition: &Rc<Partition>,
+    snapshot: Option<RemoteSnapshot>,
+) -> Result<Option<RemoteSnapshot>, TieringError> {
+    // Tiering fences the writer, which would not notice as long as the log is unchanged.
+    let snapshot = snapshot
+        .filter(|snapshot| snapshot.check_leader().is_ok() && partition.remote_summary().is_none());
+    // A partition that was tiered before it became compacted keeps its manifest until its remote segments are deleted.
+    let may_write = partition.has_committed_epoch_start()
+        && partition.log_end() > 0
+        && partition.remote_summary().is_none()
+        && !broker.is_remote_halted()
+        && is_backed_up(broker, partition.tp(), partition.leader_epoch());
+    if !may_write {
+        return Ok(snapshot);
+    }
+    let kind = manifest_kind(&partition.topic());
+    let mut snapshot = match (kind, snapshot) {
+        (Some(ManifestKind::Snapshot), Some(snapshot)) => snapshot,
+        (Some(ManifestKind::Snapshot), None) => {
+            RemoteSnapshot::open(bucket, Rc::clone(partition)).await?
+        }
+        (None, Some(snapshot)) => return snapshot.clear().await.map(|()| None),
+        (None, None) | (Some(ManifestKind::Tiered), _) => return Ok(None),
+    };
+    snapshot.update().await?;
+    Ok(Some(snapshot))
+}

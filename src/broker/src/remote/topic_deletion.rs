@@ -1,0 +1,126 @@
+//! Removes the objects of deleted topics from the bucket.
+//!
+//! The controller records a *remote deletion* together with each topic deletion. Only that record permits emptying a
+//! topic's prefix; a topic that is merely unknown is left alone. Metadata backups include the record, so a restored
+//! cluster completes the deletion.
+//!
+//! The active broker with the lowest ID does the work. It is idempotent, so two nodes may overlap. A leader that has not
+//! yet seen the deletion can still put objects, and a failed put can take effect late. The record is therefore kept until
+//! the prefix has stayed empty for a sweep interval during which no broker was fenced.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_metadata::MetadataImage;
+use tailwater_metadata::request::FinishRemoteDeletionsRequest;
+use tailwater_shards::{Instant, ShardId, YieldBudget, now, sleep, spawn};
+use tailwater_tiered::Bucket;
+use uuid::Uuid;
+
+use super::backup;
+use crate::broker::BrokerShard;
+
+/// The longest time for which a prefix must stay empty. The wait starts again after a restart.
+const QUIET_PERIOD_MAX: Duration = Duration::from_secs(3600);
+
+/// The maximum number of deletions that one pass finishes, which bounds the controller request.
+const FINISHED_PER_PASS_MAX: usize = 1000;
+
+/// The number of failures that ends a pass, so that an outage does not cost one request per deleted topic.
+const FAILURES_PER_PASS_MAX: usize = 3;
+
+/// Starts the deletion task if this is shard 0. `interval` is the time between two passes.
+pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
+    if broker.shard != ShardId(0) {
+        return;
+    }
+    let mut task = DeletionTask {
+        broker: Rc::clone(broker),
+        emptied_at: BTreeMap::new(),
+        fenced_at: now(),
+    };
+    let run = async move {
+        while !task.broker.is_stopping() {
+            if let Some(bucket) = task.broker.bucket() {
+                task.run_pass(&bucket).await;
+            }
+            sleep(interval).await;
+        }
+    };
+    spawn("remote topic deletion", Box::pin(run)).detach();
+}
+
+struct DeletionTask {
+    broker: Rc<BrokerShard>,
+    /// The time since which each pending topic's prefix has been empty, as far as this node knows.
+    emptied_at: BTreeMap<Uuid, Instant>,
+    /// The last time that a broker was seen to be fenced. Its metadata may be arbitrarily old.
+    fenced_at: Instant,
+}
+
+impl DeletionTask {
+    async fn run_pass(&mut self, bucket: &Bucket) {
+        let image = self.broker.image();
+        // Only topics that are still pending move to the new map.
+        let mut previous = std::mem::take(&mut self.emptied_at);
+        if !self.is_responsible(&image) {
+            return;
+        }
+        let has_fenced_broker = image
+            .cluster()
+            .is_some_and(|cluster| cluster.brokers().any(|other| other.is_fenced));
+        if has_fenced_broker {
+            self.fenced_at = now();
+        }
+        let quiet_period =
+            Duration::from_millis(bucket.config().sweep_interval_ms).min(QUIET_PERIOD_MAX);
+        let is_cluster_settled = !has_fenced_broker && self.fenced_at.elapsed() >= quiet_period;
+        let (mut topic_ids, mut failures, mut work) = (Vec::new(), 0, YieldBudget::default());
+        for id in image.remote_deletions() {
+            work.spend(1).await;
+            let mut emptied_at = previous.remove(&id);
+            let is_due =
+                emptied_at.is_none_or(|at| is_cluster_settled && at.elapsed() >= quiet_period);
+            let has_budget =
+                failures < FAILURES_PER_PASS_MAX && topic_ids.len() < FINISHED_PER_PASS_MAX;
+            if is_due && has_budget && self.may_delete(&image, id) {
+                match bucket.delete_topic(id).await {
+                    Ok(0) if emptied_at.is_some() => topic_ids.push(id),
+                    Ok(objects) => {
+                        if objects > 0 {
+                            tracing::info!(topic_id = %id, objects, "removed a deleted topic from remote storage");
+                        }
+                        emptied_at = Some(now());
+                    }
+                    // The bucket has counted and logged the error. Some late objects may have been found and deleted.
+                    Err(_) => (failures, emptied_at) = (failures + 1, None),
+                }
+            }
+            self.emptied_at.extend(emptied_at.map(|at| (id, at)));
+        }
+        if !topic_ids.is_empty()
+            && let Err(error) = self
+                .broker
+                .send_to_controller(FinishRemoteDeletionsRequest { topic_ids })
+                .await
+        {
+            tracing::debug!(%error, "failed to finish remote topic deletions; retrying");
+        }
+    }
+
+    fn is_responsible(&self, image: &MetadataImage) -> bool {
+        image.cluster().is_none_or(|cluster| {
+            let active = cluster.brokers().filter(|other| other.is_active());
+            active.map(|other| other.identity.id).min() == Some(self.broker.broker_id())
+        })
+    }
+
+    fn may_delete(&self, image: &MetadataImage, id: Uuid) -> bool {
+        // The topic still exists if a standalone broker crashed between the two records of its deletion.
+        image.topic_by_id(id).is_none()
+            && backup::is_deletion_backed_up(&self.broker, id)
+            && !self.broker.is_remote_halted()
+            && !self.broker.is_stopping()
+    }
+}

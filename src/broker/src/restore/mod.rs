@@ -1,0 +1,193 @@
+//! Disaster recovery: builds a standalone broker's data directory from a bucket alone.
+//!
+//! 1. The directory is created with a marker that keeps brokers from starting on it.
+//! 2. A new metadata backup fences the old cluster, and a new manifest the old leader of each partition.
+//! 3. Tiered partitions are attached, and the snapshots of compacted ones are downloaded. Open transactions are aborted.
+//! 4. `__consumer_offsets` comes last, so that committed offsets can be clamped to the restored logs.
+//! 5. A checkpoint is written, and the marker is removed.
+//!
+//! A standalone broker derives its leader epochs and its range of producer IDs from the directory's generation. Starting
+//! at a high generation therefore raises both above any that the old cluster used.
+
+mod partitions;
+mod report;
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use tailwater_metadata::{MetadataState, PRODUCER_IDS_PER_GENERATION};
+use tailwater_shards::{random_uuid, sleep};
+use tailwater_storage::{
+    Generation, RestoreIdentity, Storage, StorageConfig, check_restore_target, recover,
+};
+use tailwater_tiered::{Bucket, RemoteConfig, RemoteError};
+use uuid::Uuid;
+
+use self::partitions::PartitionRestorer;
+pub use self::report::{RestoreError, RestoreReport, RestoreSource, RestoredPartition};
+use crate::remote::backup::format::{BackupContents, Provenance};
+use crate::remote::backup::{BackupError, MetadataBackup, choose_cluster};
+
+/// The distance from a backup's epoch bound to the restored generation. It covers the elections and restarts that
+/// clients may have seen while the old cluster could not reach the bucket.
+const GENERATION_MARGIN: i32 = 10_000;
+/// The same if the newest backup is that of a restore, so that a failing restore that is retried automatically does not
+/// use up the generations. A broker on that restore's directory has never reached the bucket.
+const REPEATED_GENERATION_MARGIN: i32 = 100;
+/// The highest restored generation. It leaves half of all producer ID ranges for later restarts.
+const GENERATION_MAX: i32 = (i64::MAX / PRODUCER_IDS_PER_GENERATION / 2) as i32;
+/// The most attempts at a step that fails with a transient error or races with the old cluster.
+const ATTEMPTS_MAX: u32 = 6;
+/// The pause before the second attempt. It doubles with each further one.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+
+/// The parameters of a [`restore`].
+#[derive(Clone, Debug)]
+pub struct RestoreConfig {
+    /// The directory to create.
+    pub storage: StorageConfig,
+    /// The bucket.
+    pub remote: RemoteConfig,
+    /// The node ID of the broker that will use the directory.
+    pub node_id: i32,
+    /// The cluster to restore. Required if the bucket holds several.
+    pub cluster_id: Option<Uuid>,
+    /// Whether to report what the manifests describe, without writing to the directory or the bucket.
+    pub is_dry_run: bool,
+}
+
+/// Restores a cluster. Run it on a shard that serves no clients. The directory stays locked until that shard exits.
+///
+/// # Errors
+/// See [`RestoreError`]. After an error or a crash, no broker starts on the directory, and the call can be repeated.
+pub fn restore(
+    config: RestoreConfig,
+) -> LocalBoxFuture<'static, Result<RestoreReport, RestoreError>> {
+    Box::pin(run(config))
+}
+
+async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
+    if !config.is_dry_run {
+        check_restore_target(&config.storage.data_dir).await?;
+    }
+    config.remote.is_read_only |= config.is_dry_run;
+    let cluster_id =
+        retry(async || Ok(choose_cluster(&config.remote, config.cluster_id).await?)).await?;
+    let bucket = Bucket::new(config.remote.clone(), cluster_id);
+    let mut backup = retry(async || load_backup(&bucket).await).await?;
+    let mut state = backup.state(Arc::default())?;
+    // A broker's bound is always above its generation.
+    let is_repeated =
+        u64::try_from(backup.leader_epoch_bound()) == Ok(backup.provenance.generation);
+    let margin = if is_repeated {
+        REPEATED_GENERATION_MARGIN
+    } else {
+        GENERATION_MARGIN
+    };
+    let epoch = backup.leader_epoch_bound().saturating_add(margin);
+    if !(GENERATION_MARGIN..=GENERATION_MAX).contains(&epoch) {
+        return Err(RestoreError::EpochOutOfRange(backup.leader_epoch_bound()));
+    }
+    let mut storage = None;
+    if !config.is_dry_run {
+        let provenance = Provenance {
+            generation: epoch.unsigned_abs().into(),
+            version: 0,
+            node_id: config.node_id,
+            incarnation: Uuid::from_bytes(random_uuid()),
+        };
+        let generation = Generation(provenance.generation);
+        config.storage.restore = Some(RestoreIdentity {
+            cluster_id,
+            generation,
+        });
+        let storage = storage.insert(create_directory(&config).await?);
+        backup = retry(async || fence_cluster(&bucket, provenance, epoch).await).await?;
+        state = backup.state(Arc::default())?;
+        store_metadata(storage, &backup, state.clone()).await?;
+    }
+    let restorer =
+        PartitionRestorer::new(bucket, storage.clone(), epoch, Arc::clone(&backup.contents));
+    let partitions = Box::pin(restorer.restore_all(state.image())).await?;
+    if let Some(storage) = storage {
+        Box::pin(storage.finish_restore()).await?;
+    }
+    Ok(RestoreReport {
+        cluster_id,
+        backup_time_ms: backup.written_ms,
+        clamped_offsets: restorer.clamped_offsets(),
+        partitions,
+    })
+}
+
+async fn load_backup(bucket: &Bucket) -> Result<MetadataBackup, RestoreError> {
+    let backup = MetadataBackup::load_latest(bucket).await?;
+    Ok(backup.ok_or_else(|| BackupError::NotFound(bucket.config().url.clone()))?)
+}
+
+async fn create_directory(config: &RestoreConfig) -> Result<Storage, RestoreError> {
+    let mut recovered = recover(&config.storage, config.node_id, 1, |_| Ok([].into())).await?;
+    Ok(Storage::start(recovered.shard_states.remove(0), &config.storage).await?)
+}
+
+/// Writes a copy of the newest backup in the restored generation, which the old cluster cannot replace, and returns it.
+async fn fence_cluster(
+    bucket: &Bucket,
+    provenance: Provenance,
+    epoch: i32,
+) -> Result<MetadataBackup, RestoreError> {
+    let latest = load_backup(bucket).await?;
+    if latest.provenance == provenance {
+        return Ok(latest);
+    }
+    if latest.leader_epoch_bound() >= epoch {
+        return Err(RestoreError::ConcurrentWriter);
+    }
+    let backup = MetadataBackup {
+        number: latest.number + 1,
+        written_ms: latest.written_ms,
+        provenance,
+        contents: Arc::new(BackupContents {
+            epoch_bound: epoch,
+            ..BackupContents::clone(&latest.contents)
+        }),
+    };
+    let is_newest = backup.store(bucket).await?;
+    is_newest
+        .then_some(backup)
+        .ok_or(RestoreError::ConcurrentWriter)
+}
+
+async fn store_metadata(
+    storage: &Storage,
+    backup: &MetadataBackup,
+    state: MetadataState,
+) -> Result<(), RestoreError> {
+    storage.store_backup_number(backup.number).await?;
+    for record in &backup.contents.records {
+        storage.append_metadata(record.clone());
+    }
+    storage.set_metadata_snapshot(Rc::new(move || state.snapshot()));
+    Ok(storage.wait_metadata_durable().await?)
+}
+
+/// Runs `step` until it succeeds, fails permanently or has had [`ATTEMPTS_MAX`] attempts.
+async fn retry<T>(
+    mut step: impl AsyncFnMut() -> Result<T, RestoreError>,
+) -> Result<T, RestoreError> {
+    use RemoteError::{Conflict, Missing, Unavailable};
+    for attempt in 0..ATTEMPTS_MAX - 1 {
+        match Box::pin(step()).await {
+            Err(
+                RestoreError::ConcurrentWriter
+                | RestoreError::Remote(Unavailable { .. } | Conflict { .. } | Missing { .. }),
+            ) => {
+                sleep(BACKOFF_MIN * (1 << attempt)).await;
+            }
+            other => return other,
+        }
+    }
+    Box::pin(step()).await
+}

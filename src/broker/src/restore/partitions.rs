@@ -1,0 +1,273 @@
+//! Restores the logs of all partitions from their manifests.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tailwater_coordinator::CoordinatorShard;
+use tailwater_group::GroupCoordinatorShard;
+use tailwater_metadata::{MetadataImage, OFFSETS_TOPIC, Topic};
+use tailwater_partition::{Partition, PartitionError, Role, Truncation, log_config};
+use tailwater_record::{BatchBuilder, BatchHeader, NewRecord, Workspace, batches};
+use tailwater_shards::wall_clock_ms;
+use tailwater_storage::{AbortedTransaction, LogConfig, Storage, TopicPartition};
+use tailwater_tiered::{Bucket, Manifest, ManifestKind, ManifestWriter, SegmentReader};
+
+use super::{RestoreError, RestoreSource, RestoredPartition, retry};
+use crate::coordinator::replay_batches;
+use crate::remote::backup::format::BackupContents;
+
+/// The number of partitions that are restored at the same time. Each holds one read from the bucket.
+const CONCURRENT_PARTITIONS: usize = 16;
+
+/// The partitions of one restore.
+pub(super) struct PartitionRestorer {
+    bucket: Bucket,
+    /// `None` in a dry run.
+    storage: Option<Storage>,
+    /// The leader epoch of the restore, which is above all of the old cluster's.
+    epoch: i32,
+    backup: Arc<BackupContents>,
+    /// Each restored partition with its restored end offset. Checkpoints need the partitions for their producer state.
+    restored: RefCell<BTreeMap<TopicPartition, (Rc<Partition>, i64)>>,
+    clamped_offsets: Cell<usize>,
+}
+
+impl PartitionRestorer {
+    pub(super) fn new(
+        bucket: Bucket,
+        storage: Option<Storage>,
+        epoch: i32,
+        backup: Arc<BackupContents>,
+    ) -> Self {
+        Self {
+            bucket,
+            storage,
+            epoch,
+            backup,
+            restored: RefCell::default(),
+            clamped_offsets: Cell::new(0),
+        }
+    }
+
+    pub(super) fn clamped_offsets(&self) -> usize {
+        self.clamped_offsets.get()
+    }
+
+    /// Restores all partitions, and those of `__consumer_offsets` after the others.
+    pub(super) async fn restore_all(
+        &self,
+        image: &MetadataImage,
+    ) -> Result<Vec<RestoredPartition>, RestoreError> {
+        let mut reports = Vec::new();
+        for is_offsets in [false, true] {
+            let topics = image
+                .topics()
+                .filter(|topic| (&*topic.name == OFFSETS_TOPIC) == is_offsets);
+            let partitions =
+                topics.flat_map(|topic| (0..topic.partitions).map(move |index| (topic, index)));
+            let steps = stream::iter(partitions).map(|(topic, index)| async move {
+                let report = Box::pin(self.restore(image, topic, index)).await;
+                report.map_err(|error| RestoreError::Partition {
+                    name: format!("{}-{index}", topic.name),
+                    error: Box::new(error),
+                })
+            });
+            let steps = steps.buffer_unordered(CONCURRENT_PARTITIONS);
+            reports.extend(steps.try_collect::<Vec<_>>().await?);
+        }
+        reports.sort_unstable_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+        Ok(reports)
+    }
+
+    async fn restore(
+        &self,
+        image: &MetadataImage,
+        topic: &Arc<Topic>,
+        index: i32,
+    ) -> Result<RestoredPartition, RestoreError> {
+        let (tp, entry) = (
+            TopicPartition::new(topic.id, index),
+            self.backup.topics.get(&topic.id),
+        );
+        let kind = entry.and_then(|entry| entry.kind);
+        let manifest = retry(async || self.fence(tp, kind).await).await?;
+        let found = manifest.as_deref();
+        let mut report = RestoredPartition {
+            topic: topic.name.to_string(),
+            partition: index,
+            replication_factor: entry.map_or(1, |entry| entry.replication_factor),
+            source: match found.map(|manifest| manifest.kind).or(kind) {
+                Some(ManifestKind::Tiered) => RestoreSource::Tiered,
+                Some(ManifestKind::Snapshot) => RestoreSource::Snapshot,
+                None => RestoreSource::None,
+            },
+            start_offset: found.map_or(0, |manifest| manifest.log_start),
+            end_offset: found.map_or(0, Manifest::end_offset),
+            max_timestamp_ms: found.map(Manifest::max_timestamp).filter(|ms| *ms >= 0),
+            bytes: found.map_or(0, Manifest::bytes),
+            aborted_transactions: 0,
+        };
+        let (Some(storage), Some(manifest)) = (&self.storage, manifest) else {
+            return Ok(report);
+        };
+        let partition = self.open(storage, topic, tp)?;
+        let mut groups = (&*topic.name == OFFSETS_TOPIC)
+            .then(|| GroupCoordinatorShard::new(Arc::new(image.settings().groups.clone())));
+        if manifest.kind == ManifestKind::Tiered && kind != Some(ManifestKind::Snapshot) {
+            retry(async || self.attach(&partition, &manifest).await).await?;
+        } else {
+            Box::pin(self.download(storage, &partition, &manifest, groups.as_mut())).await?;
+        }
+        // Compaction may have removed the last batches of a snapshot.
+        report.end_offset = partition.log_end();
+        partition.set_role(Role::SoleLeader);
+        partition.take_over_from_source(self.epoch - 1, self.epoch)?;
+        report.aborted_transactions = partition.log_end().abs_diff(report.end_offset);
+        if let Some(groups) = groups {
+            self.clamp_offsets(storage, image, &partition, &groups)
+                .await?;
+        }
+        self.restored
+            .borrow_mut()
+            .insert(tp, (partition, report.end_offset));
+        Ok(report)
+    }
+
+    /// Returns a partition's manifest, after making sure that the old leader cannot change it. A dry run only reads.
+    async fn fence(
+        &self,
+        tp: TopicPartition,
+        configured: Option<ManifestKind>,
+    ) -> Result<Option<Rc<Manifest>>, RestoreError> {
+        let latest = self.bucket.load_manifest(tp).await?;
+        let kind = match (latest.as_ref().map(|latest| latest.kind), configured) {
+            // The snapshot of a topic that is no longer compacted is out of date.
+            (Some(ManifestKind::Snapshot), None) => return Ok(None),
+            // A late first segment of the old cluster would be a conflict, but a late first snapshot is simply replaced.
+            (Some(kind), _) | (None, Some(kind @ ManifestKind::Tiered)) => kind,
+            (None, _) => return Ok(None),
+        };
+        if self.storage.is_none() {
+            return Ok(latest);
+        }
+        let writer = ManifestWriter::fence(&self.bucket, tp, latest, self.epoch, kind).await?;
+        Ok(Some(Rc::clone(writer.manifest())))
+    }
+
+    /// Opens an empty partition that accepts the old cluster's batches unchanged. Retention and compaction are off,
+    /// because they depend on the broker's static settings.
+    fn open(
+        &self,
+        storage: &Storage,
+        topic: &Arc<Topic>,
+        tp: TopicPartition,
+    ) -> Result<Rc<Partition>, RestoreError> {
+        let config = LogConfig {
+            delete: false,
+            compact: None,
+            ..log_config(topic)
+        };
+        let log = storage.open_log(tp, config, -1)?;
+        log.observe_epoch(self.epoch);
+        Ok(Partition::open(
+            log,
+            Arc::clone(topic),
+            Role::Shadow,
+            wall_clock_ms(),
+        )?)
+    }
+
+    /// Attaches the remote records. The manifest must list the transactions that are open at their end as aborted,
+    /// because the remote indexes have the outcomes that they had in the old cluster.
+    async fn attach(&self, partition: &Partition, manifest: &Manifest) -> Result<(), RestoreError> {
+        let (bucket, tp) = (&self.bucket, partition.tp());
+        partition.attach_remote(bucket, manifest).await?;
+        let open = partition
+            .active_producers()
+            .into_iter()
+            .filter(|producer| producer.open_from >= 0);
+        let aborted = Vec::from_iter(open.map(|producer| AbortedTransaction {
+            producer_id: producer.producer_id,
+            first_offset: producer.open_from,
+            last_offset: manifest.end_offset() - 1,
+        }));
+        if aborted.is_empty() {
+            return Ok(());
+        }
+        let latest = bucket.load_manifest(tp).await?;
+        let mut writer =
+            ManifestWriter::fence(bucket, tp, latest, self.epoch, manifest.kind).await?;
+        writer.add_aborted(&aborted).await?;
+        Ok(partition.attach_remote(bucket, writer.manifest()).await?)
+    }
+
+    /// Copies a manifest's batches to the local log with their offsets, and replays them into `groups`.
+    async fn download(
+        &self,
+        storage: &Storage,
+        partition: &Partition,
+        manifest: &Rc<Manifest>,
+        mut groups: Option<&mut GroupCoordinatorShard>,
+    ) -> Result<(), RestoreError> {
+        let (tp, log_start) = (partition.tp(), manifest.log_start);
+        let mut workspace = Workspace::new();
+        let mut segments = self.bucket.segments(tp, manifest, log_start);
+        while let Some(segment) = retry(async || Ok(segments.next().await?)).await? {
+            let mut reader = SegmentReader::new(&self.bucket, tp, &segment);
+            while let Some(bytes) = retry(async || Ok(reader.next().await?)).await? {
+                for batch in batches(&bytes) {
+                    let batch = batch?;
+                    if batch.header.next_offset() > log_start {
+                        storage.wait_for_capacity().await;
+                        partition.append_as_follower(
+                            bytes.slice(batch.range),
+                            &batch.header,
+                            i64::MAX,
+                        )?;
+                    }
+                }
+                if let Some(groups) = groups.as_deref_mut() {
+                    let replayed =
+                        replay_batches(&mut workspace, partition, &bytes, log_start, groups).await;
+                    replayed.map_err(RestoreError::Offsets)?;
+                }
+            }
+        }
+        if partition.log_end() < log_start {
+            let announce = async { Ok::<_, PartitionError>(()) };
+            Box::pin(partition.truncate(Truncation::RestartAt(log_start), announce)).await?;
+        }
+        Ok(partition.follow_log_start(log_start)?)
+    }
+
+    /// Lowers the committed offsets that lie beyond the restored records, so that no group skips new records.
+    async fn clamp_offsets(
+        &self,
+        storage: &Storage,
+        image: &MetadataImage,
+        partition: &Partition,
+        groups: &GroupCoordinatorShard,
+    ) -> Result<(), RestoreError> {
+        let end_offset = |topic: &str, index| {
+            let tp = TopicPartition::new(image.topic(topic)?.id, index);
+            Some(self.restored.borrow().get(&tp)?.1)
+        };
+        for record in groups.clamp_offsets(&|topic, index| end_offset(topic, index).unwrap_or(0)) {
+            let record = NewRecord {
+                timestamp: wall_clock_ms(),
+                key: Some(&record.key),
+                value: record.value.as_deref(),
+                headers: &[],
+            };
+            let batch = BatchBuilder::new().record(record).build();
+            let header = BatchHeader::parse(&batch)?;
+            storage.wait_for_capacity().await;
+            partition.append_internal(batch, &header, record.timestamp)?;
+            self.clamped_offsets.update(|count| count + 1);
+        }
+        Ok(())
+    }
+}

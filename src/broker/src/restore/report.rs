@@ -1,0 +1,114 @@
+//! The outcome of a restore.
+
+use tailwater_partition::{PartitionError, TieringError};
+use tailwater_record::RecordError;
+use tailwater_storage::StorageError;
+use tailwater_tiered::RemoteError;
+use uuid::Uuid;
+
+use crate::{BackupError, BrokerError};
+
+/// The result of a restore or a dry run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestoreReport {
+    /// The cluster's ID, which is unchanged.
+    pub cluster_id: Uuid,
+    /// The time of the last metadata change that was backed up, in Unix ms.
+    pub backup_time_ms: i64,
+    /// The number of committed offsets that were lowered to the end of their partition. Zero in a dry run.
+    pub clamped_offsets: usize,
+    /// All partitions, sorted by topic name and index.
+    pub partitions: Vec<RestoredPartition>,
+}
+
+/// The origin of a restored partition's records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RestoreSource {
+    /// Uploaded segments, which stay in the bucket.
+    Tiered,
+    /// The snapshot of a compacted partition, which was downloaded.
+    Snapshot,
+    /// The topic is neither tiered nor compacted, so the partition was created empty.
+    None,
+}
+
+/// The records that a restore recovered for one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RestoredPartition {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: i32,
+    /// The topic's replication factor in the old cluster.
+    pub replication_factor: u16,
+    /// The origin of the records.
+    pub source: RestoreSource,
+    /// The log start offset.
+    pub start_offset: i64,
+    /// The offset after the last restored record. Abort markers and clamped offsets are appended from here on.
+    pub end_offset: i64,
+    /// The largest record timestamp in Unix ms, if there is any.
+    pub max_timestamp_ms: Option<i64>,
+    /// The size of the records in the bucket.
+    pub bytes: u64,
+    /// The number of transactions that were open at `end_offset`. Zero in a dry run.
+    pub aborted_transactions: u64,
+}
+
+/// The reason why a restore failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// There is no usable metadata backup.
+    #[error(transparent)]
+    Backup(BackupError),
+    /// A bucket request failed, the master key is wrong, or an object is missing or corrupt.
+    #[error(transparent)]
+    Remote(#[from] RemoteError),
+    /// The data directory is not empty, is in use or cannot be written.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// A local log rejected the restored records.
+    #[error(transparent)]
+    Log(#[from] PartitionError),
+    /// A partition's remote records cannot be attached.
+    #[error(transparent)]
+    Attach(TieringError),
+    /// A snapshot has a malformed batch.
+    #[error(transparent)]
+    Batch(#[from] RecordError),
+    /// The records of `__consumer_offsets` cannot be replayed.
+    #[error("{}", .0.log_message())]
+    Offsets(BrokerError),
+    /// The old cluster's leader epochs leave no room for higher ones.
+    #[error("the backup's leader epoch bound {0} is out of range")]
+    EpochOutOfRange(i32),
+    /// Another process kept writing metadata backups.
+    #[error("another restore or the old cluster is writing to the bucket; stop it and try again")]
+    ConcurrentWriter,
+    /// One partition could not be restored.
+    #[error("cannot restore {name}: {error}")]
+    Partition {
+        /// The name in Kafka's form, `topic-partition`.
+        name: String,
+        /// The cause.
+        error: Box<RestoreError>,
+    },
+}
+
+impl From<BackupError> for RestoreError {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Remote(error) => Self::Remote(error),
+            other => Self::Backup(other),
+        }
+    }
+}
+
+impl From<TieringError> for RestoreError {
+    fn from(error: TieringError) -> Self {
+        match error {
+            TieringError::Remote(error) => Self::Remote(error),
+            other => Self::Attach(other),
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! The settings of tiered storage.
+
+use std::time::Duration;
+
+use tailwater_metadata::config::{BrokerSettings, REMOTE_STORAGE_SYSTEM_CONFIG};
+use tailwater_tiered::RemoteConfig;
+
+use crate::remote_storage;
+use crate::settings::{Settings, SettingsError, duration};
+
+const URL_KEY: &str = "remote-storage";
+const READ_ONLY_KEY: &str = "read-only";
+/// The file descriptors of an object store: up to 64 connections, and some for its runtime and for credentials.
+const FILE_DESCRIPTORS: usize = 80;
+const INTERVAL_MIN: Duration = Duration::from_millis(1);
+const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Opens the bucket, if one is configured, without sending it a request. The server adds the master keys, and limits
+/// its memory to a share of `--memory`.
+pub(super) fn remote_config(settings: &Settings) -> Result<Option<RemoteConfig>, SettingsError> {
+    let open = |url: &str| {
+        Ok(RemoteConfig::new(
+            remote_storage::open(url)?,
+            url.to_owned(),
+        ))
+    };
+    let config = settings.parse(URL_KEY, open)?;
+    let read_only = settings.parse(READ_ONLY_KEY, |url| match config {
+        Some(_) => Err(format!("conflicts with {URL_KEY}")),
+        None => Ok(RemoteConfig {
+            is_read_only: true,
+            ..open(url)?
+        }),
+    })?;
+    let source_cluster_id = settings.parse("read-only-cluster-id", |text| match read_only {
+        Some(_) => crate::remote_storage::parse_cluster_id(text),
+        None => Err(format!("needs {READ_ONLY_KEY}")),
+    })?;
+    let config = config.or(read_only.map(|config| RemoteConfig {
+        source_cluster_id,
+        ..config
+    }));
+    if let Some((text, _)) = settings.value(REMOTE_STORAGE_SYSTEM_CONFIG) {
+        let checked = match (text.trim().eq_ignore_ascii_case("true"), &config) {
+            (true, None) => Err(format!(
+                "without a bucket, this broker supports only false: set {URL_KEY}"
+            )),
+            (false, Some(_)) => Err(format!("conflicts with {URL_KEY}")),
+            _ => Ok(()),
+        };
+        checked.map_err(|reason| settings.reject(REMOTE_STORAGE_SYSTEM_CONFIG, reason))?;
+    }
+    let Some(mut config) = config else {
+        return Ok(None);
+    };
+    let pairs = settings
+        .broker_pairs()
+        .map(|(name, value, _)| (name.to_owned(), value.to_owned()));
+    let url_key = if config.is_read_only {
+        READ_ONLY_KEY
+    } else {
+        URL_KEY
+    };
+    BrokerSettings::from_pairs(&pairs.collect())
+        .and_then(|broker| broker.check_local_retention())
+        .map_err(|error| settings.reject(url_key, error.to_string()))?;
+    apply_intervals(settings, &mut config)?;
+    config.memory_bytes = usize::MAX;
+    Ok(Some(config))
+}
+
+/// Returns the number of file descriptors that client connections must leave to the object store.
+pub(super) fn file_descriptors(settings: &Settings) -> usize {
+    let url = settings.value(URL_KEY).or(settings.value(READ_ONLY_KEY));
+    url.map_or(0, |_| FILE_DESCRIPTORS)
+}
+
+/// Replaces the default intervals in `config` by those that are set.
+fn apply_intervals(settings: &Settings, config: &mut RemoteConfig) -> Result<(), SettingsError> {
+    for (name, interval_ms) in [
+        ("remote-task-interval", &mut config.task_interval_ms),
+        ("remote-roll-interval", &mut config.roll_ms),
+        ("remote-backup-interval", &mut config.backup_interval_ms),
+        ("remote-sweep-interval", &mut config.sweep_interval_ms),
+    ] {
+        if let Some(interval) =
+            settings.parse(name, |text| duration(text, INTERVAL_MIN, INTERVAL_MAX))?
+        {
+            *interval_ms = interval.as_millis() as u64;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,206 @@
+//! `tailwater restore URL`: rebuilds a data directory from a bucket, and reports what it recovered.
+
+use std::io::Write as _;
+use std::path::PathBuf;
+
+use anyhow::anyhow;
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use clap::Args;
+use serde_json::{Value, json};
+use tailwater_broker::restore::{
+    RestoreConfig, RestoreReport, RestoreSource, RestoredPartition, restore,
+};
+use tailwater_metadata::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
+use tailwater_storage::StorageConfig;
+use tailwater_tiered::RemoteConfig;
+use uuid::Uuid;
+
+use super::output::{Column, Row, table};
+use super::terminal::TerminalSafe;
+use super::{Usage, shell_word};
+use crate::encryption::KeyArgs;
+use crate::escape::notice;
+use crate::offline::run_on_shard;
+use crate::plural::counted;
+use crate::progress::Progress;
+use crate::remote_storage;
+
+const COLUMNS: [Column; 8] = [
+    Column("topic", "topic name"),
+    Column("partition", "partition index"),
+    Column("source", "origin of the records"),
+    Column("start", "log start offset"),
+    Column("end", "offset after the last restored record"),
+    Column("newest", "largest record timestamp"),
+    Column("bytes", "size of the records"),
+    Column("aborted", "open transactions that were aborted"),
+];
+
+/// The arguments of `restore`.
+#[derive(Debug, Args)]
+pub(crate) struct Restore {
+    /// The lost cluster's --remote-storage URL. A cluster that still uses it can no longer upload afterwards
+    url: String,
+    /// Data directory to create. It must be empty or hold an interrupted restore
+    #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
+    data_dir: Option<PathBuf>,
+    /// WAL directory, if it is to be outside the data directory
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+    /// ID of the broker that will use the directory
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(i32).range(0..))]
+    node_id: i32,
+    /// Cluster to restore, if the bucket holds several
+    #[arg(long, value_name = "ID", allow_hyphen_values = true, value_parser = remote_storage::parse_cluster_id)]
+    cluster_id: Option<Uuid>,
+    #[command(flatten)]
+    keys: KeyArgs,
+    /// Show what would be restored, without writing anything. Needs no --data-dir
+    #[arg(long)]
+    dry_run: bool,
+    /// Print the report as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl Restore {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let keys = self.keys.load().map_err(anyhow::Error::msg)?;
+        let store = remote_storage::open(&self.url).map_err(Usage)?;
+        let config = RestoreConfig {
+            storage: StorageConfig {
+                wal_dir: self.wal_dir.clone(),
+                encryption: keys.clone(),
+                ..StorageConfig::new(self.data_dir.clone().unwrap_or_default())
+            },
+            remote: RemoteConfig {
+                keys,
+                ..RemoteConfig::new(store, self.url.clone())
+            },
+            node_id: self.node_id,
+            cluster_id: self.cluster_id,
+            is_dry_run: self.dry_run,
+        };
+        let progress = Progress::waiting("reading the bucket");
+        let report =
+            run_on_shard(async move || restore(config).await).map_err(|error| anyhow!(error))??;
+        drop(progress);
+        let text = match self.json {
+            true => format!("{:#}\n", self.to_json(&report)),
+            false => table(
+                &COLUMNS,
+                &Vec::from_iter(listed_partitions(&report).map(row)),
+                None,
+            ),
+        };
+        TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?;
+        self.print_summary(&report);
+        Ok(())
+    }
+
+    fn to_json(&self, report: &RestoreReport) -> Value {
+        let partitions = report.partitions.iter().map(|restored| {
+            json!({
+                "topic": restored.topic,
+                "partition": restored.partition,
+                "replication_factor": restored.replication_factor,
+                "source": source_name(restored.source),
+                "start_offset": restored.start_offset,
+                "end_offset": restored.end_offset,
+                "max_timestamp_ms": restored.max_timestamp_ms,
+                "bytes": restored.bytes,
+                "aborted_transactions": restored.aborted_transactions,
+            })
+        });
+        json!({
+            "cluster_id": BASE64_URL_SAFE_NO_PAD.encode(report.cluster_id),
+            "backup_time_ms": report.backup_time_ms,
+            "dry_run": self.dry_run,
+            "clamped_offsets": report.clamped_offsets,
+            "replication_factor": replication_factor(report),
+            "partitions": Vec::from_iter(partitions),
+        })
+    }
+
+    fn print_summary(&self, report: &RestoreReport) {
+        notice!(
+            "cluster {}, metadata last changed at {}",
+            BASE64_URL_SAFE_NO_PAD.encode(report.cluster_id),
+            format_time(report.backup_time_ms)
+        );
+        let sources = listed_partitions(report).map(|restored| restored.source);
+        let empty = sources
+            .filter(|source| *source == RestoreSource::None)
+            .count();
+        if empty > 0 {
+            notice!(
+                "{} without records: source `none` means neither tiered nor compacted",
+                counted(empty, "partition")
+            );
+        }
+        let Some(data_dir) = self.data_dir.as_ref().filter(|_| !self.dry_run) else {
+            notice!("dry run: nothing was changed");
+            return;
+        };
+        notice!(
+            "{} lowered to the end of the restored records",
+            counted(report.clamped_offsets, "committed offset")
+        );
+        notice!(
+            "start the broker with its other settings and keys: tailwater serve --data-dir {} --node-id {} --remote-storage {}",
+            shell_word(&data_dir.to_string_lossy()),
+            self.node_id,
+            shell_word(&self.url)
+        );
+        let replicas = replication_factor(report);
+        if replicas > 1 {
+            notice!(
+                "the old cluster had {replicas} replicas; to get them back, see \"Restoring a cluster\" in docs/tiered-storage.md"
+            );
+        }
+    }
+}
+
+/// Returns the highest replication factor of any topic in the old cluster.
+fn replication_factor(report: &RestoreReport) -> u16 {
+    let factors = report
+        .partitions
+        .iter()
+        .map(|restored| restored.replication_factor);
+    factors.max().unwrap_or(1)
+}
+
+fn source_name(source: RestoreSource) -> &'static str {
+    match source {
+        RestoreSource::Tiered => "tiered",
+        RestoreSource::Snapshot => "snapshot",
+        RestoreSource::None => "none",
+    }
+}
+
+fn format_time(unix_ms: i64) -> String {
+    let time = jiff::Timestamp::from_millisecond(unix_ms);
+    time.map_or_else(|_| unix_ms.to_string(), |time| format!("{time:.3}"))
+}
+
+/// Returns the partitions for the table. It omits the empty ones of internal topics, of which there are dozens.
+fn listed_partitions(report: &RestoreReport) -> impl Iterator<Item = &RestoredPartition> {
+    let is_internal = |topic: &str| matches!(topic, OFFSETS_TOPIC | TRANSACTIONS_TOPIC);
+    report
+        .partitions
+        .iter()
+        .filter(move |restored| restored.end_offset > 0 || !is_internal(&restored.topic))
+}
+
+fn row(restored: &RestoredPartition) -> Row {
+    vec![
+        restored.topic.as_str().into(),
+        restored.partition.into(),
+        source_name(restored.source).into(),
+        restored.start_offset.into(),
+        restored.end_offset.into(),
+        restored.max_timestamp_ms.map(format_time).into(),
+        restored.bytes.into(),
+        restored.aborted_transactions.into(),
+    ]
+}

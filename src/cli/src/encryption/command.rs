@@ -1,0 +1,184 @@
+//! `tailwater keys generate` and `tailwater keys rotate`.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
+use tailwater_broker::choose_cluster;
+use tailwater_encryption::{MasterKey, MasterKeys};
+use tailwater_storage::StorageConfig;
+use tailwater_tiered::{Bucket, RemoteConfig};
+use uuid::Uuid;
+
+use super::KeyArgs;
+use crate::offline::run_on_shard;
+use crate::plural::counted;
+use crate::to_message;
+
+/// A parsed `keys` command.
+#[derive(Debug)]
+pub(crate) enum KeysCommand {
+    Generate {
+        file: Option<PathBuf>,
+    },
+    Rotate {
+        keys: KeyArgs,
+        data_dir: Option<PathBuf>,
+        bucket_url: Option<String>,
+        cluster_id: Option<Uuid>,
+    },
+}
+
+impl KeysCommand {
+    pub(crate) fn command() -> Command {
+        let generate = Command::new("generate").about("Generate a master key").arg(
+            Arg::new("file")
+                .value_name("FILE")
+                .value_parser(value_parser!(PathBuf))
+                .help("New file for the key, readable only by its owner. Default: standard output"),
+        );
+        let rotate = Command::new("rotate")
+            .about("Rewrap the data keys from --encryption-previous-key to --encryption-key, without rewriting data")
+            .arg(
+                Arg::new("data-dir")
+                    .long("data-dir")
+                    .value_name("DIR")
+                    .value_parser(value_parser!(PathBuf))
+                    .help("Data directory of a stopped broker"),
+            )
+            .arg(
+                Arg::new("remote-storage")
+                    .long("remote-storage")
+                    .value_name("URL")
+                    .help("Bucket and prefix. Running brokers must already have the new key"),
+            )
+            .arg(
+                Arg::new("cluster-id")
+                    .long("cluster-id")
+                    .value_name("ID")
+                    .requires("remote-storage")
+                    .allow_hyphen_values(true)
+                    .value_parser(crate::remote_storage::parse_cluster_id)
+                    .help("Cluster to rotate, if the bucket has several"),
+            )
+            .group(ArgGroup::new("target").args(["data-dir", "remote-storage"]).multiple(true).required(true));
+        Command::new("keys")
+            .about("Generate and rotate the master key of encryption at rest")
+            .subcommand_required(true)
+            .arg_required_else_help(true)
+            .subcommands([generate, KeyArgs::augment_args(rotate)])
+    }
+
+    pub(crate) fn of(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(match matches.subcommand().expect("clap requires one") {
+            ("generate", of) => Self::Generate {
+                file: of.get_one("file").cloned(),
+            },
+            (_, of) => Self::Rotate {
+                keys: KeyArgs::from_arg_matches(of)?,
+                data_dir: of.get_one("data-dir").cloned(),
+                bucket_url: of.get_one("remote-storage").cloned(),
+                cluster_id: of.get_one("cluster-id").copied(),
+            },
+        })
+    }
+
+    /// Runs the command. The error is a message for the user.
+    pub(crate) fn run(self) -> Result<(), String> {
+        match self {
+            Self::Generate { file } => generate(file.as_deref()),
+            Self::Rotate {
+                keys,
+                data_dir,
+                bucket_url,
+                cluster_id,
+            } => {
+                let keys = keys.load()?.filter(MasterKeys::has_previous);
+                let keys = keys.ok_or("pass the new key as --encryption-key and the old one as --encryption-previous-key")?;
+                // The directory comes first: its lock shows whether the broker is still running with the old key.
+                if let Some(data_dir) = data_dir {
+                    rotate_directory(&data_dir, &keys)?;
+                }
+                match bucket_url {
+                    Some(url) => rotate_bucket(&url, cluster_id, &keys)?,
+                    None => println!(
+                        "keep the previous key until the bucket, if there is one, has been rotated too"
+                    ),
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+fn generate(file: Option<&Path>) -> Result<(), String> {
+    let key = MasterKey::from_bytes(tailwater_security::random_bytes());
+    let Some(path) = file else {
+        return writeln!(io::stdout(), "{}", *key.to_base64()).map_err(to_message);
+    };
+    write_key(path, &key).map_err(|error| format!("cannot create {}: {error}", path.display()))?;
+    println!(
+        "wrote master key {} to {}; back it up, because no data can be read without it",
+        key.id(),
+        path.display()
+    );
+    Ok(())
+}
+
+/// Durably creates a key file. Never replaces one, because data may depend on it.
+fn write_key(path: &Path, key: &MasterKey) -> io::Result<()> {
+    let mut file = fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
+    writeln!(file, "{}", *key.to_base64())?;
+    file.sync_all()?;
+    fs::File::open(path.with_file_name("."))?.sync_all()
+}
+
+fn storage_config(data_dir: &Path, keys: &MasterKeys) -> StorageConfig {
+    StorageConfig {
+        encryption: Some(keys.clone()),
+        ..StorageConfig::new(data_dir)
+    }
+}
+
+/// Checks that `keys` fit an existing data directory. The error is a message for the user.
+pub(crate) fn check_keys(data_dir: &Path, keys: &MasterKeys) -> Result<(), String> {
+    let config = storage_config(data_dir, keys);
+    run_on_shard(async move || tailwater_storage::check_keys(&config).await)?.map_err(to_message)
+}
+
+fn rotate_directory(data_dir: &Path, keys: &MasterKeys) -> Result<(), String> {
+    let config = storage_config(data_dir, keys);
+    let rotated = run_on_shard(async move || tailwater_storage::rotate_keys(&config).await)?;
+    print_rotated(
+        data_dir.display(),
+        rotated.map_err(to_message)? as u64,
+        keys,
+    );
+    Ok(())
+}
+
+/// Rotates the keys of one cluster only, because others under the same prefix may not have the new key.
+fn rotate_bucket(url: &str, cluster_id: Option<Uuid>, keys: &MasterKeys) -> Result<(), String> {
+    let mut config = RemoteConfig::new(crate::remote_storage::open(url)?, url.to_owned());
+    config.keys = Some(keys.clone());
+    let count = run_on_shard(async move || {
+        let cluster_id = choose_cluster(&config, cluster_id)
+            .await
+            .map_err(to_message)?;
+        let rotated = Bucket::new(config, cluster_id).rotate_keys().await;
+        rotated.map_err(|error| format!("the rotation is incomplete, so keep both keys: {error}"))
+    })??;
+    print_rotated(url, count, keys);
+    Ok(())
+}
+
+fn print_rotated(location: impl std::fmt::Display, count: u64, keys: &MasterKeys) {
+    let (count, id) = (counted(count, "key"), keys.current_id());
+    println!("{location}: rewrapped {count} with master key {id}; none needs the previous key");
+}

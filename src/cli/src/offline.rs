@@ -1,0 +1,30 @@
+//! Runs the commands that work on files or a bucket without a broker.
+
+use std::sync::{Arc, Mutex, mpsc};
+
+use tailwater_shards as shards;
+
+use crate::{machine, to_message};
+
+/// Runs `work` on a new shard and returns its output. The error is a message for the user.
+pub(crate) fn run_on_shard<T: Send + 'static>(
+    work: impl AsyncFnOnce() -> T + Send + 'static,
+) -> Result<T, String> {
+    let (sender, receiver) = mpsc::channel();
+    let work = Arc::new(Mutex::new(Some((work, sender))));
+    let config = shards::RunConfig::new(vec![machine::usable_cpus()[0]]);
+    let running = shards::run(config, move |_| {
+        let taken = work.lock().expect("there is one shard").take();
+        let (work, sender) = taken.expect("there is one shard");
+        async move {
+            let output = Box::pin(work()).await;
+            sender
+                .send(output)
+                .expect("the receiver outlives the shard");
+        }
+    });
+    running.map_err(to_message)?.join().map_err(to_message)?;
+    receiver
+        .try_recv()
+        .map_err(|_| "the command ended without a result".to_owned())
+}

@@ -1,0 +1,45 @@
+//! Opens the object store that a URL names.
+
+use std::sync::Arc;
+
+use tailwater_shards::object_store::{DirectoryStore, ObjectStore};
+
+/// Opens the store at `url` without sending it a request. Call it off the shards: the store's threads get the caller's
+/// CPU affinity.
+///
+/// # Errors
+/// The URL or the provider's environment variables are invalid, or the build lacks the `cloud` feature. The message
+/// does not repeat the URL, into which a user may have put credentials.
+pub(crate) fn open(url: &str) -> Result<Arc<dyn ObjectStore>, String> {
+    match url.split_once("://") {
+        Some(("file", path)) if path.starts_with('/') => Ok(Arc::new(DirectoryStore::new(path))),
+        #[cfg(feature = "cloud")]
+        Some(("s3" | "gs" | "az", _)) => match tailwater_cloud::CloudStore::open(url, std::env::vars_os()) {
+            Ok(store) => Ok(Arc::new(store)),
+            Err(error) => Err(error.to_string()),
+        },
+        #[cfg(not(feature = "cloud"))]
+        Some((scheme @ ("s3" | "gs" | "az"), _)) => Err(format!(
+            "this build supports only file://; for {scheme}://, build with `--features cloud` or `--features full`"
+        )),
+        _ => Err("expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///PATH".to_owned()),
+    }
+}
+
+/// Returns the names of this process's environment variables that may hold a cloud provider's credentials.
+#[cfg(feature = "tools")]
+pub(crate) fn credential_variables() -> Vec<String> {
+    const PREFIXES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "IDENTITY_"];
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    names
+        .filter(|name| PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+        .collect()
+}
+
+/// Parses a cluster ID, either in Kafka's base64 form or as the UUID that names the cluster's prefix in a bucket.
+pub(crate) fn parse_cluster_id(text: &str) -> Result<uuid::Uuid, String> {
+    use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+    let from_base64 = || uuid::Uuid::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok();
+    let id = text.parse().ok().or_else(from_base64);
+    id.ok_or_else(|| "expected a cluster ID as `tailwater info` prints it, or as a UUID".to_owned())
+}

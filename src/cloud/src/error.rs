@@ -1,0 +1,102 @@
+//! The crate's error type, and the classification of failed requests.
+
+use std::error::Error;
+
+use tailwater_shards::object_store::{ObjectError, ObjectErrorKind};
+
+/// The maximum length of an error's description, in characters.
+const DETAIL_CHARS_MAX: usize = 1000;
+
+/// Parts of the errors of credential providers, for which `object_store` has no error variant.
+const CREDENTIAL_FAILURES: [&str; 5] = [
+    "/latest/api/token",
+    "/latest/meta-data/iam/",
+    "http://169.254.170.",
+    "performing token request",
+    "InvalidIdentityToken",
+];
+
+/// The reason why a store could not be opened. No message contains credentials.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The URL is malformed.
+    #[error(
+        "expected s3://, gs:// or az:// and then BUCKET/PREFIX, without credentials, a port or a query"
+    )]
+    InvalidUrl,
+    /// An environment variable has an unusable value.
+    #[error("invalid environment variable {name}: {reason}")]
+    InvalidVariable {
+        /// The variable's name.
+        name: String,
+        /// The reason why its value is invalid.
+        reason: &'static str,
+    },
+    /// The provider's settings or credential files are incomplete or invalid.
+    #[error("cannot configure the bucket's client: {0}")]
+    Client(String),
+    /// The store's threads could not be started.
+    #[error("cannot start the threads for remote storage: {0}")]
+    Threads(#[from] std::io::Error),
+}
+
+impl From<object_store::Error> for OpenError {
+    fn from(error: object_store::Error) -> Self {
+        Self::Client(describe(&error))
+    }
+}
+
+/// Returns the HTTP status of a failed request, and the provider's error code or "". `object_store` exposes them only
+/// in its messages, where [`crate::http`] has replaced the response body by the code in brackets.
+pub(crate) fn status_and_code(message: &str) -> Option<(u16, &str)> {
+    let (_, rest) = message.split_once("code: ")?;
+    let code = rest.split(['[', ']']).nth(1).unwrap_or_default();
+    Some((rest.get(..3)?.parse().ok()?, code))
+}
+
+/// Classifies the failure of a put or a listing, for which no response means that an object is missing.
+pub(crate) fn classify(error: object_store::Error) -> ObjectError {
+    let mut detail = describe(&error);
+    let (status, code) = status_and_code(&detail).unwrap_or_default();
+    let kind = match (status, code) {
+        _ if CREDENTIAL_FAILURES.iter().any(|part| detail.contains(part)) => {
+            detail.insert_str(0, "cannot obtain credentials: ");
+            ObjectErrorKind::Denied
+        }
+        // Any other 409, such as ConditionalRequestConflict, does not mean that the object exists.
+        (304 | 412, _) | (409, "BlobAlreadyExists") => ObjectErrorKind::AlreadyExists,
+        _ if status == 507 || code.ends_with("QuotaExceeded") => ObjectErrorKind::Full,
+        (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken" | "InvalidAuthenticationInfo") => {
+            ObjectErrorKind::Denied
+        }
+        _ => ObjectErrorKind::Unavailable,
+    };
+    ObjectError { kind, detail }
+}
+
+/// Classifies the failure of a get or a delete. A missing bucket must not look like a missing object.
+pub(crate) fn classify_lookup(error: object_store::Error) -> ObjectError {
+    let is_not_found = matches!(error, object_store::Error::NotFound { .. });
+    let mut error = classify(error);
+    let (_, code) = status_and_code(&error.detail).unwrap_or_default();
+    if is_not_found && !matches!(code, "NoSuchBucket" | "ContainerNotFound") {
+        error.kind = ObjectErrorKind::NotFound;
+    }
+    error
+}
+
+/// Formats an error and its causes on one line. Removes the queries of URLs, which can hold signatures and tokens.
+fn describe(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
+        let cause = cause.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    let words: Vec<_> = text
+        .split_whitespace()
+        .filter_map(|word| word.split('?').next())
+        .collect();
+    words.join(" ").chars().take(DETAIL_CHARS_MAX).collect()
+}

@@ -1,0 +1,90 @@
+//! The HTTP client under `object_store`, which would otherwise buffer responses of any size and copy error responses
+//! into its messages. Those can echo the request's session token.
+
+use std::io;
+
+use futures_util::TryStreamExt;
+use futures_util::future::BoxFuture;
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+    ReqwestConnector,
+};
+use reqwest::StatusCode;
+use reqwest::header::RANGE;
+
+/// The maximum size of a response other than a requested range of an object. A larger one fails the request.
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
+
+/// The maximum length of a provider's error code.
+const CODE_CHARS_MAX: usize = 64;
+
+/// The factory of [`BoundedClient`]s.
+#[derive(Debug)]
+pub(crate) struct BoundedConnector;
+
+impl HttpConnector for BoundedConnector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        // reqwest takes the process's default provider. This fails only if there already is one.
+        #[allow(
+            deprecated,
+            reason = "ring has no post-quantum algorithms; see docs/decisions/security.md"
+        )]
+        let _installed = rustls::crypto::ring::default_provider().install_default();
+        let client = ReqwestConnector::default().connect(options)?;
+        Ok(HttpClient::new(BoundedClient(client)))
+    }
+}
+
+/// A client that limits the size of responses, and reduces an error response to its code in brackets.
+#[derive(Debug)]
+struct BoundedClient(HttpClient);
+
+impl HttpService for BoundedClient {
+    // This is the signature that `async_trait` generates.
+    fn call<'a, 'b>(
+        &'a self,
+        request: HttpRequest,
+    ) -> BoxFuture<'b, Result<HttpResponse, HttpError>>
+    where
+        'a: 'b,
+        Self: 'b,
+    {
+        Box::pin(async move {
+            let is_ranged = request.headers().contains_key(RANGE);
+            let response = self.0.execute(request).await?;
+            if is_ranged && response.status() == StatusCode::PARTIAL_CONTENT {
+                // The store reads no more than it asked for.
+                return Ok(response);
+            }
+            let (head, body) = response.into_parts();
+            let (mut chunks, mut body) = (body.bytes_stream(), Vec::new());
+            while let Some(chunk) = chunks.try_next().await? {
+                if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                    let error = io::Error::other(format!(
+                        "the response exceeds {RESPONSE_BYTES_MAX} bytes"
+                    ));
+                    return Err(HttpError::new(HttpErrorKind::Decode, error));
+                }
+                body.extend_from_slice(&chunk);
+            }
+            if !head.status.is_success() {
+                body = format!("[{}]", error_code(&String::from_utf8_lossy(&body))).into_bytes();
+            }
+            Ok(HttpResponse::from_parts(head, body.into()))
+        })
+    }
+}
+
+/// Extracts the code from a provider's XML error, or from an OAuth error (RFC 6749, section 5.2).
+fn error_code(body: &str) -> String {
+    let (_, rest) = body
+        .split_once("<Code>")
+        .or_else(|| body.split_once("\"error\":"))
+        .unwrap_or_default();
+    let chars = rest.trim_start_matches([' ', '"']).chars();
+    chars
+        .take_while(|c| c.is_ascii_alphanumeric() || *c == '_')
+        .take(CODE_CHARS_MAX)
+        .collect()
+}

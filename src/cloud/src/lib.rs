@@ -1,0 +1,25 @@
+//! The [`ObjectStore`](tailwater_shards::object_store::ObjectStore) for Amazon S3 and compatible servers, Google Cloud
+//! Storage and Azure Blob Storage, built on the `object_store` crate.
+//!
+//! HTTP, TLS and request signing run on the store's own low-priority threads, never on a shard. The store does not retry:
+//! its caller does, so that retries are counted and the simulator covers them.
+//!
+//! ```no_run
+//! use tailwater_cloud::CloudStore;
+//!
+//! let store = CloudStore::open("s3://my-bucket/kafka", std::env::vars_os())?;
+//! # Ok::<(), tailwater_cloud::OpenError>(())
+//! ```
+#![allow(
+    clippy::disallowed_methods,
+    reason = "the simulator replaces this crate"
+)]
+
+mod aws_profile;
+mod error;
+mod http;
+mod provider;
+mod store;
+
+pub use error::OpenError;
+pub use store::CloudStore;

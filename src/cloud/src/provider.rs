@@ -1,0 +1,142 @@
+//! Builds a provider's client from its environment variables.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+use std::time::Duration;
+
+use object_store::aws::AmazonS3Builder;
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::list::PaginatedListStore;
+use object_store::{ClientOptions, RetryConfig};
+use reqwest::Url;
+
+use crate::http::BoundedConnector;
+use crate::{OpenError, aws_profile};
+
+/// The limit on one HTTP request, including its body. Callers normally give up earlier.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Environment variables by name. Values are trimmed and not empty.
+pub(crate) type Environment = BTreeMap<String, String>;
+
+/// A provider's client for one bucket.
+pub(crate) trait ProviderClient: object_store::ObjectStore + PaginatedListStore {}
+
+impl<T: object_store::ObjectStore + PaginatedListStore> ProviderClient for T {}
+
+/// Builds the client for a URL's scheme. Reads credential and certificate files, but sends no request.
+pub(crate) fn build_client(
+    scheme: &str,
+    bucket: &str,
+    mut environment: Environment,
+) -> Result<Box<dyn ProviderClient>, OpenError> {
+    // The three builders have the same methods, but no common trait.
+    macro_rules! configured {
+        ($builder:expr, $prefix:literal) => {{
+            let builder = $builder
+                .with_http_connector(BoundedConnector)
+                .with_client_options(ClientOptions::new().with_timeout(REQUEST_TIMEOUT))
+                .with_retry(RetryConfig {
+                    max_retries: 0,
+                    ..RetryConfig::default()
+                });
+            let options = options(&environment, $prefix)?.into_iter();
+            options.fold(builder, |builder, (key, value)| {
+                builder.with_config(key, value)
+            })
+        }};
+    }
+    Ok(match scheme {
+        "s3" => {
+            aws_profile::apply(&mut environment)?;
+            // Every compatible server has DeleteObject, but not every one has DeleteObjects.
+            let builder =
+                configured!(AmazonS3Builder::new(), "AWS_").with_disable_bulk_delete(true);
+            Box::new(builder.with_bucket_name(bucket).build()?)
+        }
+        "gs" => {
+            let builder = configured!(GoogleCloudStorageBuilder::new(), "GOOGLE_");
+            Box::new(builder.with_bucket_name(bucket).build()?)
+        }
+        "az" => {
+            // The names that the Azure CLI and App Service use.
+            for (alias, name) in [
+                ("AZURE_STORAGE_ACCOUNT", "AZURE_STORAGE_ACCOUNT_NAME"),
+                ("AZURE_STORAGE_KEY", "AZURE_STORAGE_ACCOUNT_KEY"),
+                ("IDENTITY_ENDPOINT", "AZURE_MSI_ENDPOINT"),
+            ] {
+                if let Some(value) = environment.remove(alias) {
+                    environment.entry(name.to_owned()).or_insert(value);
+                }
+            }
+            let builder = configured!(MicrosoftAzureBuilder::new(), "AZURE_");
+            Box::new(builder.with_container_name(bucket).build()?)
+        }
+        _ => return Err(OpenError::InvalidUrl),
+    })
+}
+
+/// Returns the variables that start with `prefix` and are options of the provider.
+fn options<'a, K: FromStr>(
+    environment: &'a Environment,
+    prefix: &str,
+) -> Result<Vec<(K, &'a str)>, OpenError> {
+    let allows_http = environment.contains_key(&format!("{prefix}ALLOW_HTTP"));
+    let mut options = Vec::new();
+    for (name, value) in environment {
+        if let Some(option) = name.strip_prefix(prefix)
+            && let Ok(key) = name.to_ascii_lowercase().parse()
+        {
+            check_option(option, value, allows_http).map_err(|reason| {
+                OpenError::InvalidVariable {
+                    name: name.clone(),
+                    reason,
+                }
+            })?;
+            options.push((key, value.as_str()));
+        }
+    }
+    Ok(options)
+}
+
+/// Rejects values with which every request would fail. `object_store` panics if it cannot build a URL or a header.
+fn check_option(option: &str, value: &str, allows_http: bool) -> Result<(), &'static str> {
+    let has_only = |others: &str| {
+        value
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || others.contains(c))
+    };
+    let is_url = has_only("-._~:/[]%")
+        && (value.starts_with("http://") || value.starts_with("https://"))
+        && Url::parse(value).is_ok();
+    let is_bucket_endpoint = matches!(
+        option,
+        "ENDPOINT" | "ENDPOINT_URL" | "ENDPOINT_URL_S3" | "STORAGE_ENDPOINT" | "BASE_URL"
+    );
+    let is_credential_endpoint = matches!(
+        option,
+        "ENDPOINT_URL_STS"
+            | "METADATA_ENDPOINT"
+            | "CONTAINER_CREDENTIALS_FULL_URI"
+            | "MSI_ENDPOINT"
+            | "AUTHORITY_HOST"
+    );
+    match option {
+        _ if (is_bucket_endpoint || is_credential_endpoint) && !is_url => {
+            Err("expected an http:// or https:// URL without credentials or a query")
+        }
+        _ if is_bucket_endpoint && value.starts_with("http://") && !allows_http => Err(
+            "an endpoint without TLS requires AWS_ALLOW_HTTP, AZURE_ALLOW_HTTP or GOOGLE_ALLOW_HTTP to be true",
+        ),
+        "REGION" | "DEFAULT_REGION" | "STORAGE_ACCOUNT_NAME" | "TENANT_ID" if !has_only("-._") => {
+            Err("expected only letters, digits, hyphens, dots and underscores")
+        }
+        "ACCESS_KEY_ID" | "SESSION_TOKEN" | "STORAGE_TOKEN"
+            if !value.chars().all(|c| c.is_ascii_graphic()) =>
+        {
+            Err("expected only printable ASCII characters")
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,358 @@
+//! Runs the requests of shards on a tokio runtime.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use object_store::list::{PaginatedListOptions, PaginatedListResult};
+use object_store::path::Path;
+use object_store::{GetOptions, GetResult, ObjectStoreExt};
+use tailwater_shards::object_store::{
+    DIRECTORIES_MAX, ObjectError, ObjectErrorKind, ObjectFuture, ObjectInfo, ObjectPage,
+    ObjectStore, PAGE_OBJECTS_MAX, PutMode, check_name, directory_prefix,
+};
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::Semaphore;
+use tokio::task::AbortHandle;
+
+use crate::OpenError;
+use crate::error::{classify, classify_lookup, status_and_code};
+use crate::provider::{ProviderClient, build_client};
+
+/// The maximum number of threads for HTTP, and of further ones for DNS lookups.
+const THREADS_MAX: usize = 4;
+
+/// The maximum number of requests in flight, each of which needs a connection. Further ones wait in FIFO order for as
+/// long as their callers do.
+const IN_FLIGHT_MAX: usize = 64;
+
+/// The most memory that a get reserves before the bytes have arrived.
+const RESERVED_BYTES_MAX: u64 = 32 << 20;
+
+/// A prefix of a cloud bucket. Dropping a request cancels it, and dropping the store stops its threads.
+pub struct CloudStore {
+    url: String,
+    bucket: Arc<BucketClient>,
+    handle: Handle,
+    /// Taken when the store is dropped.
+    runtime: Option<Runtime>,
+}
+
+struct BucketClient {
+    client: Box<dyn ProviderClient>,
+    /// The start of every key. It is empty or ends in a slash.
+    prefix: String,
+    in_flight: Semaphore,
+}
+
+impl CloudStore {
+    /// Opens `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX` without sending a request. The prefix
+    /// is optional. `environment` has the variables that select the endpoint and the credentials.
+    ///
+    /// Starts the store's threads, which inherit the caller's CPU affinity, so do not call it on a shard.
+    ///
+    /// # Errors
+    /// Fails if the URL, a variable or a credential file is invalid, or if the system has no CA certificates.
+    pub fn open(
+        url: &str,
+        environment: impl IntoIterator<Item = (OsString, OsString)>,
+    ) -> Result<Self, OpenError> {
+        let (scheme, bucket, prefix) = parse_url(url).ok_or(OpenError::InvalidUrl)?;
+        // A value that comes from a file, such as a Kubernetes secret, often ends in a newline.
+        let environment = environment
+            .into_iter()
+            .filter_map(|(name, value)| {
+                Some((name.into_string().ok()?, value.to_str()?.trim().to_owned()))
+            })
+            .filter(|(_, value)| !value.is_empty());
+        let client = build_client(scheme, bucket, environment.collect())?;
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(cpus.min(THREADS_MAX))
+            .max_blocking_threads(THREADS_MAX)
+            .thread_name("remote-storage")
+            .on_thread_start(|| drop(tailwater_shards::lower_thread_priority()))
+            .enable_all()
+            .build()?;
+        Ok(Self {
+            url: url.to_owned(),
+            bucket: Arc::new(BucketClient {
+                client,
+                prefix,
+                in_flight: Semaphore::new(IN_FLIGHT_MAX),
+            }),
+            handle: runtime.handle().clone(),
+            runtime: Some(runtime),
+        })
+    }
+
+    /// Runs the future that `operation` returns for `name` on the store's threads.
+    fn request<T, F>(
+        &self,
+        name: &str,
+        operation: impl FnOnce(Arc<BucketClient>, String) -> F,
+    ) -> ObjectFuture<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, ObjectError>> + Send + 'static,
+    {
+        let (bucket, handle) = (Arc::clone(&self.bucket), self.handle.clone());
+        let operation = operation(Arc::clone(&bucket), name.to_owned());
+        Box::pin(async move {
+            let task = handle.spawn(async move {
+                let _permit = bucket.in_flight.acquire().await;
+                operation.await
+            });
+            let _abort = AbortOnDrop(task.abort_handle());
+            task.await.map_err(|error| unavailable(error.to_string()))?
+        })
+    }
+}
+
+/// Splits a URL into its scheme, its bucket and the prefix of its keys.
+fn parse_url(url: &str) -> Option<(&str, &str, String)> {
+    let (scheme, location) = url.split_once("://")?;
+    let location = location.trim_end_matches('/');
+    let (bucket, directory) = location.split_once('/').unwrap_or((location, ""));
+    let is_valid = check_name(location).is_ok()
+        && bucket
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
+        && !directory.contains(['?', '#', '@', ':']);
+    is_valid.then_some((scheme, bucket, directory_prefix(directory).ok()?))
+}
+
+impl ObjectStore for CloudStore {
+    fn put(&self, name: &str, data: Vec<Bytes>, mode: PutMode) -> ObjectFuture<()> {
+        self.request(name, |bucket, name| async move {
+            bucket.put(&name, data, mode).await
+        })
+    }
+
+    fn get(&self, name: &str, range: Range<u64>) -> ObjectFuture<Bytes> {
+        self.request(name, |bucket, name| async move {
+            bucket.get(&name, range).await
+        })
+    }
+
+    fn list(&self, directory: &str, after: Option<&str>) -> ObjectFuture<ObjectPage> {
+        let after = after.map(str::to_owned);
+        self.request(directory, |bucket, directory| async move {
+            bucket.list(&directory, after).await
+        })
+    }
+
+    fn list_directories(&self, directory: &str) -> ObjectFuture<Vec<String>> {
+        self.request(directory, |bucket, directory| async move {
+            bucket.list_directories(&directory).await
+        })
+    }
+
+    fn delete(&self, name: &str) -> ObjectFuture<()> {
+        self.request(
+            name,
+            |bucket, name| async move { bucket.delete(&name).await },
+        )
+    }
+}
+
+impl BucketClient {
+    fn path(&self, name: &str) -> Result<Path, ObjectError> {
+        check_name(name)?;
+        Path::parse(format!("{}{name}", self.prefix)).map_err(|error| classify(error.into()))
+    }
+
+    async fn put(&self, name: &str, data: Vec<Bytes>, mode: PutMode) -> Result<(), ObjectError> {
+        let mode = match mode {
+            PutMode::Create => object_store::PutMode::Create,
+            PutMode::Overwrite => object_store::PutMode::Overwrite,
+        };
+        let (path, payload) = (self.path(name)?, data.into_iter().collect());
+        self.client
+            .put_opts(&path, payload, mode.into())
+            .await
+            .map(drop)
+            .map_err(classify)
+    }
+
+    async fn get(&self, name: &str, range: Range<u64>) -> Result<Bytes, ObjectError> {
+        let path = self.path(name)?;
+        // HTTP has no empty ranges, and servers parse positions as signed integers.
+        let end = range.end.min(i64::MAX.unsigned_abs());
+        let requested = if range.start < end {
+            range.start..end
+        } else {
+            0..1
+        };
+        let options = GetOptions {
+            range: Some(requested.into()),
+            ..GetOptions::default()
+        };
+        let response = match self
+            .client
+            .get_opts(&path, options)
+            .await
+            .map_err(classify_lookup)
+        {
+            Err(error) if matches!(status_and_code(&error.detail), Some((416, _))) => {
+                return Ok(Bytes::new());
+            }
+            // Azurite sends an empty range instead of status 416.
+            Err(error) if error.detail.contains("Wanted range starting at") => {
+                return Ok(Bytes::new());
+            }
+            // A server may ignore the range (RFC 9110, section 14.2), as some do for an empty object.
+            Err(error) if error.detail.contains("non-partial response") => {
+                self.client.get(&path).await.map_err(classify_lookup)?
+            }
+            response => response?,
+        };
+        let received = response.range.clone();
+        let index = |position: u64| {
+            (position.clamp(received.start, received.end) - received.start) as usize
+        };
+        Ok(read_body(response)
+            .await?
+            .slice(index(range.start.min(end))..index(end)))
+    }
+
+    async fn delete(&self, name: &str) -> Result<(), ObjectError> {
+        match self
+            .client
+            .delete(&self.path(name)?)
+            .await
+            .map_err(classify_lookup)
+        {
+            Err(error) if error.kind == ObjectErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    async fn list(
+        &self,
+        directory: &str,
+        after: Option<String>,
+    ) -> Result<ObjectPage, ObjectError> {
+        let page = self.list_page(directory, None, after).await?;
+        let below = directory_prefix(directory)?;
+        let objects = page.result.objects.iter().filter_map(|object| {
+            let name = object.location.as_ref().strip_prefix(&self.prefix)?;
+            let is_object = name.starts_with(&below) && check_name(name).is_ok();
+            is_object.then(|| ObjectInfo {
+                name: name.to_owned(),
+                bytes: object.size,
+            })
+        });
+        Ok(ObjectPage {
+            objects: objects.collect(),
+            next: page.page_token,
+        })
+    }
+
+    async fn list_directories(&self, directory: &str) -> Result<Vec<String>, ObjectError> {
+        let (mut names, mut token) = (BTreeSet::new(), None);
+        for _ in 0..DIRECTORIES_MAX / PAGE_OBJECTS_MAX {
+            let page = self.list_page(directory, Some("/"), token).await?;
+            let found = page
+                .result
+                .common_prefixes
+                .iter()
+                .filter_map(Path::filename);
+            names.extend(
+                found
+                    .filter(|name| check_name(name).is_ok())
+                    .map(str::to_owned),
+            );
+            token = page.page_token;
+            if token.is_none() {
+                return Ok(names.into_iter().collect());
+            }
+        }
+        Err(unavailable(format!(
+            "too many directories in {directory:?}"
+        )))
+    }
+
+    async fn list_page(
+        &self,
+        directory: &str,
+        delimiter: Option<&'static str>,
+        token: Option<String>,
+    ) -> Result<PaginatedListResult, ObjectError> {
+        let prefix = format!("{}{}", self.prefix, directory_prefix(directory)?);
+        let options = PaginatedListOptions {
+            delimiter: delimiter.map(Into::into),
+            max_keys: Some(PAGE_OBJECTS_MAX),
+            page_token: token.clone(),
+            ..PaginatedListOptions::default()
+        };
+        let prefix = Some(prefix.as_str()).filter(|prefix| !prefix.is_empty());
+        let mut page = self
+            .client
+            .list_paginated(prefix, options)
+            .await
+            .map_err(classify)?;
+        page.page_token.take_if(|next| next.is_empty());
+        let entries = page
+            .result
+            .objects
+            .len()
+            .max(page.result.common_prefixes.len());
+        if entries > PAGE_OBJECTS_MAX || (token.is_some() && page.page_token == token) {
+            return Err(unavailable(format!(
+                "the server does not paginate the listing of {directory:?}"
+            )));
+        }
+        Ok(page)
+    }
+}
+
+/// Reads exactly the bytes that a response announces into one buffer.
+async fn read_body(response: GetResult) -> Result<Bytes, ObjectError> {
+    let expected = response.range.end - response.range.start;
+    let mut data = Vec::with_capacity(expected.min(RESERVED_BYTES_MAX) as usize);
+    let mut chunks = response.into_stream();
+    while data.len() as u64 <= expected
+        && let Some(chunk) = chunks.try_next().await.map_err(classify)?
+    {
+        data.extend_from_slice(&chunk);
+    }
+    if data.len() as u64 != expected {
+        return Err(unavailable(format!(
+            "the response does not have the announced {expected} bytes"
+        )));
+    }
+    Ok(data.into())
+}
+
+fn unavailable(detail: String) -> ObjectError {
+    ObjectError::new(ObjectErrorKind::Unavailable, detail)
+}
+
+struct AbortOnDrop(AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Drop for CloudStore {
+    fn drop(&mut self) {
+        // Dropping the runtime would block, and would panic inside another runtime.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Prints only the URL, because the provider's client holds credentials.
+impl fmt::Debug for CloudStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("CloudStore").field(&self.url).finish()
+    }
+}

@@ -1,0 +1,110 @@
+//! Validates the tiered storage configuration (KIP-405, KIP-950), with the order of checks and the messages of Kafka 4.3.
+
+use super::{BrokerSettings, Overrides, TopicConfig};
+use crate::MetadataError;
+
+/// The topic key that enables tiered storage.
+pub const REMOTE_STORAGE_CONFIG: &str = "remote.storage.enable";
+/// The broker key that says whether the broker has a bucket.
+pub const REMOTE_STORAGE_SYSTEM_CONFIG: &str = "remote.log.storage.system.enable";
+
+/// Returns whether a topic with these overrides is tiered. The key has no broker default.
+pub(crate) fn is_tiered(overrides: &Overrides) -> bool {
+    is_true(overrides, REMOTE_STORAGE_CONFIG)
+}
+
+fn is_true(overrides: &Overrides, name: &str) -> bool {
+    overrides.get(name).is_some_and(|value| value == "true")
+}
+
+/// Checks the replacement of a topic's `old` overrides, which are empty for a new topic.
+pub(crate) fn check_topic(
+    old: &Overrides,
+    new: &Overrides,
+    settings: &BrokerSettings,
+) -> Result<(), MetadataError> {
+    if is_tiered(new) {
+        return check_tiered_topic(new, settings).map_err(MetadataError::InvalidConfig);
+    }
+    if is_tiered(old) && !is_true(new, "remote.log.delete.on.disable") {
+        let message = "It is invalid to disable remote storage without deleting remote data. \
+            If you want to keep the remote data and turn to read only, please set \
+            `remote.storage.enable=true,remote.log.copy.disable=true`. \
+            If you want to disable remote storage and delete all remote data, please set \
+            `remote.storage.enable=false,remote.log.delete.on.disable=true`.";
+        return Err(MetadataError::InvalidConfig(message.to_owned()));
+    }
+    Ok(())
+}
+
+fn check_tiered_topic(overrides: &Overrides, settings: &BrokerSettings) -> Result<(), String> {
+    if !settings.has_remote_storage() {
+        let message = "Tiered Storage functionality is disabled in the broker. \
+            Topic cannot be configured with remote log storage.";
+        return Err(message.to_owned());
+    }
+    let policy = overrides.get("cleanup.policy").cloned();
+    let policy = policy.or_else(|| settings.topic_value("cleanup.policy"));
+    if policy.is_some_and(|policy| policy.contains("compact")) {
+        let message = "Remote log storage only supports topics with cleanup.policy=delete \
+            or cleanup.policy being an empty list.";
+        return Err(message.to_owned());
+    }
+    let config = TopicConfig::resolve(settings, overrides);
+    check_local_retention(&config, "")?;
+    match retentions(&config)
+        .into_iter()
+        .find(|(_, local, total)| local != total)
+    {
+        Some((unit, ..)) if config.remote_copy_disable => Err(format!(
+            "When `remote.log.copy.disable` is set to true, the `local.retention.{unit}` and `retention.{unit}` \
+             must be set to the identical value because there will be no more logs copied to the remote storage."
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the unit, the local retention and the total retention, by size and by time.
+fn retentions(config: &TopicConfig) -> [(&'static str, i64, i64); 2] {
+    [
+        (
+            "bytes",
+            config.local_retention_bytes,
+            config.retention_bytes,
+        ),
+        ("ms", config.local_retention_ms, config.retention_ms),
+    ]
+}
+
+/// Checks that local retention is within total retention. `prefix` precedes the key names in the message.
+fn check_local_retention(config: &TopicConfig, prefix: &str) -> Result<(), String> {
+    for (unit, local, total) in retentions(config) {
+        if total < 0 || (0..=total).contains(&local) {
+            continue;
+        }
+        let rule = match local {
+            -1 => format!("-1 as {prefix}retention.{unit} value is set as {total}."),
+            _ => format!("more than {prefix}retention.{unit} property value: {total}"),
+        };
+        return Err(format!(
+            "Invalid value {local} for configuration {prefix}local.retention.{unit}: Value must not be {rule}"
+        ));
+    }
+    Ok(())
+}
+
+impl BrokerSettings {
+    /// Returns whether the broker has a bucket for tiered storage.
+    pub fn has_remote_storage(&self) -> bool {
+        self.static_value(REMOTE_STORAGE_SYSTEM_CONFIG) == Some("true")
+    }
+
+    /// Checks that the default local retention is within the default total retention.
+    ///
+    /// # Errors
+    /// `InvalidRequest`, which is Kafka's code for an invalid broker value.
+    pub fn check_local_retention(&self) -> Result<(), MetadataError> {
+        let defaults = TopicConfig::resolve(self, &Overrides::new());
+        check_local_retention(&defaults, "log.").map_err(MetadataError::InvalidRequest)
+    }
+}

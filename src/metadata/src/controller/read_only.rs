@@ -1,0 +1,50 @@
+//! Metadata changes of a read-only broker, which copies another cluster's metadata backup.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{Controller, Decision};
+use crate::security::Security;
+use crate::{MetadataRecord, SourceTopic};
+
+impl Controller {
+    /// Replaces all topics except the internal ones by [views](crate::Topic::is_bucket_view) of `topics`, and the
+    /// security metadata by `security`. The names and IDs of `topics` must be distinct, and not those of internal topics.
+    pub fn copy_backup(&mut self, topics: Vec<SourceTopic>, security: &Security) -> Decision<()> {
+        let image = self.state.image();
+        let changes = image.security().changes_to(security).into_iter();
+        let mut records: Vec<_> = changes.map(MetadataRecord::Secure).collect();
+        let kept: BTreeSet<_> = topics
+            .iter()
+            .map(|topic| (topic.origin.topic_id, &topic.name))
+            .collect();
+        let deleted = image
+            .topics()
+            .filter(|topic| !topic.is_internal() && !kept.contains(&(topic.id, &topic.name)));
+        records.extend(deleted.map(|topic| MetadataRecord::DeleteTopic { id: topic.id }));
+        for SourceTopic {
+            name,
+            origin,
+            overrides,
+        } in topics
+        {
+            let (id, origin) = (origin.topic_id, Arc::new(origin));
+            let Some(current) = image.topic_by_id(id) else {
+                records.push(MetadataRecord::CreateShadow {
+                    id,
+                    name,
+                    overrides,
+                    origin,
+                });
+                continue;
+            };
+            if current.origin.as_ref() != Some(&origin) {
+                records.push(MetadataRecord::SetOrigin { id, origin });
+            }
+            if current.overrides != overrides {
+                records.push(MetadataRecord::SetTopicOverrides { id, overrides });
+            }
+        }
+        self.apply_all((), records)
+    }
+}

@@ -1,0 +1,132 @@
+//! The controller's part of tiered storage: which topics may be tiered, and which deleted topics may still have objects.
+
+use uuid::Uuid;
+
+use super::Controller;
+use crate::cluster::TIERED_STORAGE_LEVEL;
+use crate::config::{BrokerScope, Overrides, TopicConfig, tiering};
+use crate::{
+    METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord, OFFSETS_TOPIC, TRANSACTIONS_TOPIC,
+    Topic,
+};
+
+/// The maximum number of pending remote deletions. At the limit, a topic whose configuration shows that it has
+/// objects cannot be deleted, and any other is deleted without a record.
+pub const REMOTE_DELETIONS_MAX: usize = 50_000;
+
+impl Controller {
+    /// Checks the tiered storage keys when the `old` overrides of the topic `name` are replaced by `new`.
+    pub(super) fn check_tiering(
+        &self,
+        name: &str,
+        old: &Overrides,
+        new: &Overrides,
+    ) -> Result<(), MetadataError> {
+        tiering::check_topic(old, new, self.state.image().settings())?;
+        if !tiering::is_tiered(new) {
+            return Ok(());
+        }
+        if matches!(name, OFFSETS_TOPIC | TRANSACTIONS_TOPIC) {
+            return Err(MetadataError::InvalidConfig(format!(
+                "Remote log storage does not support the internal topic {name}."
+            )));
+        }
+        if !self.has_tiering_format() {
+            return Err(MetadataError::InvalidConfig(format!(
+                "Remote log storage requires a newer metadata format. Upgrade all nodes, then run \
+                 `kafka-features upgrade --feature {METADATA_FORMAT_FEATURE}={TIERED_STORAGE_LEVEL}`."
+            )));
+        }
+        Ok(())
+    }
+
+    /// Checks that new dynamic broker `values` are valid defaults for tiered topics.
+    pub(super) fn check_tiering_defaults(
+        &self,
+        scope: BrokerScope,
+        values: &Overrides,
+    ) -> Result<(), MetadataError> {
+        let image = self.state.image();
+        if !image.settings().has_remote_storage() {
+            return Ok(());
+        }
+        // The active controller's own values say nothing about other nodes.
+        let mut settings = image.settings().with_dynamic(scope, values.clone());
+        if self.is_clustered() && scope == BrokerScope::AllBrokers {
+            settings = settings.with_dynamic(BrokerScope::ThisBroker, Overrides::new());
+        }
+        settings.check_local_retention()?;
+        if TopicConfig::resolve(&settings, &Overrides::new()).compact
+            && let Some(topic) = image
+                .tiered_topics()
+                .find(|topic| !topic.overrides.contains_key("cleanup.policy"))
+        {
+            return Err(MetadataError::InvalidRequest(format!(
+                "log.cleanup.policy cannot include compact while the tiered topic {} inherits it. \
+                 Set cleanup.policy=delete on that topic first.",
+                topic.name
+            )));
+        }
+        Ok(())
+    }
+
+    fn has_tiering_format(&self) -> bool {
+        self.state.image().cluster().is_none_or(|cluster| {
+            cluster.features().get(METADATA_FORMAT_FEATURE) >= Some(&TIERED_STORAGE_LEVEL)
+        })
+    }
+
+    /// Returns whether the metadata needs [`TIERED_STORAGE_LEVEL`].
+    pub(super) fn uses_tiering_format(&self) -> bool {
+        let image = self.state.image();
+        image.remote_deletions().len() > 0 || image.tiered_topics().next().is_some()
+    }
+
+    /// Records that the objects of `topic`, which is about to be deleted, must be removed from the bucket. Any topic may
+    /// have some, because it may have been tiered or compacted earlier.
+    pub(super) fn begin_remote_deletion(
+        &mut self,
+        topic: &Topic,
+        records: &mut Vec<MetadataRecord>,
+    ) -> Result<(), MetadataError> {
+        let (image, config) = (self.state.image(), &topic.config);
+        let has_bucket = config.remote_storage_enable || image.settings().has_remote_storage();
+        if !has_bucket || !self.has_tiering_format() {
+            return Ok(());
+        }
+        if image.remote_deletions().len() < REMOTE_DELETIONS_MAX {
+            self.write(
+                MetadataRecord::SetRemoteDeletion {
+                    id: topic.id,
+                    is_pending: true,
+                },
+                records,
+            );
+        } else if config.remote_storage_enable || config.remote_delete_on_disable || config.compact
+        {
+            return Err(MetadataError::PolicyViolation(format!(
+                "{REMOTE_DELETIONS_MAX} deleted topics are waiting to be removed from remote storage. \
+                 Check that the bucket is reachable and that no broker is fenced."
+            )));
+        }
+        Ok(())
+    }
+
+    pub(super) fn finish_remote_deletions(
+        &mut self,
+        topic_ids: &[Uuid],
+        records: &mut Vec<MetadataRecord>,
+    ) {
+        for &id in topic_ids {
+            if self.state.image().has_remote_deletion(id) {
+                self.write(
+                    MetadataRecord::SetRemoteDeletion {
+                        id,
+                        is_pending: false,
+                    },
+                    records,
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The part of the metadata that a backup holds: everything that does not describe particular nodes.
+
+use std::sync::Arc;
+
+use super::MetadataState;
+use crate::config::{BrokerScope, BrokerSettings, check_stored_broker, check_stored_topic};
+use crate::controller::ALL_PARTITIONS_MAX;
+use crate::{MetadataError, MetadataImage, MetadataRecord, TRANSACTIONS_TOPIC, Topic};
+
+impl MetadataImage {
+    /// Returns the topics that a backup names. A restore aborts all transactions, so it needs no transaction state, and
+    /// shadow topics are mirrored again from their source.
+    pub fn backup_topics(&self) -> impl Iterator<Item = &Arc<Topic>> {
+        self.topics()
+            .filter(|topic| &*topic.name != TRANSACTIONS_TOPIC && topic.shadow().is_none())
+    }
+
+    /// Returns the records that recreate the topics, dynamic configuration and security metadata on a standalone broker.
+    /// The leader epoch of every topic is then that broker's generation. The remote deletions come last, by topic ID.
+    pub fn backup_records(&self) -> Vec<MetadataRecord> {
+        let own_scope = self.cluster().is_none().then_some(BrokerScope::ThisBroker);
+        let scopes = [BrokerScope::AllBrokers].into_iter().chain(own_scope);
+        let configs = scopes.map(|scope| MetadataRecord::SetBrokerValues {
+            scope,
+            values: self.settings().dynamic(scope).clone(),
+        });
+        let topics = self
+            .backup_topics()
+            .map(|topic| MetadataRecord::CreateTopic {
+                id: topic.id,
+                name: topic.name.clone(),
+                partitions: topic.partitions,
+                created_generation: 0,
+                overrides: topic.overrides.clone(),
+            });
+        let security = self.security().changes().into_iter();
+        let security = security.map(MetadataRecord::Secure);
+        let deletions = self.remote_deletions();
+        let deletions = deletions.map(|id| MetadataRecord::SetRemoteDeletion {
+            id,
+            is_pending: true,
+        });
+        configs
+            .chain(topics)
+            .chain(security)
+            .chain(deletions)
+            .collect()
+    }
+}
+
+impl MetadataState {
+    /// Builds a standalone broker's state from encoded [backup records](MetadataImage::backup_records), which it does
+    /// not trust.
+    ///
+    /// # Errors
+    /// `StoredMetadata` if no broker would have written them.
+    pub fn from_backup(
+        settings: Arc<BrokerSettings>,
+        records: &[impl AsRef<[u8]>],
+    ) -> Result<Self, MetadataError> {
+        let invalid = |what: &str| Err(MetadataError::StoredMetadata(what.to_owned()));
+        let mut state = Self::new(settings);
+        for record in records {
+            let record = MetadataRecord::decode(record.as_ref())?;
+            match &record {
+                MetadataRecord::CreateTopic { overrides, .. } => check_stored_topic(overrides)?,
+                MetadataRecord::SetBrokerValues { values, .. } => check_stored_broker(values)?,
+                MetadataRecord::Secure(_) | MetadataRecord::SetRemoteDeletion { .. } => {}
+                _ => return invalid("unexpected record type in a backup"),
+            }
+            state.apply(&record)?;
+            if state.image.partition_count() > ALL_PARTITIONS_MAX {
+                return invalid("too many partitions in a backup");
+            }
+        }
+        Ok(state)
+    }
+}

@@ -1,0 +1,174 @@
+//! Replaces a log by the remote records: for a new replica, a leader that has lost its log, and a restore.
+
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Counter, count, wall_clock_ms};
+use tailwater_tiered::{Bucket, Manifest, ManifestKind};
+
+use super::{TieringError, summary_of};
+use crate::producer_state::ProducerStates;
+use crate::role::Replica;
+use crate::{Partition, PartitionError};
+
+impl Partition {
+    /// Atomically and durably replaces the log by one that has the manifest's records, leader epochs and producer
+    /// state, and no local segment. Works in any role and can be repeated. Not cancellation safe.
+    ///
+    /// # Errors
+    /// Fails without a change if the producer state cannot be loaded, or if the replica is unavailable or changes
+    /// meanwhile.
+    pub async fn attach_remote(
+        &self,
+        bucket: &Bucket,
+        manifest: &Manifest,
+    ) -> Result<(), TieringError> {
+        Box::pin(self.attach_from(bucket, manifest, manifest.log_start)).await
+    }
+
+    /// Continues a follower's log at the end of the remote records (as in KIP-1023), after the leader has responded with
+    /// `OFFSET_MOVED_TO_TIERED_STORAGE`. Not cancellation safe.
+    ///
+    /// # Errors
+    /// Fails like [`Self::attach_remote`], or if the current leader has not written a manifest yet.
+    pub async fn attach_as_follower(
+        &self,
+        bucket: &Bucket,
+        leader_log_start: i64,
+    ) -> Result<(), TieringError> {
+        self.check_follower()?;
+        let version = self.version();
+        let manifest = bucket.load_manifest(self.tp()).await?;
+        self.check_version(version)?;
+        let manifest = manifest.filter(|manifest| {
+            manifest.leader_epoch == version.leader_epoch
+                && self.is_extended_by(manifest)
+                && manifest.end_offset() > leader_log_start
+        });
+        let manifest = manifest.ok_or(TieringError::NoCurrentManifest(version.leader_epoch))?;
+        // DeleteRecords may not have reached the manifest yet.
+        let log_start = manifest.log_start.max(leader_log_start);
+        Box::pin(self.attach_from(bucket, &manifest, log_start)).await?;
+        count(Counter::RemoteReplicaAttaches);
+        tracing::info!(partition = %self.name(), offset = manifest.end_offset(), "replica continues at the end of the remote records");
+        Ok(())
+    }
+
+    /// Lets a replica in [`empty_leaders`](crate::ReplicaContext::empty_leaders) lead, after attaching the remote records
+    /// if there are any. Not cancellation safe.
+    ///
+    /// # Errors
+    /// Fails like [`Self::attach_remote`]. The caller must retry.
+    pub async fn recover_empty_leader(&self, bucket: &Bucket) -> Result<(), TieringError> {
+        let is_elected = |replica: &Replica| replica.state.leader == replica.context.broker_id();
+        if self.is_leader() || !self.replica().is_some_and(|replica| is_elected(&replica)) {
+            return Ok(());
+        }
+        let version = self.version();
+        let must_check = self
+            .replica()
+            .is_some_and(|replica| self.may_have_lost_log(&replica));
+        let manifest = match must_check {
+            true => bucket.load_manifest(self.tp()).await?,
+            false => None,
+        };
+        self.check_version(version)?;
+        if let Some(manifest) = manifest.filter(|manifest| self.is_extended_by(manifest)) {
+            if manifest.leader_epoch >= version.leader_epoch {
+                return Err(TieringError::NoCurrentManifest(version.leader_epoch));
+            }
+            let log_start = manifest.log_start.max(self.log_start());
+            Box::pin(self.attach_from(bucket, &manifest, log_start)).await?;
+            count(Counter::RemoteReplicaAttaches);
+            tracing::warn!(partition = %self.name(), offset = manifest.end_offset(), "leader had an empty log and recovered the remote records; later records are lost");
+        }
+        if let Some(mut replica) = self.replica() {
+            replica.bucket_checked_epoch = version.leader_epoch;
+        }
+        if !self.is_leader() {
+            self.resume_serving();
+        }
+        Ok(())
+    }
+
+    /// Returns whether an elected replica must look for remote records before it leads. Appending to an empty log would
+    /// make all of them diverge. An ISR with other members rules out that the log was lost.
+    pub(crate) fn may_have_lost_log(&self, replica: &Replica) -> bool {
+        let state = &replica.state;
+        let is_only_writer = state.replicas.len() == 1 && self.remote_summary().is_some();
+        self.topic().config.remote_storage_enable
+            && self.log_start() == self.log_end()
+            && state.leader_epoch > replica.bucket_checked_epoch
+            && state.isr.len() == 1
+            && !is_only_writer
+            && !mutant::is(Mutant::EmptyLeaderIgnoresBucket)
+    }
+
+    /// Aborts the open transactions that have remote records. Those had ended before the upload, so their markers were
+    /// lost with a former leader's log, and no coordinator will write them again.
+    pub(crate) fn abort_lost_transactions(&self) -> Result<(), PartitionError> {
+        let summary = self.remote_summary();
+        let Some(summary) =
+            summary.filter(|of| of.segments > 0 && of.end_offset > self.log_start())
+        else {
+            return Ok(());
+        };
+        let aborts = self.producers().aborts_below(summary.end_offset);
+        for marker in aborts
+            .iter()
+            .filter(|_| !mutant::is(Mutant::UploadAboveStableOffset))
+        {
+            self.write_marker(marker, wall_clock_ms())?;
+            tracing::warn!(partition = %self.name(), producer_id = marker.producer_id, "aborted a transaction whose marker was lost");
+        }
+        Ok(())
+    }
+
+    /// Loads the producer state at the end of the manifest. With `is_replica`, it can be rolled back.
+    pub(super) async fn load_producers(
+        &self,
+        bucket: &Bucket,
+        manifest: &Manifest,
+        is_replica: bool,
+    ) -> Result<ProducerStates, TieringError> {
+        let snapshot = match manifest.last_segment() {
+            Some(segment) => Some(bucket.producers(self.tp(), segment).await?),
+            None => None,
+        };
+        let (end, now_ms) = (manifest.end_offset(), wall_clock_ms());
+        Ok(ProducerStates::recover(snapshot.as_deref(), &[], end, now_ms, is_replica)?.0)
+    }
+
+    fn is_extended_by(&self, manifest: &Manifest) -> bool {
+        manifest.kind == ManifestKind::Tiered && manifest.end_offset() > self.log_end()
+    }
+
+    async fn attach_from(
+        &self,
+        bucket: &Bucket,
+        manifest: &Manifest,
+        log_start: i64,
+    ) -> Result<(), TieringError> {
+        let (log, version, log_end) = (self.log(), self.version(), self.log_end());
+        let producers = self
+            .load_producers(bucket, manifest, log.is_replicated())
+            .await?;
+        let producers = mutant::mutate(Mutant::AttachWithoutProducerState, producers, |_| {
+            ProducerStates::default()
+        });
+        self.check_version(version)?;
+        if self.log_end() != log_end {
+            return Err(PartitionError::WrongRole.into());
+        }
+        self.begin_truncation();
+        let on_replaced = |end| self.reset_to(end, producers);
+        let result = log
+            .attach_remote(
+                log_start,
+                &manifest.epochs,
+                summary_of(manifest),
+                on_replaced,
+            )
+            .await;
+        self.end_truncation();
+        Ok(result?)
+    }
+}

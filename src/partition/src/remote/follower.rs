@@ -1,0 +1,106 @@
+//! The follower's side of tiering: local retention of what the leader has uploaded.
+
+use std::time::Duration;
+
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Instant, now, wall_clock_ms};
+use tailwater_storage::RemoteSummary;
+use tailwater_tiered::{Bucket, ManifestKind};
+
+use super::{TieringError, TieringMode, summary_of};
+use crate::Partition;
+
+/// The longest wait between two reads of the manifest that free nothing, in task intervals.
+const WAIT_INTERVALS_MAX: u64 = 16;
+
+/// The tiering state of a follower. It never writes to the bucket, and reads the manifest only when it has something to
+/// delete.
+#[derive(Default)]
+pub struct FollowerTiering {
+    next_check: Option<Instant>,
+    wait_intervals: u64,
+}
+
+impl FollowerTiering {
+    /// Deletes the expired local segments that the latest manifest covers, or follows the deletion of all remote records.
+    ///
+    /// # Errors
+    /// Fails if a request fails, if the manifest is lost, or if the replica's role changes.
+    pub async fn maintain(
+        &mut self,
+        partition: &Partition,
+        bucket: &Bucket,
+    ) -> Result<(), TieringError> {
+        let log = partition.log();
+        let offsets = || (log.local_log_start(), log.has_remote_only_records());
+        let is_due = match partition.tiering_mode() {
+            TieringMode::Copy => {
+                let stable_end = partition.last_stable_offset().0;
+                log.locally_retained_from(partition.local_retention(), stable_end, wall_clock_ms())
+                    > log.local_log_start()
+            }
+            TieringMode::Retain => false,
+            TieringMode::Delete | TieringMode::Compacted => log.has_remote_only_records(),
+        };
+        if !is_due || self.next_check.is_some_and(|at| now() < at) {
+            return Ok(());
+        }
+        let before = offsets();
+        Box::pin(follow_manifest(partition, bucket)).await?;
+        self.wait_intervals = match offsets() == before {
+            true => (self.wait_intervals * 2).clamp(1, WAIT_INTERVALS_MAX),
+            false => 0,
+        };
+        let wait_ms = bucket
+            .config()
+            .task_interval_ms
+            .saturating_mul(self.wait_intervals);
+        self.next_check = Some(now() + Duration::from_millis(wait_ms));
+        Ok(())
+    }
+}
+
+/// Acts on the latest manifest. Neither the recorded manifest nor the topic's configuration justifies a deletion by
+/// itself, because a follower's view of both can be old.
+async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), TieringError> {
+    let (log, version) = (partition.log(), partition.version());
+    let recorded = partition.remote_summary().unwrap_or_default();
+    if mutant::is(Mutant::FollowerDeletesWithoutManifest) {
+        log.set_remote(RemoteSummary {
+            end_offset: partition.high_watermark().0,
+            ..recorded
+        });
+        return partition.apply_local_retention().await;
+    }
+    let latest = bucket.load_manifest(partition.tp()).await?;
+    partition.check_version(version)?;
+    partition.check_manifest_exists(latest.as_deref())?;
+    let Some(manifest) = latest else {
+        return Ok(());
+    };
+    if matches!(
+        partition.tiering_mode(),
+        TieringMode::Delete | TieringMode::Compacted
+    ) {
+        if manifest.kind == ManifestKind::Snapshot || manifest.segment_count() == 0 {
+            partition.drop_remote_only_records().await?;
+        }
+        return Ok(());
+    }
+    let matching_end = partition
+        .matching_end(bucket, &manifest, partition.high_watermark().0)
+        .await?;
+    partition.check_version(version)?;
+    // The current leader may drop segments of an earlier one's manifest, if it was elected uncleanly.
+    let covers_log =
+        manifest.leader_epoch >= version.leader_epoch && manifest.log_start <= log.log_start();
+    if let Some(end_offset) = matching_end.filter(|end| covers_log && *end >= log.local_log_start())
+    {
+        log.set_remote(RemoteSummary {
+            end_offset,
+            ..summary_of(&manifest)
+        });
+        partition.apply_local_retention().await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,255 @@
+//! The leader's side of tiering: uploads, local and total retention, and sweeps.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Counter, Instant, count, now, random_u64, wall_clock_ms};
+use tailwater_storage::RemoteSummary;
+use tailwater_tiered::{Bucket, Manifest, ManifestKind, ManifestWriter, RemoteSegment};
+
+use super::reconcile::Reconciliation;
+use super::{ReplicaVersion, TieringError, TieringMode};
+use crate::Partition;
+
+/// The tiering state of a leader in one leader epoch. It is the only writer of the partition's manifest, and its steps
+/// run one at a time.
+pub struct LeaderTiering {
+    partition: Rc<Partition>,
+    bucket: Bucket,
+    version: ReplicaVersion,
+    /// `None` before the fence and after a failed commit.
+    writer: Option<ManifestWriter>,
+    /// The last session, or 0.
+    session: u64,
+    /// Whether the recorded manifest has been confirmed in this leader epoch, so that local retention may rely on it.
+    is_reconciled: bool,
+    /// Whether tiering is disabled and the bucket was found to have no tiered manifest.
+    is_purged: bool,
+    /// The first remote segment, cached so that retention checks need no request.
+    first_segment: Option<RemoteSegment>,
+    sweep_at: Instant,
+}
+
+impl LeaderTiering {
+    /// Creates the state for the partition's current leader epoch. Does no I/O.
+    pub fn new(partition: Rc<Partition>, bucket: Bucket) -> Self {
+        // Sweeps are spread over their interval, so that a restart does not list the whole bucket at once.
+        let delay_ms = random_u64() % bucket.config().sweep_interval_ms.max(1);
+        Self {
+            version: partition.version(),
+            partition,
+            bucket,
+            writer: None,
+            session: 0,
+            is_reconciled: false,
+            is_purged: false,
+            first_segment: None,
+            sweep_at: now() + Duration::from_millis(delay_ms),
+        }
+    }
+
+    /// Returns whether the replica still leads in the epoch for which this state was created.
+    pub fn is_current(&self) -> bool {
+        self.partition.version() == self.version
+    }
+
+    /// Does what is due apart from uploads. An idle partition makes no request except for its fence and its sweeps.
+    /// Without `may_write`, only local steps run.
+    ///
+    /// # Errors
+    /// Fails if a request fails, if the manifest is lost or foreign, or if the replica no longer leads.
+    pub async fn maintain(&mut self, may_write: bool) -> Result<(), TieringError> {
+        let partition = Rc::clone(&self.partition);
+        partition.check_version(self.version)?;
+        let mode = partition.tiering_mode();
+        if matches!(mode, TieringMode::Delete | TieringMode::Compacted) {
+            self.is_reconciled = false;
+            partition.drop_remote_only_records().await?;
+            partition.check_version(self.version)?;
+        } else if !self.is_reconciled {
+            // A new session also lets other replicas tell new segments from those before tiering was disabled.
+            (self.writer, self.is_purged) = (None, false);
+        } else {
+            partition.apply_local_retention().await?;
+        }
+        if mode == TieringMode::Compacted {
+            (self.writer, self.is_purged) = (None, false);
+            partition.log().clear_remote();
+            return Ok(partition.log().sync_remote().await?);
+        }
+        // The fence must not wait for the high watermark: below `min.insync.replicas`, that waits for followers which may
+        // need this epoch's manifest to catch up.
+        if !may_write || partition.log_end() == 0 {
+            return Ok(());
+        }
+        let Some(mut writer) = self.take_writer(mode).await? else {
+            return Ok(());
+        };
+        let result = self.delete_remote(&mut writer, mode).await;
+        self.writer = writer.is_usable().then_some(writer);
+        result
+    }
+
+    /// Returns whether [`Self::upload`] has a segment to upload.
+    pub fn has_upload(&self) -> bool {
+        self.next_upload().is_some()
+    }
+
+    /// Uploads and commits the next segment, if there is one. `producer_expiration_ms` is `producer.id.expiration.ms`.
+    ///
+    /// # Errors
+    /// Fails if a request or a read fails, or if the replica no longer leads.
+    pub async fn upload(&mut self, producer_expiration_ms: i64) -> Result<(), TieringError> {
+        let partition = &self.partition;
+        partition.check_version(self.version)?;
+        let (Some((from, upto)), Some(writer)) = (self.next_upload(), &mut self.writer) else {
+            return Ok(());
+        };
+        // Unless this succeeds, it leaves objects that repeated attempts would accumulate.
+        let sweep_at = std::mem::replace(&mut self.sweep_at, now());
+        let segment =
+            Box::pin(partition.upload_segment(writer, from, upto, producer_expiration_ms)).await?;
+        if mutant::is(Mutant::LocalDeletionBeforeManifest) {
+            let recorded = partition.remote_summary().unwrap_or_default();
+            partition.log().set_remote(RemoteSummary {
+                end_offset: upto,
+                ..recorded
+            });
+            partition.apply_local_retention().await?;
+        }
+        if partition.tiering_mode() != TieringMode::Copy || upto <= partition.log_start() {
+            return Ok(());
+        }
+        partition
+            .commit_manifest(writer, self.version, None, vec![segment])
+            .await?;
+        self.sweep_at = sweep_at;
+        count(Counter::RemoteSegmentsUploaded);
+        Ok(())
+    }
+
+    /// Returns the offsets from the end of the remote records to the end of a closed segment, if they are stable. The
+    /// start can be inside a local segment, because replicas roll at different offsets.
+    fn next_upload(&self) -> Option<(i64, i64)> {
+        let partition = &self.partition;
+        let writer = self.writer.as_ref().filter(|writer| writer.is_usable())?;
+        let from = writer.manifest().end_offset();
+        let upto = partition.log().upload_backlog(from)?.first_end_offset;
+        let stable_end = mutant::mutate(
+            Mutant::UploadAboveStableOffset,
+            partition.last_stable_offset().0,
+            |_| partition.log_end(),
+        );
+        let is_copying = self.is_reconciled && partition.tiering_mode() == TieringMode::Copy;
+        (is_copying && from >= partition.log_start() && upto <= stable_end).then_some((from, upto))
+    }
+
+    /// Returns the writer, after starting a session if necessary. Returns `None` if tiering is disabled and the bucket
+    /// has nothing to delete.
+    async fn take_writer(
+        &mut self,
+        mode: TieringMode,
+    ) -> Result<Option<ManifestWriter>, TieringError> {
+        let writer = self.writer.take().filter(ManifestWriter::is_usable);
+        if writer.is_some() || self.is_purged {
+            return Ok(writer);
+        }
+        let latest = self.bucket.load_manifest(self.partition.tp()).await?;
+        self.partition.check_version(self.version)?;
+        if mode == TieringMode::Delete
+            && latest
+                .as_ref()
+                .is_none_or(|of| of.kind != ManifestKind::Tiered)
+        {
+            self.is_purged = true;
+            return Ok(None);
+        }
+        let reconciliation = Reconciliation {
+            partition: &self.partition,
+            bucket: &self.bucket,
+            version: self.version,
+            session: &mut self.session,
+        };
+        let result = Box::pin(reconciliation.run(latest)).await;
+        // A bucket that only rejects requests still has what was uploaded, so local retention can go on.
+        if !matches!(result, Err(TieringError::Remote(_))) {
+            self.is_reconciled = result.is_ok() && mode != TieringMode::Delete;
+        }
+        self.first_segment = None;
+        result.map(Some)
+    }
+
+    /// Deletes the remote segments that are no longer wanted, and orphaned objects if a sweep is due.
+    async fn delete_remote(
+        &mut self,
+        writer: &mut ManifestWriter,
+        mode: TieringMode,
+    ) -> Result<(), TieringError> {
+        let partition = Rc::clone(&self.partition);
+        if mode == TieringMode::Delete {
+            if writer.manifest().segment_count() > 0 && partition.tiering_mode() == mode {
+                partition
+                    .commit_manifest(writer, self.version, Some(0), Vec::new())
+                    .await?;
+            }
+        } else {
+            let retained_from = self.retained_from(writer.manifest()).await?;
+            partition.check_version(self.version)?;
+            partition.log().advance_log_start(retained_from)?;
+            if partition.log_start() > writer.manifest().log_start {
+                partition
+                    .commit_manifest(writer, self.version, None, Vec::new())
+                    .await?;
+            }
+            // On a full disk this fails until uploads have freed space, so it must not stop them.
+            drop(partition.abort_lost_transactions());
+        }
+        if now() >= self.sweep_at {
+            // A sweep that keeps failing must not stop uploads.
+            self.sweep_at = now() + Duration::from_millis(self.bucket.config().sweep_interval_ms);
+            writer.sweep().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the log start offset that `retention.ms` and `retention.bytes` call for among the remote segments. Storage
+    /// applies them to a log that is entirely local.
+    async fn retained_from(&mut self, manifest: &Manifest) -> Result<i64, TieringError> {
+        let (partition, tp) = (&self.partition, self.partition.tp());
+        let (deletes, retention_ms, retention_bytes) = {
+            let config = &partition.topic().config;
+            (config.delete, config.retention_ms, config.retention_bytes)
+        };
+        let total_bytes = manifest.bytes() + partition.log().bytes_from(manifest.end_offset());
+        let excess_bytes =
+            u64::try_from(retention_bytes).map_or(0, |keep| total_bytes.saturating_sub(keep));
+        let expired_before_ms =
+            (retention_ms >= 0).then(|| wall_clock_ms().saturating_sub(retention_ms));
+        // A pending DeleteRecords goes first, so that it can remove a corrupt page.
+        let is_trimmed = manifest.log_start == partition.log_start();
+        let has_limit = deletes && (excess_bytes > 0 || expired_before_ms.is_some());
+        if !has_limit || !is_trimmed || !partition.log().has_remote_only_records() {
+            return Ok(0);
+        }
+        if self
+            .first_segment
+            .is_none_or(|first| first.end_offset <= manifest.log_start)
+        {
+            self.first_segment = self
+                .bucket
+                .find_segment(tp, manifest, manifest.log_start)
+                .await?;
+        }
+        let is_expired = |first: RemoteSegment| {
+            first.bytes.max(1) <= excess_bytes || expired_before_ms > Some(first.newest_ms)
+        };
+        if !self.first_segment.is_some_and(is_expired) {
+            return Ok(0);
+        }
+        Ok(self
+            .bucket
+            .retention_start(tp, manifest, expired_before_ms, excess_bytes)
+            .await?)
+    }
+}

@@ -1,0 +1,236 @@
+//! A replica's part in tiered storage (KIP-405, KIP-950), apart from reads. See docs/decisions/tiered-storage.md.
+//!
+//! - `leader` uploads segments, applies retention and maintains the manifest; `reconcile` runs first in each session.
+//! - `follower` deletes the local segments that the leader has uploaded.
+//! - `upload` copies a range of the log to the bucket, and `attach` replaces the log by the remote records.
+//!
+//! # Invariants
+//!
+//! - Upload: objects, manifest, checkpoint, and only then the deletion of local files.
+//! - Deletion: durable log start offset, manifest, and only then the deletion of objects.
+//! - Remote records are durable and below the last stable offset.
+
+mod attach;
+mod follower;
+mod leader;
+mod reconcile;
+mod upload;
+
+use tailwater_shards::wall_clock_ms;
+use tailwater_storage::{LocalRetention, ReadError, RemoteSummary, StorageError, Timeline};
+use tailwater_tiered::{Bucket, Manifest, RemoteError};
+
+pub use self::follower::FollowerTiering;
+pub use self::leader::LeaderTiering;
+use crate::{Partition, PartitionError};
+
+/// The reason why a step of tiering failed. No records are lost, and the step can be repeated.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum TieringError {
+    /// The replica is unavailable, its role has changed, or its log failed.
+    #[error(transparent)]
+    Partition(#[from] PartitionError),
+    /// A request to the bucket failed.
+    #[error(transparent)]
+    Remote(#[from] RemoteError),
+    /// The bucket lacks records that this replica no longer has locally.
+    #[error("the bucket lacks the records of manifest {expected}; check the --remote-storage URL")]
+    ManifestLost {
+        /// The number of the manifest that the log has recorded.
+        expected: u64,
+    },
+    /// Another cluster has written to the partition's prefix.
+    #[error("manifest {number} was written by another cluster: {reason}")]
+    ForeignManifest {
+        /// The manifest's number.
+        number: u64,
+        /// The evidence.
+        reason: &'static str,
+    },
+    /// The manifest belongs to another leader epoch than the one that this replica knows.
+    #[error("the bucket has no usable manifest of leader epoch {0}")]
+    NoCurrentManifest(i32),
+}
+
+impl From<StorageError> for TieringError {
+    fn from(error: StorageError) -> Self {
+        Self::Partition(error.into())
+    }
+}
+
+impl From<ReadError> for TieringError {
+    fn from(error: ReadError) -> Self {
+        Self::Partition(error.into())
+    }
+}
+
+/// The remote part of a tiered partition. A follower's totals are those of the last manifest that it read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RemoteStats {
+    /// The size of the remote segments.
+    pub bytes: u64,
+    /// The number of remote segments.
+    pub segments: u64,
+    /// The local log start offset.
+    pub local_log_start: i64,
+    /// The offset after the last remote record, or the log start offset if there is none.
+    pub end_offset: i64,
+    /// On the leader, the size of the closed segments that wait for their upload.
+    pub upload_lag_bytes: u64,
+    /// On the leader, the time since the oldest of those segments was closed.
+    pub upload_lag_ms: u64,
+    /// Whether tiering has stopped because the manifest is lost or another cluster uses the bucket.
+    pub is_conflicted: bool,
+}
+
+/// The tiering mode that a topic's configuration selects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TieringMode {
+    /// Segments are uploaded, and local retention applies.
+    Copy,
+    /// Remote records stay until they expire, and nothing is uploaded.
+    Retain,
+    /// Remote records are deleted.
+    Delete,
+    /// The topic is compacted, so its manifest belongs to the snapshot task.
+    Compacted,
+}
+
+/// The leader epoch, role and timeline on which a decision was based. They can change during any request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ReplicaVersion {
+    leader_epoch: i32,
+    is_leader: bool,
+    timeline: Timeline,
+}
+
+impl Partition {
+    /// Returns what is known of the remote records, or `None` if no manifest has been recorded.
+    #[inline]
+    pub fn remote_summary(&self) -> Option<RemoteSummary> {
+        self.log().remote()
+    }
+
+    /// Returns the lowest offset that can be read from the local disk. It is at least the log start offset.
+    #[inline]
+    pub fn local_log_start(&self) -> i64 {
+        self.log().local_log_start()
+    }
+
+    /// Returns each leader epoch from the log start offset on with its start offset, oldest first.
+    pub fn leader_epochs(&self) -> Vec<(i32, i64)> {
+        self.log().epochs()
+    }
+
+    /// Returns whether the partition is tiered or may still have remote records.
+    pub fn uses_tiering(&self) -> bool {
+        self.topic().config.remote_storage_enable
+            || self.tiering_mode() == TieringMode::Delete
+            || self.remote_summary().is_some()
+    }
+
+    /// Returns the remote size and the upload lag, or `None` if the partition is not tiered.
+    pub fn remote_stats(&self) -> Option<RemoteStats> {
+        if !self.topic().config.remote_storage_enable && !self.log().has_remote_only_records() {
+            return None;
+        }
+        let summary = self.remote_summary().unwrap_or_default();
+        let end_offset = summary.end_offset.max(self.log_start());
+        let uploads = self.is_leader() && self.tiering_mode() == TieringMode::Copy;
+        let backlog = self.log().upload_backlog(end_offset).filter(|_| uploads);
+        let lag_ms = backlog.map_or(0, |backlog| {
+            wall_clock_ms().saturating_sub(backlog.since_ms)
+        });
+        Some(RemoteStats {
+            bytes: summary.bytes,
+            segments: summary.segments,
+            local_log_start: self.local_log_start(),
+            end_offset,
+            upload_lag_bytes: backlog.map_or(0, |backlog| backlog.bytes),
+            upload_lag_ms: lag_ms.max(0).unsigned_abs(),
+            is_conflicted: self.is_remote_conflicted.get(),
+        })
+    }
+
+    /// Sets [`RemoteStats::is_conflicted`].
+    pub fn set_remote_conflicted(&self, is_conflicted: bool) {
+        self.is_remote_conflicted.set(is_conflicted);
+    }
+
+    /// Closes the active segment of a tiered partition if it is old enough to be uploaded. Does not use the bucket.
+    pub fn roll_for_upload(&self, bucket: &Bucket) {
+        if self.tiering_mode() == TieringMode::Copy {
+            let roll_ms = i64::try_from(bucket.config().roll_ms).unwrap_or(i64::MAX);
+            self.log()
+                .roll_for_upload(roll_ms, self.local_retention(), wall_clock_ms());
+        }
+    }
+
+    fn tiering_mode(&self) -> TieringMode {
+        let topic = self.topic();
+        let config = &topic.config;
+        match config.remote_storage_enable {
+            _ if config.compact => TieringMode::Compacted,
+            true if !config.remote_copy_disable => TieringMode::Copy,
+            false if config.remote_delete_on_disable => TieringMode::Delete,
+            _ => TieringMode::Retain,
+        }
+    }
+
+    fn local_retention(&self) -> LocalRetention {
+        let topic = self.topic();
+        LocalRetention {
+            ms: topic.config.local_retention_ms,
+            bytes: topic.config.local_retention_bytes,
+        }
+    }
+
+    /// Deletes the expired local segments that the recorded manifest covers.
+    async fn apply_local_retention(&self) -> Result<(), TieringError> {
+        if self.tiering_mode() == TieringMode::Copy {
+            let retention = self.local_retention();
+            self.log()
+                .apply_local_retention(retention, wall_clock_ms())
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Durably advances the log start offset to the local log start offset.
+    async fn drop_remote_only_records(&self) -> Result<(), TieringError> {
+        let (log, offset) = (self.log(), self.local_log_start());
+        if log.has_remote_only_records() {
+            tracing::info!(partition = %self.name(), log_start = offset, "remote records were deleted; the log now starts at its first local segment");
+            log.advance_log_start(offset)?;
+        }
+        Ok(log.wait_log_start_durable(offset).await?)
+    }
+
+    fn version(&self) -> ReplicaVersion {
+        ReplicaVersion {
+            leader_epoch: self.leader_epoch(),
+            is_leader: self.is_leader(),
+            timeline: self.log().timeline(),
+        }
+    }
+
+    /// Checks that the replica is available and still at `version`. The result holds until the next await.
+    fn check_version(&self, version: ReplicaVersion) -> Result<(), PartitionError> {
+        self.check_available()?;
+        match self.version() == version {
+            true => Ok(()),
+            false => Err(PartitionError::WrongRole),
+        }
+    }
+}
+
+/// Returns the summary of a manifest all of whose records match the log.
+fn summary_of(manifest: &Manifest) -> RemoteSummary {
+    RemoteSummary {
+        manifest: manifest.number,
+        end_offset: manifest.end_offset(),
+        bytes: manifest.bytes(),
+        segments: manifest.segment_count(),
+        max_timestamp: manifest.max_timestamp(),
+    }
+}

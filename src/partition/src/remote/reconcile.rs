@@ -1,0 +1,305 @@
+//! Compares a manifest with the log, and makes a new leader the manifest's only writer.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Counter, count};
+use tailwater_storage::RemoteSummary;
+use tailwater_tiered::{
+    Bucket, Manifest, ManifestEdit, ManifestKind, ManifestWriter, RemoteSegment,
+};
+
+use super::{ReplicaVersion, TieringError, summary_of};
+use crate::Partition;
+
+/// Returns the offset below which two logs are identical, given their leader epochs and end offsets: the end of the
+/// latest epoch that both have (KIP-279). Returns 0 if there is none.
+fn common_end(ours: &[(i32, i64)], our_end: i64, theirs: &[(i32, i64)], their_end: i64) -> i64 {
+    let end_of = |epochs: &[(i32, i64)], index: usize| {
+        epochs.get(index + 1).map_or(i64::MAX, |(_, start)| *start)
+    };
+    let common = theirs
+        .iter()
+        .enumerate()
+        .rev()
+        .find_map(|(index, (epoch, _))| {
+            let own = ours.binary_search_by_key(epoch, |(epoch, _)| *epoch).ok()?;
+            Some(end_of(ours, own).min(end_of(theirs, index)))
+        });
+    common.map_or(0, |end| end.min(our_end).min(their_end))
+}
+
+impl Partition {
+    /// Returns the end of the whole remote segments below `upto` that match the log, or `None` if they include no record
+    /// of it.
+    pub(super) async fn matching_end(
+        &self,
+        bucket: &Bucket,
+        manifest: &Manifest,
+        upto: i64,
+    ) -> Result<Option<i64>, TieringError> {
+        let start = manifest.log_start.max(self.log_start());
+        let mut end = common_end(
+            &self.leader_epochs(),
+            upto,
+            &manifest.epochs,
+            manifest.end_offset(),
+        );
+        if (start..manifest.end_offset()).contains(&end) {
+            let segment = bucket.find_segment(self.tp(), manifest, end).await?;
+            end = segment.map_or(start, |segment| segment.base_offset);
+        }
+        Ok((end > start && manifest.kind == ManifestKind::Tiered).then_some(end))
+    }
+
+    /// Fails if the log depends on remote records and the bucket's latest manifest is older than the recorded one.
+    pub(super) fn check_manifest_exists(
+        &self,
+        latest: Option<&Manifest>,
+    ) -> Result<(), TieringError> {
+        let expected = self.remote_summary().map_or(0, |summary| summary.manifest);
+        match self.log().has_remote_only_records()
+            && latest.is_none_or(|latest| latest.number < expected)
+        {
+            true => Err(TieringError::ManifestLost { expected }),
+            false => Ok(()),
+        }
+    }
+
+    /// Commits `append` and the log start offset, once that is durable, and drops the segments that end above `cut_from`.
+    pub(super) async fn commit_manifest(
+        &self,
+        writer: &mut ManifestWriter,
+        version: ReplicaVersion,
+        cut_from: Option<i64>,
+        append: Vec<RemoteSegment>,
+    ) -> Result<(), TieringError> {
+        let (log, log_start, epochs) = (self.log(), self.log_start(), self.leader_epochs());
+        if !mutant::is(Mutant::ManifestTrimmedBeforeLogStartDurable) {
+            log.wait_log_start_durable(log_start).await?;
+        }
+        self.check_version(version)?;
+        writer
+            .commit(ManifestEdit {
+                log_start,
+                cut_from,
+                append,
+                epochs,
+            })
+            .await?;
+        self.record_manifest(writer.manifest(), version).await
+    }
+
+    /// Durably records a manifest that matches the log.
+    async fn record_manifest(
+        &self,
+        manifest: &Manifest,
+        version: ReplicaVersion,
+    ) -> Result<(), TieringError> {
+        self.check_version(version)?;
+        self.log().set_remote(summary_of(manifest));
+        self.log().sync_remote().await?;
+        Ok(self.check_version(version)?)
+    }
+}
+
+/// The start of a leader's session: it fences earlier writers, and makes the manifest a prefix of the log that reaches
+/// the local log start offset.
+pub(super) struct Reconciliation<'a> {
+    pub(super) partition: &'a Partition,
+    pub(super) bucket: &'a Bucket,
+    pub(super) version: ReplicaVersion,
+    /// This replica's last session in the current leader epoch, or 0. Updated by the fence.
+    pub(super) session: &'a mut u64,
+}
+
+impl Reconciliation<'_> {
+    /// Returns the writer of the new session, whose manifest the log has recorded. Writes nothing if the latest manifest
+    /// is lost or foreign.
+    pub(super) async fn run(
+        self,
+        latest: Option<Rc<Manifest>>,
+    ) -> Result<ManifestWriter, TieringError> {
+        let Self {
+            partition,
+            bucket,
+            version,
+            ..
+        } = self;
+        partition.check_manifest_exists(latest.as_deref())?;
+        let recorded = partition.remote_summary();
+        let mut kept_end = None;
+        if let Some(latest) = &latest {
+            kept_end = partition
+                .matching_end(bucket, latest, partition.log_end())
+                .await?;
+            partition.check_version(version)?;
+            self.check_writer(latest, kept_end)?;
+            self.check_coverage(latest, kept_end)?;
+            self.record_number(latest.number).await?;
+        }
+        let mut writer = ManifestWriter::fence(
+            bucket,
+            partition.tp(),
+            latest,
+            version.leader_epoch,
+            ManifestKind::Tiered,
+        )
+        .await?;
+        *self.session = writer.manifest().session;
+        partition.check_version(version)?;
+        if mutant::is(Mutant::DivergedManifestNotCut) {
+            kept_end = Some(writer.manifest().end_offset());
+        }
+        self.repair(&mut writer, kept_end, recorded.map_or(0, |of| of.manifest))
+            .await?;
+        Ok(writer)
+    }
+
+    /// On a standalone broker, durably records a manifest's number before its successor is written. This keeps the bucket
+    /// at most one manifest ahead of the checkpoint, also over repeated crashes.
+    async fn record_number(&self, manifest: u64) -> Result<(), TieringError> {
+        let log = self.partition.log();
+        if let Some(recorded) = log
+            .remote()
+            .filter(|of| self.is_standalone() && of.manifest != manifest)
+        {
+            log.set_remote(RemoteSummary {
+                manifest,
+                ..recorded
+            });
+            log.sync_remote().await?;
+        }
+        Ok(self.partition.check_version(self.version)?)
+    }
+
+    fn is_standalone(&self) -> bool {
+        self.partition.replica().is_none()
+    }
+
+    /// Returns whether the manifest has records at or above the log start offset that the log does not have.
+    fn diverges(&self, manifest: &Manifest, kept_end: Option<i64>) -> bool {
+        let start = manifest.log_start.max(self.partition.log_start());
+        kept_end.unwrap_or(start).max(start) < manifest.end_offset()
+    }
+
+    /// Checks that `latest` can have been written by this replica or by an earlier leader.
+    fn check_writer(&self, latest: &Manifest, kept_end: Option<i64>) -> Result<(), TieringError> {
+        let foreign = |reason| {
+            Err(TieringError::ForeignManifest {
+                number: latest.number,
+                reason,
+            })
+        };
+        let (epoch, is_standalone) = (self.version.leader_epoch, self.is_standalone());
+        let recorded = self.partition.remote_summary();
+        // A fence that seemed to fail may have taken effect, but then nothing was committed in its session.
+        let is_other_session = ![*self.session, latest.number].contains(&latest.session);
+        if latest.leader_epoch > epoch {
+            match is_standalone {
+                true => foreign("its leader epoch is higher than this broker's"),
+                false => Err(TieringError::NoCurrentManifest(epoch)),
+            }
+        } else if latest.kind == ManifestKind::Snapshot {
+            Ok(())
+        } else if latest.leader_epoch == epoch && is_other_session {
+            foreign("another writer uses the same leader epoch")
+        } else if is_standalone && recorded.is_some_and(|of| latest.number > of.manifest + 1) {
+            foreign("it is newer than any that this broker has written")
+        } else if is_standalone
+            && (self.diverges(latest, kept_end) || latest.log_start > self.partition.log_end())
+        {
+            foreign("it has records that this broker's log does not have")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks that `latest` has the records that are not local, unless another leader can have deleted them.
+    fn check_coverage(&self, latest: &Manifest, kept_end: Option<i64>) -> Result<(), TieringError> {
+        let log = self.partition.log();
+        let expected = log.remote().map_or(0, |summary| summary.manifest);
+        let lacks_records = log.has_remote_only_records() && kept_end < Some(log.local_log_start());
+        match lacks_records && (self.is_standalone() || latest.number == expected) {
+            true => Err(TieringError::ManifestLost { expected }),
+            false => Ok(()),
+        }
+    }
+
+    /// Resolves the differences between the log and the fenced manifest, whose segments match up to `kept_end`.
+    /// `recorded` is the number of the manifest on which the log has relied so far.
+    async fn repair(
+        &self,
+        writer: &mut ManifestWriter,
+        mut kept_end: Option<i64>,
+        recorded: u64,
+    ) -> Result<(), TieringError> {
+        let (partition, manifest) = (self.partition, Rc::clone(writer.manifest()));
+        let local_start = partition.local_log_start();
+        if self.diverges(&manifest, kept_end) {
+            count(Counter::RemoteTruncations);
+            tracing::error!(partition = %partition.name(), ?kept_end, remote_end = manifest.end_offset(), "deleting remote records that were lost in an unclean election");
+        }
+        if kept_end.is_some_and(|end| end < local_start)
+            && self.was_replaced_since(&manifest, recorded).await?
+        {
+            kept_end = None;
+        }
+        partition.check_version(self.version)?;
+        let mut append = Vec::new();
+        match kept_end {
+            None => partition.drop_remote_only_records().await?,
+            Some(end) => {
+                // An earlier leader has deleted the records below its log start offset.
+                partition.log().advance_log_start(manifest.log_start)?;
+                if end < local_start {
+                    count(Counter::RemoteTruncations);
+                    tracing::error!(partition = %partition.name(), from = end, upto = local_start, "an earlier unclean election deleted remote records; consumers will skip these offsets");
+                    let gap = writer.begin_segment(end);
+                    append.push(gap.finish(local_start, 0, Vec::new(), Bytes::new()).await?);
+                }
+            }
+        }
+        let is_intact = kept_end.unwrap_or(manifest.log_start) == manifest.end_offset();
+        if is_intact && append.is_empty() && manifest.log_start == partition.log_start() {
+            return partition.record_manifest(&manifest, self.version).await;
+        }
+        self.record_number(manifest.number).await?;
+        partition
+            .commit_manifest(writer, self.version, Some(kept_end.unwrap_or(0)), append)
+            .await
+    }
+
+    /// Returns whether all segments were uploaded in sessions after manifest `recorded`, as when tiering was disabled and
+    /// enabled again without this replica.
+    async fn was_replaced_since(
+        &self,
+        manifest: &Manifest,
+        recorded: u64,
+    ) -> Result<bool, TieringError> {
+        let first = self
+            .bucket
+            .find_segment(self.partition.tp(), manifest, manifest.log_start)
+            .await?;
+        Ok(first.is_none_or(|segment| segment.id.session > recorded))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn logs_match_up_to_the_end_of_their_latest_common_epoch() {
+        let remote = [(1, 0), (3, 40), (4, 70)];
+        assert_eq!(
+            common_end(&[(3, 50), (4, 70), (6, 95)], 99, &remote, 90),
+            90
+        );
+        assert_eq!(common_end(&[(1, 0), (3, 40)], 60, &remote, 90), 60);
+        assert_eq!(common_end(&[(1, 0), (2, 45)], 99, &remote, 90), 40);
+        assert_eq!(common_end(&[(1, 0), (5, 30)], 99, &remote, 90), 30);
+        assert_eq!(common_end(&[(5, 0)], 99, &remote, 90), 0);
+    }
+}

@@ -1,0 +1,161 @@
+//! Copies a range of the log to the bucket as one remote segment.
+
+use bytes::{Buf, Bytes};
+use tailwater_record::{BatchHeader, HEADER_BYTES};
+use tailwater_shards::{YieldBudget, wall_clock_ms, yield_now};
+use tailwater_storage::{BatchSummary, Read};
+use tailwater_tiered::{ManifestKind, ManifestWriter, RemoteError, RemoteSegment};
+
+use super::TieringError;
+use crate::producer_state::ProducerStates;
+use crate::{Partition, PartitionError};
+
+/// The bytes that an upload reads from the log at a time, unless one batch is larger.
+const READ_BYTES: usize = 2 << 20;
+
+impl Partition {
+    /// Uploads the batches in `from..upto`, which must be below the last stable offset, and returns the segment for the
+    /// caller to commit. If `from` is inside a batch, the segment starts with that batch. A segment of a snapshot has no
+    /// producer state.
+    ///
+    /// # Errors
+    /// Fails if a request fails, the records are deleted or corrupt, or the replica's role changes. The next sweep removes
+    /// what was uploaded.
+    pub async fn upload_range(
+        &self,
+        writer: &ManifestWriter,
+        from: i64,
+        upto: i64,
+    ) -> Result<RemoteSegment, TieringError> {
+        Box::pin(self.upload_segment(writer, from, upto, i64::MAX)).await
+    }
+
+    /// Like [`Self::upload_range`], with `producer.id.expiration.ms` for the producer state.
+    pub(super) async fn upload_segment(
+        &self,
+        writer: &ManifestWriter,
+        from: i64,
+        upto: i64,
+        producer_expiration_ms: i64,
+    ) -> Result<RemoteSegment, TieringError> {
+        let (log, version) = (self.log(), self.version());
+        self.check_available()?;
+        let newest_ms = log
+            .segment_newest_ms(upto - 1)
+            .unwrap_or_else(wall_clock_ms);
+        // With write caching, the markers that made the records stable may not be durable yet either.
+        log.wait_durable(upto.max(self.high_watermark().0).min(self.log_end()))
+            .await?;
+        // Read these before the records, because compaction removes both together.
+        let mut aborted = log.aborted(from, upto).await?;
+        aborted.sort_unstable_by_key(|transaction| transaction.last_offset);
+        let mut producers = match writer.manifest().kind {
+            ManifestKind::Tiered => Some(self.producers_at_remote_end(writer).await?),
+            ManifestKind::Snapshot => None,
+        };
+        let mut read = log.read_uncached(from, upto, READ_BYTES).await?;
+        let first = BatchHeaders::new(&read).next();
+        let mut upload =
+            writer.begin_segment(first.map_or(from, |(header, _)| header.base_offset.min(from)));
+        while read.bytes > 0 {
+            self.check_version(version)?;
+            if let Some(producers) = &mut producers {
+                replay(producers, &read, producer_expiration_ms).await;
+            }
+            upload.append(&read).await?;
+            if read.next >= upto {
+                break;
+            }
+            yield_now().await;
+            read = log.read_uncached(read.next, upto, READ_BYTES).await?;
+        }
+        self.check_version(version)?;
+        if read.next < upto {
+            let detail = format!(
+                "no batch in offsets {}..{upto} can be read for the upload",
+                read.next
+            );
+            return Err(PartitionError::Storage(detail).into());
+        }
+        let producers = producers.map_or_else(Bytes::new, |producers| producers.snapshot());
+        Ok(upload.finish(upto, newest_ms, aborted, producers).await?)
+    }
+
+    /// Loads the producer state of the last remote segment. A lost state must not stop uploads for good, so it is
+    /// treated as if its producers had expired.
+    async fn producers_at_remote_end(
+        &self,
+        writer: &ManifestWriter,
+    ) -> Result<ProducerStates, TieringError> {
+        match self
+            .load_producers(writer.bucket(), writer.manifest(), false)
+            .await
+        {
+            Err(TieringError::Remote(
+                error @ (RemoteError::Missing { .. } | RemoteError::Corrupt { .. }),
+            )) => {
+                tracing::warn!(partition = %self.name(), %error, "remote producer state is lost; new replicas will not know idle producers");
+                Ok(ProducerStates::default())
+            }
+            result => result,
+        }
+    }
+}
+
+/// Applies the batches of `read` to `producers`.
+async fn replay(producers: &mut ProducerStates, read: &Read, expiration_ms: i64) {
+    let (now_ms, mut work) = (wall_clock_ms(), YieldBudget::default());
+    for (header, control_batch) in BatchHeaders::new(read) {
+        if let Some(batch) = BatchSummary::of(&header, &control_batch) {
+            producers.copy(&batch, now_ms, expiration_ms);
+        }
+        work.spend(1).await;
+    }
+    // This releases the transactions that have ended.
+    producers.stable_end(read.next);
+}
+
+/// The batch headers in a [`Read`], which storage has validated. A control batch comes with its bytes.
+struct BatchHeaders<'a> {
+    current: &'a [u8],
+    rest: std::slice::Iter<'a, Bytes>,
+}
+
+impl<'a> BatchHeaders<'a> {
+    fn new(read: &'a Read) -> Self {
+        Self {
+            current: &[],
+            rest: read.slices.iter(),
+        }
+    }
+
+    /// Passes the next `len` bytes to `sink`. Returns `None` if there are fewer.
+    fn consume(&mut self, mut len: usize, mut sink: impl FnMut(&[u8])) -> Option<()> {
+        while len > 0 {
+            if self.current.is_empty() {
+                self.current = self.rest.next()?;
+            }
+            let count = len.min(self.current.len());
+            sink(&self.current[..count]);
+            self.current.advance(count);
+            len -= count;
+        }
+        Some(())
+    }
+}
+
+impl Iterator for BatchHeaders<'_> {
+    type Item = (BatchHeader, smallvec::SmallVec<[u8; 128]>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut bytes = smallvec::SmallVec::new();
+        self.consume(HEADER_BYTES, |part| bytes.extend_from_slice(part))?;
+        let header = BatchHeader::parse(&bytes).ok()?;
+        self.consume(header.total_bytes() - HEADER_BYTES, |part| {
+            if header.attributes.is_control() {
+                bytes.extend_from_slice(part);
+            }
+        })?;
+        Some((header, bytes))
+    }
+}

@@ -1,0 +1,231 @@
+//! Reads of the records between the log start offset and the local log start offset, which only the bucket has.
+
+use std::cell::RefCell;
+use std::ops::Range;
+use std::rc::{Rc, Weak};
+
+use tailwater_storage::{Timeline, TimestampHit};
+use tailwater_tiered::{
+    ReadLimits, RemoteError, RemoteLog, RemoteLogOwner, RemoteLogState, RemoteReader,
+};
+
+use crate::{
+    BatchTime, Isolation, OffsetFound, OffsetSpec, Partition, PartitionError, ReadRange, Records,
+};
+
+/// A partition's [`RemoteLog`], opened by the first remote read, with the timeline that it is valid for.
+pub(crate) type RemoteLogSlot = RefCell<Option<(Timeline, Rc<RemoteLog>)>>;
+
+impl Partition {
+    /// Sets whether a read-only broker serves this partition. A new one starts unreadable, because consumers would reset
+    /// their offsets if it appeared empty until its manifest is loaded.
+    pub fn set_readable(&self, is_readable: bool) {
+        if self.is_readable.replace(is_readable) != is_readable {
+            self.wake_all();
+        }
+    }
+
+    /// Checks that the partition is available and [readable](Self::set_readable).
+    #[inline]
+    pub(crate) fn check_readable(&self) -> Result<(), PartitionError> {
+        self.check_available()?;
+        match self.is_readable.get() {
+            true => Ok(()),
+            false => Err(PartitionError::Storage(
+                "the partition has not been loaded from the bucket".to_owned(),
+            )),
+        }
+    }
+
+    /// Returns whether the record at `offset` is only in the bucket.
+    #[inline]
+    pub fn is_remote(&self, offset: i64) -> bool {
+        offset < self.log().local_log_start() && offset >= self.log_start()
+    }
+
+    /// Like [`Self::try_read`], for a range that starts at a [remote](Self::is_remote) offset. Returns `None` if the
+    /// records must be downloaded first. The partition's watchers are woken when the download ends.
+    pub fn try_read_remote(
+        self: &Rc<Self>,
+        reader: &Rc<RemoteReader>,
+        range: &ReadRange,
+        bytes_max: usize,
+        first_batch_bytes_max: usize,
+    ) -> Option<Result<Records, PartitionError>> {
+        let limits = ReadLimits {
+            bytes_max,
+            first_batch_bytes_max,
+            wants_aborted: range.isolation == Isolation::ReadCommitted,
+        };
+        let offsets = range.from..range.upto.min(self.log().local_log_start());
+        Some(
+            match reader.try_read(&self.remote_log(reader), offsets, limits)? {
+                Ok(found) => self.finish_read(range, Ok((found.read, found.aborted))),
+                Err(error) => Err(read_error(error)),
+            },
+        )
+    }
+
+    /// Returns the first offset from `offset` on that the bucket is not known to have no record for.
+    #[inline]
+    pub(crate) fn skip_remote_gaps(&self, offset: i64) -> i64 {
+        match &*self.remote_log.borrow() {
+            Some((timeline, log)) if *timeline == self.log().timeline() => log.skip_gaps(offset),
+            _ => offset,
+        }
+    }
+
+    /// Returns whether the result of an offset lookup may be a record that is only in the bucket.
+    pub fn needs_remote_lookup(&self, spec: OffsetSpec) -> bool {
+        let timestamp = match spec {
+            OffsetSpec::Timestamp(timestamp) => timestamp,
+            OffsetSpec::MaxTimestamp => 0,
+            _ => return false,
+        };
+        self.is_remote(self.log_start()) && self.remote_max_timestamp() >= timestamp
+    }
+
+    /// Completes a lookup that [needs the bucket](Self::needs_remote_lookup). `local` looks up `spec` in the local log.
+    /// The caller limits the time that this takes.
+    ///
+    /// # Errors
+    /// Fails if `local` or a download does, or if the log is truncated meanwhile.
+    pub async fn list_remote_offset(
+        self: &Rc<Self>,
+        reader: &RemoteReader,
+        spec: OffsetSpec,
+        isolation: Isolation,
+        local: impl AsyncFn() -> Result<OffsetFound, PartitionError>,
+    ) -> Result<OffsetFound, PartitionError> {
+        loop {
+            let (timeline, remote) = (self.log().timeline(), self.remote_offsets());
+            let local = local().await;
+            if remote != self.remote_offsets() {
+                // Segments were deleted during the search, which may have missed their records.
+                continue;
+            }
+            let local_timestamp = match &local {
+                Ok(found) => found.timestamp,
+                // A new leader cannot tell yet whether it has a matching local record, but a remote one precedes it.
+                Err(PartitionError::OffsetNotAvailable) if spec != OffsetSpec::MaxTimestamp => -1,
+                Err(_) => return local,
+            };
+            let hit = self
+                .search_remote(reader, spec, remote.clone(), local_timestamp)
+                .await;
+            self.log().check_timeline(timeline)?;
+            match hit {
+                Ok(None) => return local,
+                Ok(Some(hit)) if hit.offset >= self.log_start() => {
+                    return Ok(Some(hit)
+                        .filter(|hit| hit.offset < self.visible_end(isolation))
+                        .into());
+                }
+                Err(error) if remote.start == self.log_start() => return Err(read_error(error)),
+                // Retention has overtaken the search.
+                Ok(Some(_)) | Err(_) => {}
+            }
+        }
+    }
+
+    /// Returns the record in `offsets` that takes precedence over the local result, whose timestamp is given.
+    async fn search_remote(
+        self: &Rc<Self>,
+        reader: &RemoteReader,
+        spec: OffsetSpec,
+        offsets: Range<i64>,
+        local_timestamp: i64,
+    ) -> Result<Option<TimestampHit>, RemoteError> {
+        let (log, bound) = (self.remote_log(reader), self.remote_max_timestamp());
+        match spec {
+            OffsetSpec::Timestamp(timestamp) => {
+                reader.offset_for_timestamp(&log, offsets, timestamp).await
+            }
+            _ if bound < local_timestamp => Ok(None),
+            _ if bound == local_timestamp => {
+                reader.offset_for_timestamp(&log, offsets, bound).await
+            }
+            _ => {
+                let hit = reader.max_timestamp(&log, offsets, bound).await?;
+                Ok(hit.filter(|hit| hit.timestamp >= local_timestamp))
+            }
+        }
+    }
+
+    /// Like [`Self::first_batch_time`], for a [remote](Self::is_remote) offset `from`.
+    ///
+    /// # Errors
+    /// Also fails if a download does.
+    pub async fn first_remote_batch_time(
+        self: &Rc<Self>,
+        reader: &RemoteReader,
+        from: i64,
+        upto: i64,
+    ) -> Result<Option<BatchTime>, PartitionError> {
+        let (log, local_start) = (self.remote_log(reader), self.log().local_log_start());
+        let found = reader
+            .first_data_batch(&log, from..upto.min(local_start))
+            .await;
+        match found.map_err(read_error)? {
+            Some(header) => Ok(Some(BatchTime {
+                last_offset: header.last_offset(),
+                timestamp_ms: header.max_timestamp,
+            })),
+            None => self.first_batch_time(local_start, upto).await,
+        }
+    }
+
+    fn remote_offsets(&self) -> Range<i64> {
+        self.log_start()..self.log().local_log_start()
+    }
+
+    fn remote_max_timestamp(&self) -> i64 {
+        self.log()
+            .remote()
+            .map_or(-1, |remote| remote.max_timestamp)
+    }
+
+    fn remote_log(self: &Rc<Self>, reader: &RemoteReader) -> Rc<RemoteLog> {
+        let (mut slot, timeline) = (self.remote_log.borrow_mut(), self.log().timeline());
+        slot.take_if(|(opened_in, _)| *opened_in != timeline);
+        let open = || {
+            (
+                timeline,
+                reader.open(self.tp(), Box::new(Owner(Rc::downgrade(self)))),
+            )
+        };
+        Rc::clone(&slot.get_or_insert_with(open).1)
+    }
+}
+
+/// Maps a failed download to an error that clients retry. The partition stays online.
+fn read_error(error: RemoteError) -> PartitionError {
+    PartitionError::Storage(error.to_string())
+}
+
+/// The callbacks of downloads into their partition, which they may outlive.
+struct Owner(Weak<Partition>);
+
+impl RemoteLogOwner for Owner {
+    fn state(&self) -> RemoteLogState {
+        let state = self.0.upgrade().and_then(|partition| {
+            let remote = partition.log().remote()?;
+            Some(RemoteLogState {
+                manifest: remote.manifest,
+                is_latest: partition.is_leader(),
+                end_offset: remote.end_offset,
+            })
+        });
+        state.unwrap_or_default()
+    }
+
+    fn epoch_at(&self, offset: i64) -> Option<i32> {
+        self.0.upgrade()?.log().epoch_at(offset)
+    }
+
+    fn wake_fetches(&self) {
+        if let Some(partition) = self.0.upgrade() {
+            partition.wake_consumers();
+        }
+    }
+}

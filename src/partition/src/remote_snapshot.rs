@@ -1,0 +1,222 @@
+//! The copy of a compacted partition in the bucket, which exists for disaster recovery only.
+//!
+//! Invariant: replaying a snapshot gives every key the value that it had at the snapshot's end offset. New records are
+//! therefore appended only if compaction has removed none of them: it may have removed the tombstone of a key in the
+//! snapshot. Otherwise one commit replaces the snapshot by a full copy.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_record::batches;
+use tailwater_shards::{Counter, Instant, count, now, yield_now};
+use tailwater_storage::Log;
+use tailwater_tiered::{Bucket, Manifest, ManifestEdit, ManifestKind, ManifestWriter};
+
+use crate::{Partition, PartitionError, TieringError};
+
+/// A snapshot is replaced once it is this many times as large as the local log.
+const GROWTH_MAX: u64 = 2;
+/// The number of small segments from which a snapshot is replaced, because a restore needs a request for each.
+const SMALL_SEGMENTS_MAX: u64 = 256;
+/// A snapshot may have one further segment for each of this many bytes.
+const BYTES_PER_SEGMENT: u64 = 1 << 20;
+
+/// The writer of a partition's snapshot in one leader epoch. After an error it must be dropped.
+pub struct RemoteSnapshot {
+    partition: Rc<Partition>,
+    writer: ManifestWriter,
+    /// The log end offset when the writer was opened. Records below it may have been copied from another leader that had
+    /// compacted them.
+    inherited_end: i64,
+    next_sweep: Instant,
+    /// The time until which the snapshot is not replaced, because it is the only copy of a lost log.
+    kept_until: Option<Instant>,
+}
+
+/// Keeps new compaction passes from starting on a log until it is dropped.
+///
+/// A later pass could remove a record in favour of one beyond the snapshot's end, or a tombstone whose key has already
+/// been copied. A pass that is running does neither: it stays below the last stable offset at its start, and removes
+/// only tombstones whose older records an earlier pass has removed.
+struct CompactionPause(Log);
+
+impl CompactionPause {
+    fn new(log: &Log) -> Self {
+        log.set_compaction_paused(true);
+        Self(log.clone())
+    }
+}
+
+impl Drop for CompactionPause {
+    fn drop(&mut self) {
+        self.0.set_compaction_paused(false);
+    }
+}
+
+impl RemoteSnapshot {
+    /// Fences the earlier writers of a partition that this broker leads.
+    ///
+    /// # Errors
+    /// Fails if a bucket request fails, or a later leader has written a manifest.
+    pub async fn open(bucket: &Bucket, partition: Rc<Partition>) -> Result<Self, TieringError> {
+        let (tp, epoch, inherited_end) = (
+            partition.tp(),
+            partition.leader_epoch(),
+            partition.log_end(),
+        );
+        let latest = bucket.load_manifest(tp).await?;
+        partition.check_serves_as_leader()?;
+        // The fence empties a tiered manifest, and the topic may have become tiered during the request.
+        if !partition.topic().config.compact || partition.remote_summary().is_some() {
+            return Err(PartitionError::WrongRole.into());
+        }
+        let writer =
+            ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Snapshot).await?;
+        let is_only_copy =
+            partition.log().is_replicated() && is_of_lost_log(writer.manifest(), partition.log());
+        let kept_until =
+            is_only_copy.then(|| now() + Duration::from_millis(bucket.config().sweep_interval_ms));
+        Ok(Self {
+            partition,
+            writer,
+            inherited_end,
+            next_sweep: now(),
+            kept_until,
+        })
+    }
+
+    /// Checks that this broker still leads the partition in the writer's epoch.
+    ///
+    /// # Errors
+    /// Fails if it does not, or if the partition is unavailable.
+    pub fn check_leader(&self) -> Result<(), PartitionError> {
+        self.partition.check_serves_as_leader()?;
+        self.partition
+            .check_epoch(self.writer.manifest().leader_epoch)
+    }
+
+    /// Brings the snapshot up to the last stable offset. Sends no request if it is current, except for periodic sweeps.
+    /// The snapshot of a lost log is first kept for one sweep interval, so that an operator can recover its records.
+    ///
+    /// # Errors
+    /// Fails if a bucket request or a local read fails, or the leader epoch ends.
+    pub async fn update(&mut self) -> Result<(), TieringError> {
+        if let Some(until) = self.kept_until.filter(|until| now() < *until) {
+            count(Counter::RemoteSnapshotErrors);
+            tracing::error!(partition = %self.partition.name(), replaced_in = ?(until - now()), "the log was lost and only its snapshot has the records; copy them from a read-only broker");
+            return Ok(());
+        }
+        if now() >= self.next_sweep {
+            self.writer.sweep().await?;
+            self.next_sweep =
+                now() + Duration::from_millis(self.writer.bucket().config().sweep_interval_ms);
+        }
+        let Some(edit) = Box::pin(self.upload()).await? else {
+            return Ok(());
+        };
+        self.check_leader()?;
+        let counter = match edit.cut_from {
+            Some(_) => Counter::RemoteFullSnapshots,
+            None => Counter::RemoteIncrementalSnapshots,
+        };
+        self.writer.commit(edit).await?;
+        count(counter);
+        Ok(())
+    }
+
+    /// Deletes the snapshot's records, for a topic that is no longer compacted.
+    ///
+    /// # Errors
+    /// Fails if a bucket request fails.
+    pub async fn clear(mut self) -> Result<(), TieringError> {
+        let edit = ManifestEdit {
+            log_start: 0,
+            cut_from: Some(0),
+            append: Vec::new(),
+            epochs: Vec::new(),
+        };
+        Ok(self.writer.commit(edit).await?)
+    }
+
+    /// Uploads what the snapshot lacks, and returns the edit that adds it.
+    async fn upload(&self) -> Result<Option<ManifestEdit>, TieringError> {
+        let (log, manifest) = (self.partition.log(), self.writer.manifest());
+        let _pause = CompactionPause::new(log);
+        let (log_start, old_end) = (log.log_start(), manifest.end_offset());
+        let end = self
+            .partition
+            .last_stable_offset()
+            .0
+            .min(log.durable_offset().0);
+        if end < log_start {
+            return Ok(None);
+        }
+        let is_reusable =
+            is_prefix(manifest, log, end) && manifest.bytes() <= GROWTH_MAX * log.bytes();
+        if is_reusable && (manifest.log_start, old_end) == (log_start, end) {
+            return Ok(None);
+        }
+        let is_incremental = is_reusable
+            && manifest.segment_count() < SMALL_SEGMENTS_MAX + manifest.bytes() / BYTES_PER_SEGMENT
+            && log.cleaned_end() <= old_end
+            && has_all_records(log, old_end, end.min(self.inherited_end)).await?;
+        let mut epochs = log.epochs();
+        epochs.retain(|(_, start)| *start < end);
+        let (mut from, mut append) = (if is_incremental { old_end } else { log_start }, Vec::new());
+        while from < end {
+            self.check_leader()?;
+            let upto = log
+                .upload_backlog(from)
+                .map_or(end, |closed| closed.first_end_offset.min(end));
+            append.push(
+                self.partition
+                    .upload_range(&self.writer, from, upto)
+                    .await?,
+            );
+            from = upto;
+        }
+        let cut_from = (!is_incremental).then_some(0);
+        Ok(Some(ManifestEdit {
+            log_start,
+            cut_from,
+            append,
+            epochs,
+        }))
+    }
+}
+
+/// Returns whether the snapshot ends within the log below `end`, and agrees with it. It may not after an unclean election.
+fn is_prefix(manifest: &Manifest, log: &Log, end: i64) -> bool {
+    let (log_start, old_end) = (log.log_start(), manifest.end_offset());
+    let last_epoch = manifest.epochs.last().map(|(epoch, _)| *epoch);
+    manifest.log_start <= log_start
+        && (log_start..=end).contains(&old_end)
+        && (old_end == log_start || log.epoch_at(old_end - 1) == last_epoch)
+}
+
+/// Returns whether the log began again after the snapshot was taken: its first leader epoch is later than all of the
+/// snapshot's, but reuses their offsets.
+fn is_of_lost_log(manifest: &Manifest, log: &Log) -> bool {
+    let (Some(&(first_epoch, start)), Some(&(last_epoch, _))) =
+        (log.epochs().first(), manifest.epochs.last())
+    else {
+        return false;
+    };
+    manifest.bytes() > 0 && first_epoch > last_epoch && start < manifest.end_offset()
+}
+
+/// Returns whether every offset in `from..upto` still has its record.
+async fn has_all_records(log: &Log, mut from: i64, upto: i64) -> Result<bool, PartitionError> {
+    while from < upto {
+        let step = log.scan_step(from, upto).await?;
+        let counts = batches(&step.bytes)
+            .flatten()
+            .map(|batch| i64::from(batch.header.record_count));
+        if step.next == from || counts.sum::<i64>() < step.next - from {
+            return Ok(false);
+        }
+        from = step.next;
+        yield_now().await;
+    }
+    Ok(true)
+}

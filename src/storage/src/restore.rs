@@ -1,0 +1,150 @@
+//! The data directory's part in disaster recovery: the marker of an unfinished restore, and the number of the last
+//! metadata backup. Both are names of empty directories, so they change atomically, even on a full disk.
+
+use std::path::{Path, PathBuf};
+
+use tailwater_shards::dir;
+use uuid::Uuid;
+
+use crate::dir_meta::{self, LOCK_NAME, SECURE_DIR_NAME};
+use crate::{Generation, Storage, StorageConfig, StorageError};
+
+const MARKER_NAME: &str = "restore-in-progress";
+const BACKUP_NUMBER_PREFIX: &str = "metadata-backup-";
+
+/// The identity of a data directory that a restore creates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestoreIdentity {
+    /// The ID of the restored cluster.
+    pub cluster_id: Uuid,
+    /// The directory's first generation, at least 1.
+    pub generation: Generation,
+}
+
+async fn exists(path: &Path) -> Result<bool, StorageError> {
+    let exists = dir::exists(path).await;
+    exists.map_err(StorageError::io("cannot check the existence of", path))
+}
+
+async fn list(path: &Path) -> Result<Vec<dir::Entry>, StorageError> {
+    let entries = dir::list(path).await;
+    entries.map_err(StorageError::io("cannot list", path))
+}
+
+async fn sync(path: &Path) -> Result<(), StorageError> {
+    let synced = dir::sync(path).await;
+    synced.map_err(StorageError::io("cannot sync", path))
+}
+
+/// Fails if a restore into the directory is running or was interrupted.
+pub(crate) async fn check_not_restoring(data_dir: &Path) -> Result<(), StorageError> {
+    match exists(&data_dir.join(MARKER_NAME)).await? {
+        false => Ok(()),
+        true => Err(StorageError::Foreign {
+            path: data_dir.into(),
+            what: "a restore into this directory has not finished; run `tailwater restore` again"
+                .to_owned(),
+        }),
+    }
+}
+
+/// Checks that a restore may use the directory: it is missing, is empty, or holds an interrupted restore.
+///
+/// # Errors
+/// Returns [`StorageError::Foreign`] if it holds anything else, and fails on an I/O error.
+pub async fn check_restore_target(data_dir: &Path) -> Result<(), StorageError> {
+    if exists(&data_dir.join(MARKER_NAME)).await? {
+        return Ok(());
+    }
+    match dir_meta::require_empty(data_dir).await {
+        Err(StorageError::Foreign { path, .. }) => Err(StorageError::Foreign {
+            path,
+            what: "the directory is not empty; restore into an empty one".to_owned(),
+        }),
+        other => other,
+    }
+}
+
+/// Durably marks the locked directory as being restored, and removes the files of an interrupted restore.
+pub(crate) async fn begin_restore(config: &StorageConfig) -> Result<(), StorageError> {
+    check_restore_target(&config.data_dir).await?;
+    mark(&config.data_dir).await?;
+    clear(&config.data_dir).await?;
+    if let Some(wal_dir) = &config.wal_dir {
+        // A WAL directory has its own marker, so that another broker's WAL is never removed.
+        check_restore_target(wal_dir).await?;
+        mark(wal_dir).await?;
+        clear(wal_dir).await?;
+    }
+    Ok(())
+}
+
+async fn mark(directory: &Path) -> Result<(), StorageError> {
+    let marker = directory.join(MARKER_NAME);
+    let created = dir::create_all(&marker).await;
+    created.map_err(StorageError::io("cannot create", &marker))?;
+    sync(directory).await
+}
+
+async fn clear(directory: &Path) -> Result<(), StorageError> {
+    for entry in list(directory).await? {
+        let path = directory.join(&entry.name);
+        let removed = match entry.name.as_str() {
+            MARKER_NAME | LOCK_NAME | SECURE_DIR_NAME | "lost+found" => continue,
+            _ if entry.is_dir => dir::remove_dir_all(&path).await,
+            _ => dir::remove_file(&path).await,
+        };
+        removed.map_err(StorageError::io("cannot remove", &path))?;
+    }
+    sync(directory).await
+}
+
+impl Storage {
+    /// Makes all restored state durable, shuts down, and then allows a broker to start on the directory. Requires
+    /// [`StorageConfig::restore`] and a single shard.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. The restore can then be repeated, after emptying a WAL directory that has lost its marker.
+    pub async fn finish_restore(&self) -> Result<(), StorageError> {
+        self.sync().await?;
+        crate::checkpoint::checkpointer::checkpoint_with_retry(self.shared()).await?;
+        self.shutdown().await;
+        let config = &self.shared().config;
+        for directory in config.wal_dir.iter().chain([&config.data_dir]) {
+            let marker = directory.join(MARKER_NAME);
+            let removed = dir::remove_dir(&marker).await;
+            removed.map_err(StorageError::io("cannot remove", &marker))?;
+            sync(directory).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number last passed to [`Self::store_backup_number`] on this directory, if any.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub async fn load_backup_number(&self) -> Result<Option<u64>, StorageError> {
+        let entries = list(&self.shared().config.data_dir).await?;
+        let number =
+            |entry: &dir::Entry| entry.name.strip_prefix(BACKUP_NUMBER_PREFIX)?.parse().ok();
+        Ok(entries.iter().filter_map(number).max())
+    }
+
+    /// Durably records the number of the newest metadata backup that this directory may have written. Calls must not
+    /// overlap.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. The stored number is then the old or the new one.
+    pub async fn store_backup_number(&self, number: u64) -> Result<(), StorageError> {
+        let data_dir = &self.shared().config.data_dir;
+        let path = |number| -> PathBuf { data_dir.join(format!("{BACKUP_NUMBER_PREFIX}{number}")) };
+        let new = path(number);
+        let stored = match self.load_backup_number().await? {
+            Some(old) if old == number => Ok(()),
+            Some(old) => dir::rename(&path(old), &new).await,
+            None => dir::create_all(&new).await,
+        };
+        stored.map_err(StorageError::io("cannot create", &new))?;
+        sync(data_dir).await
+    }
+}

@@ -1,0 +1,332 @@
+//! Requests to the object store, with timeouts, retries, counters and failure logs.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tailwater_shards::object_store::{ObjectError, ObjectErrorKind, PutMode};
+use tailwater_shards::{Counter, Instant, count, count_many, now, sleep, timeout};
+
+use crate::names::Names;
+use crate::{RemoteConfig, RemoteError, envelope};
+
+/// The pauses before the retries of a request that found the store unavailable. Longer outages are left to callers.
+const RETRY_BACKOFFS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(250)];
+const SLOW_REQUEST: Duration = Duration::from_secs(10);
+/// The least time between two log messages about the same condition.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+const CONCURRENT_DELETES: usize = 16;
+/// The most names that [`Client::list_all`] returns. Beyond it, the listing fails.
+const LISTED_NAMES_MAX: usize = 1 << 20;
+
+/// One shard's access to the stored bytes of a cluster's objects.
+pub(crate) struct Client {
+    pub(crate) config: RemoteConfig,
+    pub(crate) names: Names,
+    has_passed_probe: Cell<bool>,
+    last_logged: RefCell<BTreeMap<Counter, Instant>>,
+}
+
+impl Client {
+    pub(crate) fn new(config: RemoteConfig, names: Names) -> Self {
+        Self {
+            config,
+            names,
+            has_passed_probe: Cell::new(false),
+            last_logged: RefCell::default(),
+        }
+    }
+
+    /// Counts a condition, and returns whether it is time to log it again.
+    fn count_condition(&self, counter: Counter) -> bool {
+        count(counter);
+        let mut last_logged = self.last_logged.borrow_mut();
+        let is_due = last_logged
+            .get(&counter)
+            .is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
+        if is_due {
+            last_logged.insert(counter, now());
+        }
+        is_due
+    }
+
+    /// Counts and logs an error where it is detected, and returns it.
+    pub(crate) fn report(&self, error: RemoteError) -> RemoteError {
+        if let Some((counter, message)) = error.condition()
+            && self.count_condition(counter)
+        {
+            let url = &self.config.url;
+            if matches!(
+                error,
+                RemoteError::Unavailable { .. } | RemoteError::Conflict { .. }
+            ) {
+                tracing::warn!(%url, %error, "{message}");
+            } else {
+                tracing::error!(%url, %error, "{message}");
+            }
+        }
+        error
+    }
+
+    /// Awaits one attempt of a request.
+    async fn attempt<T>(
+        &self,
+        name: &str,
+        mut response: LocalBoxFuture<'static, Result<T, ObjectError>>,
+    ) -> Result<T, ObjectError> {
+        let timeout_ms = self.config.request_timeout_ms;
+        let watched = async {
+            if let Ok(result) = timeout(SLOW_REQUEST, &mut response).await {
+                return result;
+            }
+            if self.count_condition(Counter::RemoteSlowRequests) {
+                tracing::warn!(url = %self.config.url, object = name, waited = ?SLOW_REQUEST, "remote storage is slow");
+            }
+            response.await
+        };
+        timeout(Duration::from_millis(timeout_ms), watched)
+            .await
+            .unwrap_or_else(|_| {
+                Err(ObjectError {
+                    kind: ObjectErrorKind::Unavailable,
+                    detail: format!("no response in {timeout_ms} ms"),
+                })
+            })
+    }
+
+    /// Sends a request with retries. Reports every failure, except one of the `expected` kind.
+    async fn request<T>(
+        &self,
+        counter: Counter,
+        name: &str,
+        expected: Option<ObjectErrorKind>,
+        send: impl Fn() -> LocalBoxFuture<'static, Result<T, ObjectError>>,
+    ) -> Result<T, RemoteError> {
+        let mut backoffs = RETRY_BACKOFFS.iter();
+        loop {
+            count(counter);
+            let error = match Box::pin(self.attempt(name, send())).await {
+                Ok(response) => return Ok(response),
+                Err(error) if Some(error.kind) == expected => {
+                    return Err(RemoteError::from_store(name, error));
+                }
+                Err(error) => self.report(RemoteError::from_store(name, error)),
+            };
+            match (&error, backoffs.next()) {
+                (RemoteError::Unavailable { .. }, Some(backoff)) => sleep(*backoff).await,
+                _ => return Err(error),
+            }
+        }
+    }
+
+    /// Returns a range of an object, which is shorter at the object's end, or `None` if the object does not exist.
+    pub(crate) async fn get(
+        &self,
+        name: &str,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, RemoteError> {
+        let send = || self.config.store.get(name, range.clone());
+        match self
+            .request(
+                Counter::RemoteGetRequests,
+                name,
+                Some(ObjectErrorKind::NotFound),
+                send,
+            )
+            .await
+        {
+            Ok(bytes) => {
+                count_many(Counter::RemoteBytesRead, bytes.len() as u64);
+                Ok(Some(bytes))
+            }
+            Err(RemoteError::Missing { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) fn check_writable(&self) -> Result<(), RemoteError> {
+        if self.config.is_read_only {
+            Err(RemoteError::ReadOnly)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Writes an object. Returns false if the put is create-only and the object exists, possibly from an earlier attempt
+    /// of this call.
+    pub(crate) async fn put(
+        &self,
+        name: &str,
+        frames: &[Bytes],
+        mode: PutMode,
+    ) -> Result<bool, RemoteError> {
+        self.check_writable()?;
+        if !self.has_passed_probe.get() {
+            Box::pin(self.probe()).await?;
+        }
+        self.send_put(name, frames, mode).await
+    }
+
+    async fn send_put(
+        &self,
+        name: &str,
+        frames: &[Bytes],
+        mode: PutMode,
+    ) -> Result<bool, RemoteError> {
+        let send = || self.config.store.put(name, frames.to_vec(), mode);
+        match self
+            .request(
+                Counter::RemotePutRequests,
+                name,
+                Some(ObjectErrorKind::AlreadyExists),
+                send,
+            )
+            .await
+        {
+            Ok(()) => {
+                count_many(Counter::RemoteBytesWritten, total_bytes(frames));
+                Ok(true)
+            }
+            Err(RemoteError::Conflict { .. }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Checks that the store rejects a create-only put of an existing object. Some S3 servers ignore the condition.
+    async fn probe(&self) -> Result<(), RemoteError> {
+        let name = self.names.cluster_object("probe");
+        let frames = envelope::seal(&name, None, &[]).await;
+        for _ in 0..2 {
+            if !self.send_put(&name, &frames, PutMode::Create).await? {
+                self.has_passed_probe.set(true);
+                return Ok(());
+            }
+        }
+        Err(self.report(RemoteError::NoConditionalPut))
+    }
+
+    /// Writes an object, and succeeds only if it then has these bytes. A rejection does not tell: it may be caused by an
+    /// earlier attempt whose response was lost, or by a concurrent put that later fails.
+    pub(crate) async fn write(
+        &self,
+        name: &str,
+        frames: &[Bytes],
+        mode: PutMode,
+    ) -> Result<(), RemoteError> {
+        if self.put(name, frames, mode).await? {
+            return Ok(());
+        }
+        let conflict = || {
+            self.report(RemoteError::Conflict {
+                object: name.to_owned(),
+            })
+        };
+        // One frame at a time, so that a piece is not in memory twice. The last frame is marked as such.
+        let mut position = 0;
+        for frame in frames {
+            let end = position + frame.len() as u64;
+            if self.get(name, position..end).await?.as_ref() != Some(frame) {
+                return Err(conflict());
+            }
+            position = end;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), RemoteError> {
+        self.check_writable()?;
+        let send = || self.config.store.delete(name);
+        self.request(Counter::RemoteDeleteRequests, name, None, send)
+            .await
+    }
+
+    /// Deletes objects concurrently, and stops at the first failure.
+    pub(crate) async fn delete_all(
+        &self,
+        names: impl IntoIterator<Item = String>,
+    ) -> Result<(), RemoteError> {
+        let deletes = stream::iter(names).map(|name| async move { self.delete(&name).await });
+        deletes
+            .buffer_unordered(CONCURRENT_DELETES)
+            .try_collect()
+            .await
+    }
+
+    /// Returns the subdirectories whose names parse as a `T`, in order.
+    pub(crate) async fn list_directories<T: std::str::FromStr + Ord>(
+        &self,
+        directory: &str,
+    ) -> Result<Vec<T>, RemoteError> {
+        let send = || self.config.store.list_directories(directory);
+        let names = self
+            .request(Counter::RemoteListRequests, directory, None, send)
+            .await?;
+        let mut parsed: Vec<T> = names.iter().filter_map(|name| name.parse().ok()).collect();
+        parsed.sort_unstable();
+        Ok(parsed)
+    }
+
+    /// Starts a recursive listing.
+    pub(crate) fn list<'a>(&'a self, directory: &'a str) -> Listing<'a> {
+        Listing {
+            client: self,
+            directory,
+            after: None,
+            is_done: false,
+        }
+    }
+
+    /// Returns all names below a directory that is known to be small, in order.
+    pub(crate) async fn list_all(&self, directory: &str) -> Result<Vec<String>, RemoteError> {
+        let (mut all, mut listing) = (Vec::new(), self.list(directory));
+        while let Some(names) = listing.next_page().await? {
+            all.extend(names);
+            if all.len() > LISTED_NAMES_MAX {
+                let detail = format!("the directory has more than {LISTED_NAMES_MAX} objects");
+                return Err(self.report(RemoteError::corrupt(directory, detail)));
+            }
+        }
+        all.sort_unstable();
+        Ok(all)
+    }
+}
+
+fn total_bytes(frames: &[Bytes]) -> u64 {
+    frames.iter().map(|frame| frame.len() as u64).sum()
+}
+
+/// A listing in progress.
+pub(crate) struct Listing<'a> {
+    client: &'a Client,
+    directory: &'a str,
+    after: Option<String>,
+    is_done: bool,
+}
+
+impl Listing<'_> {
+    /// Returns the full names in the next page, which may be empty, or `None` after the last page.
+    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<String>>, RemoteError> {
+        if self.is_done {
+            return Ok(None);
+        }
+        let send = || {
+            self.client
+                .config
+                .store
+                .list(self.directory, self.after.as_deref())
+        };
+        let page = self
+            .client
+            .request(Counter::RemoteListRequests, self.directory, None, send)
+            .await?;
+        self.is_done = page.next.is_none();
+        self.after = page.next;
+        Ok(Some(
+            page.objects.into_iter().map(|object| object.name).collect(),
+        ))
+    }
+}

@@ -1,0 +1,62 @@
+//! Settings of remote storage.
+
+use std::sync::Arc;
+
+use tailwater_encryption::MasterKeys;
+use tailwater_shards::object_store::ObjectStore;
+
+/// The bucket of a broker, and the sizes and intervals with which it is used. All may change between restarts, except
+/// that a cluster's objects are either all encrypted or all unencrypted.
+#[derive(Debug, Clone)]
+pub struct RemoteConfig {
+    /// The object store.
+    pub store: Arc<dyn ObjectStore>,
+    /// The store's URL, for messages.
+    pub url: String,
+    /// The master keys. With them, objects are encrypted and unencrypted objects are rejected.
+    pub keys: Option<MasterKeys>,
+    /// Whether puts and deletes are rejected.
+    pub is_read_only: bool,
+    /// The cluster that a read-only broker serves. `None` selects the only one in the bucket.
+    pub source_cluster_id: Option<uuid::Uuid>,
+    /// Memory per shard: half for uploads, and half for reads.
+    pub memory_bytes: usize,
+    /// The interval at which partitions are checked for uploads and retention.
+    pub task_interval_ms: u64,
+    /// The age at which the active segment of a tiered partition is rolled, so that it can be uploaded.
+    pub roll_ms: u64,
+    /// The interval between metadata backups, and between snapshots of a compacted partition.
+    pub backup_interval_ms: u64,
+    /// The interval between sweeps for a partition's orphaned objects.
+    pub sweep_interval_ms: u64,
+    /// The time after which one attempt of a request is abandoned.
+    pub request_timeout_ms: u64,
+    /// The record bytes in one object. Uploads use less if two pieces would not fit in their memory.
+    pub piece_bytes: usize,
+    /// The record bytes of one ranged get.
+    pub read_bytes: usize,
+    /// The segments in a manifest page, and the most that a manifest lists itself.
+    pub page_segments: usize,
+}
+
+impl RemoteConfig {
+    /// Returns the default settings for a store: writable and unencrypted.
+    pub fn new(store: Arc<dyn ObjectStore>, url: impl Into<String>) -> Self {
+        Self {
+            store,
+            url: url.into(),
+            keys: None,
+            is_read_only: false,
+            source_cluster_id: None,
+            memory_bytes: 128 << 20,
+            task_interval_ms: 30_000,
+            roll_ms: 3_600_000,
+            backup_interval_ms: 300_000,
+            sweep_interval_ms: 86_400_000,
+            request_timeout_ms: 120_000,
+            piece_bytes: 16 << 20,
+            read_bytes: 4 << 20,
+            page_segments: 256,
+        }
+    }
+}

@@ -1,0 +1,219 @@
+//! Topic keys, which the bucket stores wrapped by the master key. The nil topic ID names the key of cluster objects.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use tailwater_encryption::{DataKey, EncryptionError, MasterKeys, ObjectCipher, TAG_BYTES};
+use tailwater_shards::object_store::PutMode;
+use tailwater_shards::random_secret;
+use uuid::Uuid;
+
+use crate::client::Client;
+use crate::{RemoteError, envelope};
+
+/// The most keys that a shard caches. At the limit an arbitrary one is evicted.
+const CACHED_KEYS_MAX: usize = 16_384;
+const KEY_OBJECT_BYTES_MAX: u64 = 4096;
+
+/// One shard's unwrapped topic keys. Entries do not expire, but can be outdated if the bucket was emptied or appeared
+/// empty for a while, so a writer must [confirm](Self::confirm) its key before anything depends on it.
+#[derive(Default)]
+pub(crate) struct KeyCache {
+    keys: RefCell<BTreeMap<Uuid, DataKey>>,
+}
+
+impl KeyCache {
+    /// Returns a topic's key, or `None` if it has none or there is no master key.
+    pub(crate) async fn find(
+        &self,
+        client: &Client,
+        topic: Uuid,
+    ) -> Result<Option<DataKey>, RemoteError> {
+        if let Some(key) = self.keys.borrow().get(&topic) {
+            return Ok(Some(key.clone()));
+        }
+        self.load(client, topic).await
+    }
+
+    /// Like [`Self::find`], but always reads the bucket. A key that it finds replaces the cached one.
+    pub(crate) async fn load(
+        &self,
+        client: &Client,
+        topic: Uuid,
+    ) -> Result<Option<DataKey>, RemoteError> {
+        let Some(master) = &client.config.keys else {
+            return Ok(None);
+        };
+        let name = client.names.key(topic);
+        let Some(wrapped) = Box::pin(load_wrapped(client, &name)).await? else {
+            return Ok(None);
+        };
+        let key = unwrap(client, master, &name, &wrapped)?;
+        let mut keys = self.keys.borrow_mut();
+        if keys.len() >= CACHED_KEYS_MAX && !keys.contains_key(&topic) {
+            keys.pop_last();
+        }
+        keys.insert(topic, key.clone());
+        Ok(Some(key))
+    }
+
+    /// Returns a topic's key, which must exist, or `None` if there is no master key.
+    pub(crate) async fn require(
+        &self,
+        client: &Client,
+        topic: Uuid,
+    ) -> Result<Option<DataKey>, RemoteError> {
+        let key = self.find(client, topic).await?;
+        if key.is_none() && client.config.keys.is_some() {
+            return Err(client.report(RemoteError::Missing {
+                object: client.names.key(topic),
+            }));
+        }
+        Ok(key)
+    }
+
+    /// Like [`Self::require`], but creates the key before a topic's first object. Of concurrent creators, one wins.
+    pub(crate) async fn find_or_create(
+        &self,
+        client: &Client,
+        topic: Uuid,
+    ) -> Result<Option<DataKey>, RemoteError> {
+        match (self.find(client, topic).await?, &client.config.keys) {
+            (None, Some(master)) => Box::pin(create(client, master, topic)).await?,
+            (key, _) => return Ok(key),
+        }
+        self.require(client, topic).await
+    }
+
+    /// Checks that the bucket holds `key`, so that what it encrypts is still readable after a restart. Writes it back if
+    /// its object is gone, because this may be the last copy. Does nothing without encryption.
+    pub(crate) async fn confirm(
+        &self,
+        client: &Client,
+        topic: Uuid,
+        key: Option<&DataKey>,
+    ) -> Result<(), RemoteError> {
+        let (Some(master), Some(key)) = (&client.config.keys, key) else {
+            return Ok(());
+        };
+        let name = client.names.key(topic);
+        match self.load(client, topic).await? {
+            Some(stored) if check_value(&stored) == check_value(key) => Ok(()),
+            Some(_) => Err(client.report(RemoteError::wrong_key(
+                &name,
+                "the key was replaced while it was in use",
+            ))),
+            None => {
+                let missing = client.report(RemoteError::Missing {
+                    object: name.clone(),
+                });
+                let is_stored = client
+                    .put(&name, &wrap(master, &name, key).await, PutMode::Create)
+                    .await?;
+                if is_stored { Ok(()) } else { Err(missing) }
+            }
+        }
+    }
+
+    pub(crate) fn remove(&self, topic: Uuid) {
+        self.keys.borrow_mut().remove(&topic);
+    }
+}
+
+/// Returns a key check value, by which keys are compared without exposing their bytes.
+fn check_value(key: &DataKey) -> [u8; TAG_BYTES] {
+    ObjectCipher::new(key, &[0; 32], "").seal(0, true, &mut [])
+}
+
+/// Creates a key, unless the topic has objects. Their key may still be recovered, and a topic cannot have two.
+async fn create(client: &Client, master: &MasterKeys, topic: Uuid) -> Result<(), RemoteError> {
+    let directory = if topic.is_nil() {
+        client.names.cluster_object("metadata")
+    } else {
+        client.names.topic(topic)
+    };
+    let mut listing = client.list(&directory);
+    while let Some(names) = listing.next_page().await? {
+        if !names.is_empty() {
+            return Ok(());
+        }
+    }
+    let name = client.names.key(topic);
+    let frames = wrap(master, &name, &DataKey::from_bytes(random_secret())).await;
+    client.put(&name, &frames, PutMode::Create).await.map(drop)
+}
+
+async fn load_wrapped(client: &Client, name: &str) -> Result<Option<Bytes>, RemoteError> {
+    let Some(stored) = client.get(name, 0..KEY_OBJECT_BYTES_MAX).await? else {
+        return Ok(None);
+    };
+    let wrapped = envelope::open(name, None, &stored).await;
+    wrapped.map(Some).map_err(|error| client.report(error))
+}
+
+async fn wrap(master: &MasterKeys, name: &str, key: &DataKey) -> Vec<Bytes> {
+    envelope::seal(
+        name,
+        None,
+        &master.wrap(key, name.as_bytes(), random_secret()),
+    )
+    .await
+}
+
+fn unwrap(
+    client: &Client,
+    master: &MasterKeys,
+    name: &str,
+    wrapped: &[u8],
+) -> Result<DataKey, RemoteError> {
+    master.unwrap(wrapped, name.as_bytes()).map_err(|error| {
+        client.report(match error {
+            EncryptionError::WrongKey { .. } => RemoteError::wrong_key(name, error),
+            _ => RemoteError::corrupt(name, error),
+        })
+    })
+}
+
+/// Rewraps the keys that a previous master key wrapped, and returns their number. An unreadable key fails the rotation,
+/// but only after the others have been rewrapped.
+pub(crate) async fn rotate(client: &Client, master: &MasterKeys) -> Result<u64, RemoteError> {
+    let directory = client.names.cluster_object("keys");
+    let mut listing = client.list(&directory);
+    let (mut rewrapped, mut unreadable, mut is_empty) = (0, None, true);
+    while let Some(names) = listing.next_page().await? {
+        is_empty &= names.is_empty();
+        for name in names {
+            match rewrap(client, master, &name).await {
+                Ok(was_rewrapped) => rewrapped += u64::from(was_rewrapped),
+                Err(error @ (RemoteError::Corrupt { .. } | RemoteError::WrongKey { .. })) => {
+                    unreadable = Some(error)
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    // Some servers return an empty listing while they shut down. Success would let the operator discard the old key.
+    if is_empty
+        && load_wrapped(client, &client.names.key(Uuid::nil()))
+            .await?
+            .is_some()
+    {
+        let detail = "the listing omits keys that exist".to_owned();
+        return Err(client.report(RemoteError::Unavailable {
+            object: directory,
+            detail,
+        }));
+    }
+    unreadable.map_or(Ok(rewrapped), Err)
+}
+
+async fn rewrap(client: &Client, master: &MasterKeys, name: &str) -> Result<bool, RemoteError> {
+    let wrapped = load_wrapped(client, name).await?;
+    let Some(wrapped) = wrapped.filter(|wrapped| !master.is_current(wrapped)) else {
+        return Ok(false);
+    };
+    let frames = wrap(master, name, &unwrap(client, master, name, &wrapped)?).await;
+    client.write(name, &frames, PutMode::Overwrite).await?;
+    Ok(true)
+}

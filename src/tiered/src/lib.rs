@@ -1,0 +1,59 @@
+//! The bucket format of tiered storage (KIP-405): manifests, remote segments, topic keys and their verification.
+//!
+//! Each shard has one [`Bucket`]. A partition's latest [`Manifest`] lists its [`RemoteSegment`]s. A [`ManifestWriter`]
+//! fences earlier writers, uploads segments and commits new manifests. This crate does not know about roles, topic
+//! configurations or metadata. docs/decisions/bucket-format.md describes the objects.
+//!
+//! ```
+//! # use std::sync::Arc;
+//! # use tailwater_shards::sim::{SimObjectStore, Simulation};
+//! # use tailwater_storage::TopicPartition;
+//! # use tailwater_tiered::{Bucket, ManifestKind, ManifestWriter, RemoteConfig, RemoteError};
+//! # use uuid::Uuid;
+//! # Simulation::new(1).run(async {
+//! let config = RemoteConfig::new(Arc::new(SimObjectStore::new()), "sim://bucket");
+//! let bucket = Bucket::new(config, Uuid::from_u128(1));
+//! let tp = TopicPartition::new(Uuid::from_u128(2), 0);
+//! let latest = bucket.load_manifest(tp).await?;
+//! let writer = ManifestWriter::fence(&bucket, tp, latest, 0, ManifestKind::Tiered).await?;
+//! assert_eq!(writer.manifest().number, 1);
+//! # Ok::<(), RemoteError>(())
+//! # }).unwrap();
+//! ```
+//!
+//! # Invariants
+//!
+//! - Every object that a partition's latest manifest references exists.
+//! - Only key rotation changes an existing object of a topic.
+//! - No safety rule depends on a clock.
+
+mod bucket;
+mod client;
+mod config;
+mod envelope;
+mod error;
+mod index;
+mod keys;
+mod manifest;
+mod names;
+mod read;
+mod segment_reader;
+mod segments;
+mod sweep;
+mod upload;
+mod verify;
+mod writer;
+
+pub use bucket::Bucket;
+pub use config::RemoteConfig;
+pub use envelope::CHUNK_BYTES;
+pub use error::RemoteError;
+pub use index::{IndexEntry, SegmentIndex};
+pub use manifest::{Manifest, ManifestKind, PageRef, RemoteSegment};
+pub use names::ObjectId;
+pub use read::{ReadLimits, RemoteLog, RemoteLogOwner, RemoteLogState, RemoteRead, RemoteReader};
+pub use segment_reader::SegmentReader;
+pub use segments::SegmentCursor;
+pub use upload::SegmentUpload;
+pub use verify::BucketReport;
+pub use writer::{ManifestEdit, ManifestWriter};

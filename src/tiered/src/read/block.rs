@@ -1,0 +1,158 @@
+//! A block: consecutive whole batches of one remote segment, in memory.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use tailwater_record::{BatchHeader, HEADER_BYTES};
+use tailwater_shards::{DmaBuf, YieldBudget, yield_now};
+use tailwater_storage::{AbortedTransaction, Read};
+
+use super::{ReadLimits, RemoteRead};
+
+/// The size of a block's buffers. A response keeps the buffers at its ends alive and is charged for them, so they are
+/// small, and are of a kind that [`tailwater_shards::allocation_of`] knows.
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// The end of a batch.
+#[derive(Clone, Copy)]
+struct BatchEnd {
+    next_offset: i64,
+    position: usize,
+}
+
+/// The batches between two index entries of a segment, with the aborted transactions that overlap them.
+pub(super) struct Block {
+    /// All but the last have `BUFFER_BYTES`.
+    buffers: Vec<Bytes>,
+    batches: Vec<BatchEnd>,
+    aborted: Vec<AbortedTransaction>,
+}
+
+impl Block {
+    /// Copies downloaded data and finds its batches, yielding periodically. Fails with a description of the problem if
+    /// the data is not a sequence of whole batches, or if `check` rejects one of them.
+    pub(super) async fn parse(
+        data: Bytes,
+        aborted: Vec<AbortedTransaction>,
+        check: impl Fn(&BatchHeader) -> Result<(), String>,
+    ) -> Result<Self, String> {
+        let (bytes, mut buffers) = (data.len(), Vec::new());
+        for part in data.chunks(BUFFER_BYTES) {
+            buffers.push(DmaBuf::gathered(part.len(), 0, [part]).freeze().bytes());
+            yield_now().await;
+        }
+        drop(data);
+        let mut block = Self {
+            buffers,
+            batches: Vec::new(),
+            aborted,
+        };
+        let (mut position, mut next_offset, mut work) = (0, 0, YieldBudget::default());
+        while position < bytes {
+            let header = block.header_in(position..bytes)?;
+            if header.base_offset < next_offset || header.total_bytes() > bytes - position {
+                let offset = header.base_offset;
+                return Err(format!(
+                    "the batch at offset {offset} is truncated or out of order"
+                ));
+            }
+            check(&header)?;
+            (position, next_offset) = (position + header.total_bytes(), header.next_offset());
+            block.batches.push(BatchEnd {
+                next_offset,
+                position,
+            });
+            work.spend(1).await;
+        }
+        block.batches.shrink_to_fit();
+        Ok(block)
+    }
+
+    /// Returns the memory in use, in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.start_of(self.batches.len())
+            + size_of_val(&self.batches[..])
+            + size_of_val(&self.aborted[..])
+    }
+
+    /// Returns the indexes of the batches whose last offset is in `offsets`.
+    pub(super) fn batches_in(&self, offsets: Range<i64>) -> Range<usize> {
+        let below = |offset| {
+            self.batches
+                .partition_point(|end| end.next_offset <= offset)
+        };
+        below(offsets.start)..below(offsets.end)
+    }
+
+    /// Returns the header of a batch.
+    pub(super) fn header(&self, batch: usize) -> BatchHeader {
+        let header = self.header_in(self.start_of(batch)..self.start_of(batch + 1));
+        header.expect("the header was parsed when the block was loaded")
+    }
+
+    /// Returns the slices that make up a batch.
+    pub(super) fn batch(&self, batch: usize) -> Vec<Bytes> {
+        self.slices(self.start_of(batch)..self.start_of(batch + 1))
+            .collect()
+    }
+
+    /// Appends as many of `batches`, which must not be empty, as `limits` allow. Returns whether all were appended.
+    pub(super) fn read_into(
+        &self,
+        batches: Range<usize>,
+        limits: ReadLimits,
+        out: &mut RemoteRead,
+    ) -> bool {
+        let (start, ends) = (self.start_of(batches.start), &self.batches[batches]);
+        let Read {
+            bytes, next: from, ..
+        } = out.read;
+        let bytes_left = limits.bytes_max.saturating_sub(bytes);
+        let mut count = ends.partition_point(|end| end.position - start <= bytes_left);
+        if count == 0 && bytes == 0 {
+            match ends[0].position - start {
+                first if first <= limits.first_batch_bytes_max => count = 1,
+                first => out.read.oversized_batch_bytes = first,
+            }
+        }
+        let Some(last) = ends[..count].last() else {
+            return false;
+        };
+        out.read.slices.extend(self.slices(start..last.position));
+        out.read.bytes += last.position - start;
+        out.read.next = last.next_offset;
+        if limits.wants_aborted {
+            // A transaction that began in an earlier block of the same read has been added already.
+            let first_offsets = if bytes == 0 { i64::MIN } else { from }..last.next_offset;
+            out.aborted.extend(self.aborted.iter().filter(|aborted| {
+                first_offsets.contains(&aborted.first_offset) && aborted.last_offset >= from
+            }));
+        }
+        count == ends.len()
+    }
+
+    fn start_of(&self, batch: usize) -> usize {
+        self.batches[..batch].last().map_or(0, |end| end.position)
+    }
+
+    /// Parses the batch header at the start of `positions`.
+    fn header_in(&self, positions: Range<usize>) -> Result<BatchHeader, String> {
+        let start = positions.start;
+        let contiguous = &self.buffers[start / BUFFER_BYTES][start % BUFFER_BYTES..];
+        let header = if contiguous.len() >= HEADER_BYTES {
+            BatchHeader::parse(contiguous)
+        } else {
+            let slices = self.slices(start..positions.end.min(start + HEADER_BYTES));
+            BatchHeader::parse(&slices.flatten().collect::<Vec<u8>>())
+        };
+        header.map_err(|error| error.to_string())
+    }
+
+    fn slices(&self, positions: Range<usize>) -> impl Iterator<Item = Bytes> {
+        let Range { start, end } = positions;
+        (start / BUFFER_BYTES..end.div_ceil(BUFFER_BYTES)).map(move |index| {
+            let base = index * BUFFER_BYTES;
+            self.buffers[index].slice(start.saturating_sub(base)..BUFFER_BYTES.min(end - base))
+        })
+    }
+}

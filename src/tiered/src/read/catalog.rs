@@ -1,0 +1,224 @@
+//! Maps an offset or a timestamp to a byte range of a remote segment, and downloads such ranges.
+
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use tailwater_record::BatchHeader;
+use tailwater_storage::{AbortedTransaction, TopicPartition};
+
+use super::RemoteLog;
+use super::block::Block;
+use super::object_cache::ObjectCache;
+use crate::{Bucket, Manifest, PageRef, RemoteError, RemoteSegment, SegmentIndex};
+
+/// The location of a block. It starts and ends at index entries, so its offsets are known before it is downloaded.
+pub(super) struct BlockLocation {
+    segment: RemoteSegment,
+    positions: Range<u64>,
+    pub(super) offsets: Range<i64>,
+    aborted: Vec<AbortedTransaction>,
+}
+
+impl BlockLocation {
+    /// Locates the block that contains `offset`, which is in `segment`. It has at most `bytes_max` bytes and does not
+    /// extend past the offset `upto`, as far as the index entries allow.
+    pub(super) fn new(
+        segment: RemoteSegment,
+        index: &SegmentIndex,
+        offset: i64,
+        upto: i64,
+        bytes_max: usize,
+    ) -> Self {
+        let entries = &index.entries;
+        let (before, after) =
+            entries.split_at(entries.partition_point(|entry| entry.offset <= offset));
+        let (start_offset, start) = before.last().map_or((segment.base_offset, 0), |entry| {
+            (entry.offset, entry.position)
+        });
+        let end_max = start + bytes_max as u64;
+        let fitting = match segment.bytes <= end_max {
+            true => after.len(),
+            false => after
+                .partition_point(|entry| entry.position <= end_max)
+                .saturating_sub(1),
+        };
+        let needed = after.partition_point(|entry| entry.offset < upto);
+        let (end_offset, end) = after
+            .get(fitting.min(needed))
+            .map_or((segment.end_offset, segment.bytes), |entry| {
+                (entry.offset, entry.position)
+            });
+        let aborted = index.aborted.iter().copied();
+        let aborted = aborted.filter(|aborted| {
+            aborted.first_offset < end_offset && aborted.last_offset >= start_offset
+        });
+        Self {
+            segment,
+            positions: start..end,
+            offsets: start_offset..end_offset.min(upto),
+            aborted: aborted.collect(),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        (self.positions.end - self.positions.start) as usize
+    }
+}
+
+/// The bucket, with caches of the objects that describe segments.
+pub(super) struct Catalog {
+    pub(super) bucket: Bucket,
+    /// By log ID, the manifest number that the log knew, and its reload count.
+    manifests: ObjectCache<(u64, u64, u64), Manifest>,
+    pages: ObjectCache<(TopicPartition, PageRef), Vec<RemoteSegment>>,
+    indexes: ObjectCache<(TopicPartition, RemoteSegment), SegmentIndex>,
+}
+
+impl Catalog {
+    pub(super) fn new(bucket: Bucket, bytes_max: usize) -> Self {
+        Self {
+            bucket,
+            manifests: ObjectCache::new(bytes_max / 4, |manifest| {
+                size_of_val(&manifest.pages[..])
+                    + size_of_val(&manifest.segments[..])
+                    + size_of_val(&manifest.epochs[..])
+                    + size_of_val(&manifest.aborted[..])
+            }),
+            pages: ObjectCache::new(bytes_max / 4, |page| size_of_val(&page[..])),
+            indexes: ObjectCache::new(bytes_max / 2, |index| {
+                size_of_val(&index.entries[..]) + size_of_val(&index.aborted[..])
+            }),
+        }
+    }
+
+    async fn manifest(&self, log: &RemoteLog) -> Result<Rc<Manifest>, RemoteError> {
+        let (bucket, tp, state) = (self.bucket.clone(), log.tp, log.owner.state());
+        let is_latest = state.is_latest && log.stale_manifest.get() != Some(state.manifest);
+        let load = async move {
+            if is_latest {
+                return bucket.load_manifest_number(tp, state.manifest).await;
+            }
+            let latest = bucket.load_manifest(tp).await?;
+            latest.ok_or_else(|| RemoteError::Missing {
+                object: format!("manifest of {tp}"),
+            })
+        };
+        self.manifests
+            .get((log.id, state.manifest, log.reloads.get()), load)
+            .await
+    }
+
+    /// Returns the segment that contains `offset`.
+    pub(super) async fn segment_at(
+        &self,
+        log: &RemoteLog,
+        offset: i64,
+    ) -> Result<RemoteSegment, RemoteError> {
+        let found = self.find_segment(log, offset..offset + 1, i64::MIN).await?;
+        found.ok_or_else(|| missing_offset(log, offset))
+    }
+
+    /// Returns the first segment that overlaps `offsets` and has a timestamp of at least `timestamp`. Fails if the
+    /// manifest does not cover `offsets`, because a reader would otherwise skip records.
+    pub(super) async fn find_segment(
+        &self,
+        log: &RemoteLog,
+        offsets: Range<i64>,
+        timestamp: i64,
+    ) -> Result<Option<RemoteSegment>, RemoteError> {
+        let manifest = self.manifest(log).await?;
+        if offsets.start < manifest.log_start {
+            return Err(missing_offset(log, offsets.start));
+        }
+        if offsets.end > manifest.end_offset().min(log.owner.state().end_offset) {
+            return Err(missing_offset(log, offsets.end - 1));
+        }
+        let matches = |base, end, max_timestamp| {
+            base < offsets.end && end > offsets.start && max_timestamp >= timestamp
+        };
+        let find = |segments: &[RemoteSegment]| {
+            segments.iter().copied().find(|segment| {
+                matches(
+                    segment.base_offset,
+                    segment.end_offset,
+                    segment.max_timestamp,
+                )
+            })
+        };
+        for &page in &manifest.pages {
+            if matches(page.base_offset, page.end_offset, page.max_timestamp) {
+                let (bucket, tp) = (self.bucket.clone(), log.tp);
+                let load = async move { bucket.load_page(tp, &page).await.map(Rc::new) };
+                if let Some(segment) = find(&self.pages.get((tp, page), load).await?) {
+                    return Ok(Some(segment));
+                }
+            }
+        }
+        Ok(find(&manifest.segments))
+    }
+
+    pub(super) fn has_index(&self, tp: TopicPartition, segment: RemoteSegment) -> bool {
+        self.indexes.contains((tp, segment))
+    }
+
+    pub(super) async fn index(
+        &self,
+        tp: TopicPartition,
+        segment: RemoteSegment,
+    ) -> Result<Rc<SegmentIndex>, RemoteError> {
+        let bucket = self.bucket.clone();
+        let load = async move { bucket.load_index(tp, &segment).await.map(Rc::new) };
+        self.indexes.get((tp, segment), load).await
+    }
+
+    /// Loads a block, and checks that it belongs to the log's history. `head` is the part of the segment's start that
+    /// has been downloaded already.
+    pub(super) async fn load_block(
+        &self,
+        log: &RemoteLog,
+        location: BlockLocation,
+        head: Bytes,
+    ) -> Result<Block, RemoteError> {
+        let BlockLocation {
+            segment,
+            positions,
+            offsets,
+            mut aborted,
+        } = location;
+        for late in &self.manifest(log).await?.aborted {
+            let overlaps = late.first_offset < offsets.end && late.last_offset >= offsets.start;
+            if overlaps
+                && aborted
+                    .iter()
+                    .all(|known| known.first_offset != late.first_offset)
+            {
+                aborted.push(*late);
+            }
+        }
+        let data = match positions.end <= head.len() as u64 {
+            true => head.slice(positions.start as usize..positions.end as usize),
+            false => self.bucket.read_range(log.tp, &segment, positions).await?,
+        };
+        let check = |header: &BatchHeader| {
+            let (offset, epoch) = (header.last_offset(), header.partition_leader_epoch);
+            match log.owner.epoch_at(offset) {
+                Some(expected) if expected != epoch && offsets.contains(&offset) => Err(format!(
+                    "offset {offset} has leader epoch {epoch}, but {expected} in this replica's log"
+                )),
+                _ => Ok(()),
+            }
+        };
+        let block = Block::parse(data, aborted, check).await;
+        block.map_err(|detail| RemoteError::Corrupt {
+            object: format!("segment {} of {}", segment.base_offset, log.tp),
+            detail,
+        })
+    }
+}
+
+fn missing_offset(log: &RemoteLog, offset: i64) -> RemoteError {
+    RemoteError::Missing {
+        object: format!("segment with offset {offset} of {}", log.tp),
+    }
+}

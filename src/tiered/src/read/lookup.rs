@@ -1,0 +1,248 @@
+//! Searches of remote records, for ListOffsets and consumer lag. They download small ranges and bypass the block cache,
+//! so that they neither wait for consumers nor evict their blocks.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
+use tailwater_record::{BatchHeader, Limits, Workspace, first_at_or_after};
+use tailwater_shards::{YieldBudget, offload};
+use tailwater_storage::TimestampHit;
+
+use super::block::Block;
+use super::catalog::BlockLocation;
+use super::{RemoteLog, RemoteReader};
+use crate::RemoteError;
+
+/// A running search. It fails if a download fails. The caller limits its time by dropping it.
+type Lookup<'a, T> = LocalBoxFuture<'a, Result<Option<T>, RemoteError>>;
+
+impl RemoteReader {
+    /// Returns the first record in `offsets` whose timestamp is at least `timestamp`, in Unix ms.
+    pub fn offset_for_timestamp<'a>(
+        &'a self,
+        log: &'a RemoteLog,
+        offsets: Range<i64>,
+        timestamp: i64,
+    ) -> Lookup<'a, TimestampHit> {
+        self.look_up(log, async move || {
+            self.find_record(log, offsets.clone(), timestamp).await
+        })
+    }
+
+    /// Returns the first record with the largest timestamp in `offsets`. No timestamp exceeds `bound`.
+    pub fn max_timestamp<'a>(
+        &'a self,
+        log: &'a RemoteLog,
+        offsets: Range<i64>,
+        bound: i64,
+    ) -> Lookup<'a, TimestampHit> {
+        self.look_up(log, async move || {
+            if let Some(hit) = self.find_record(log, offsets.clone(), bound).await? {
+                return Ok(Some(hit));
+            }
+            // The record with that timestamp has been deleted, or is not in `offsets`.
+            let largest = self.largest_timestamp(log, offsets.clone()).await?;
+            self.find_record(log, offsets.clone(), largest).await
+        })
+    }
+
+    /// Returns the header of the first batch in `offsets` that is not a transaction marker.
+    pub fn first_data_batch<'a>(
+        &'a self,
+        log: &'a RemoteLog,
+        offsets: Range<i64>,
+    ) -> Lookup<'a, BatchHeader> {
+        self.look_up(log, async move || {
+            let mut scan = BatchScan::new(self, log, offsets.clone());
+            while let Some((header, _)) = scan.next(i64::MIN).await? {
+                if !header.attributes.is_control() {
+                    return Ok(Some(header));
+                }
+            }
+            Ok(None)
+        })
+    }
+
+    fn look_up<'a, T: 'a>(
+        &'a self,
+        log: &'a RemoteLog,
+        search: impl AsyncFn() -> Result<Option<T>, RemoteError> + 'a,
+    ) -> Lookup<'a, T> {
+        Box::pin(async move {
+            let _permit = self.lookups.acquire(1).await;
+            log.retry_if_stale(search).await
+        })
+    }
+
+    async fn find_record(
+        &self,
+        log: &RemoteLog,
+        offsets: Range<i64>,
+        timestamp: i64,
+    ) -> Result<Option<TimestampHit>, RemoteError> {
+        let (from, mut scan) = (offsets.start, BatchScan::new(self, log, offsets));
+        while let Some((header, slices)) = scan.next(timestamp).await? {
+            let search = move || {
+                let (limits, workspace) = (Limits::default(), &mut Workspace::default());
+                first_at_or_after(
+                    &slices.concat(),
+                    &header,
+                    timestamp,
+                    from,
+                    &limits,
+                    workspace,
+                )
+            };
+            let found = offload(search)
+                .await
+                .map_err(|error| RemoteError::Corrupt {
+                    object: format!("batch at offset {} of {}", header.base_offset, log.tp),
+                    detail: error.to_string(),
+                })?;
+            if let Some(found) = found {
+                let leader_epoch = header.partition_leader_epoch;
+                return Ok(Some(TimestampHit {
+                    offset: found.offset,
+                    timestamp: found.timestamp,
+                    leader_epoch,
+                }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the largest timestamp in `offsets`, or 0. Scans only the segments that are partly outside.
+    async fn largest_timestamp(
+        &self,
+        log: &RemoteLog,
+        mut offsets: Range<i64>,
+    ) -> Result<i64, RemoteError> {
+        let (mut largest, mut work) = (0, YieldBudget::default());
+        while !offsets.is_empty()
+            && let Some(segment) = self
+                .catalog
+                .find_segment(log, offsets.clone(), largest)
+                .await?
+        {
+            if offsets.start <= segment.base_offset && segment.end_offset <= offsets.end {
+                largest = segment.max_timestamp;
+            } else {
+                let mut scan = BatchScan::new(
+                    self,
+                    log,
+                    offsets.start..offsets.end.min(segment.end_offset),
+                );
+                while let Some((header, slices)) = scan.next(largest).await? {
+                    largest = largest.max(largest_from(header, slices, offsets.start).await);
+                }
+            }
+            offsets.start = segment.end_offset;
+            work.spend(8).await;
+        }
+        Ok(largest)
+    }
+}
+
+/// Returns the largest timestamp of a batch's records from offset `from` on, or 0.
+async fn largest_from(header: BatchHeader, slices: Vec<Bytes>, from: i64) -> i64 {
+    if header.record_count == 0 {
+        return 0;
+    }
+    if header.base_offset >= from {
+        return header.max_timestamp;
+    }
+    // Only the batch at the log start offset needs this binary search over timestamps.
+    offload(move || {
+        let (batch, workspace) = (slices.concat(), &mut Workspace::default());
+        let (mut low, mut high) = (0, header.max_timestamp);
+        while low < high {
+            let middle = high - (high - low) / 2;
+            match first_at_or_after(&batch, &header, middle, from, &Limits::default(), workspace) {
+                Ok(Some(found)) => low = found.timestamp,
+                _ => high = middle - 1,
+            }
+        }
+        low
+    })
+    .await
+}
+
+/// A cursor over the batches of an offset range.
+struct BatchScan<'a> {
+    reader: &'a RemoteReader,
+    log: &'a RemoteLog,
+    /// The offsets after the current block.
+    offsets: Range<i64>,
+    /// The current block and the indexes of its remaining batches.
+    block: Option<(Block, Range<usize>)>,
+    work: YieldBudget,
+}
+
+impl<'a> BatchScan<'a> {
+    fn new(reader: &'a RemoteReader, log: &'a RemoteLog, offsets: Range<i64>) -> Self {
+        Self {
+            reader,
+            log,
+            offsets,
+            block: None,
+            work: YieldBudget::default(),
+        }
+    }
+
+    /// Returns the next batch with a timestamp of at least `timestamp`.
+    async fn next(
+        &mut self,
+        timestamp: i64,
+    ) -> Result<Option<(BatchHeader, Vec<Bytes>)>, RemoteError> {
+        loop {
+            while let Some((block, batches)) = &mut self.block
+                && let Some(batch) = batches.next()
+            {
+                self.work.spend(1).await;
+                let header = block.header(batch);
+                if header.max_timestamp >= timestamp {
+                    return Ok(Some((header, block.batch(batch))));
+                }
+            }
+            self.block = None;
+            if self.offsets.is_empty() || !Box::pin(self.load_next_block(timestamp)).await? {
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Loads the next block that may have a timestamp of at least `timestamp`. Returns false if there is none.
+    async fn load_next_block(&mut self, timestamp: i64) -> Result<bool, RemoteError> {
+        let (catalog, offsets) = (&self.reader.catalog, self.offsets.clone());
+        let Some(segment) = catalog
+            .find_segment(self.log, offsets.clone(), timestamp)
+            .await?
+        else {
+            return Ok(false);
+        };
+        let index = catalog.index(self.log.tp, segment).await?;
+        let earlier = index
+            .entries
+            .partition_point(|entry| entry.max_timestamp_before < timestamp);
+        let first = index.entries[..earlier]
+            .last()
+            .map_or(segment.base_offset, |entry| entry.offset);
+        let from = first.max(offsets.start);
+        if from >= offsets.end {
+            return Ok(false);
+        }
+        let location = BlockLocation::new(
+            segment,
+            &index,
+            from,
+            offsets.end,
+            self.reader.block_bytes_max / 16,
+        );
+        self.offsets.start = location.offsets.end;
+        let block = catalog.load_block(self.log, location, Bytes::new()).await?;
+        let batches = block.batches_in(from..self.offsets.start);
+        self.block = Some((block, batches));
+        Ok(true)
+    }
+}

@@ -1,0 +1,78 @@
+//! The detection and deletion of a partition's orphaned objects.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Counter, YieldingIterator, count_many};
+use tailwater_storage::TopicPartition;
+
+use crate::names::PartitionObject;
+use crate::{Bucket, Manifest, ObjectId, RemoteError};
+
+/// The manifests that a partition keeps, so that a reader rarely finds the one that it has just listed deleted.
+const MANIFESTS_KEPT: u64 = 3;
+
+/// Returns whether manifest `number` can be deleted once manifest `latest` is committed.
+pub(crate) fn is_obsolete(number: u64, latest: u64) -> bool {
+    latest.saturating_sub(number) >= MANIFESTS_KEPT
+}
+
+/// The segments and pages that a manifest references.
+pub(crate) struct References {
+    manifest_number: u64,
+    ids: BTreeSet<ObjectId>,
+}
+
+impl References {
+    /// Loads all of a manifest's pages. If one is unreadable, nothing is known to be an orphan.
+    pub(crate) async fn load(
+        bucket: &Bucket,
+        tp: TopicPartition,
+        manifest: &Rc<Manifest>,
+    ) -> Result<Self, RemoteError> {
+        let mut ids: BTreeSet<_> = manifest.pages.iter().map(|page| page.id).collect();
+        let mut segments = bucket.segments(tp, manifest, 0);
+        while let Some(segment) = segments.next().await? {
+            ids.insert(segment.id);
+        }
+        Ok(Self {
+            manifest_number: manifest.number,
+            ids,
+        })
+    }
+
+    pub(crate) fn is_orphan(&self, object: PartitionObject) -> bool {
+        match object {
+            PartitionObject::Manifest(number) => is_obsolete(number, self.manifest_number),
+            PartitionObject::Data(id) => !self.ids.contains(&id),
+        }
+    }
+}
+
+/// Deletes the orphans of the sessions up to that of `manifest`, which must be its session's last so far.
+///
+/// This is safe even for a fenced writer: later manifests derive from this one, and add only objects of later sessions.
+pub(crate) async fn sweep(
+    bucket: &Bucket,
+    tp: TopicPartition,
+    manifest: &Rc<Manifest>,
+) -> Result<u64, RemoteError> {
+    let references = References::load(bucket, tp, manifest).await?;
+    let session = mutant::mutate(Mutant::SweepOfLaterSessions, manifest.session, |_| u64::MAX);
+    let names = bucket.names(tp);
+    let is_garbage = |name: &String| match names.parse(name) {
+        Some(PartitionObject::Data(id)) if id.session > session => false,
+        Some(object) => references.is_orphan(object),
+        None => false,
+    };
+    let (mut listing, mut deleted) = (bucket.client().list(&names.directory), 0);
+    while let Some(listed) = listing.next_page().await? {
+        let orphans = listed.into_iter().filter_yielding(is_garbage).await;
+        let count = orphans.len() as u64;
+        bucket.client().delete_all(orphans).await?;
+        count_many(Counter::RemoteOrphansDeleted, count);
+        deleted += count;
+    }
+    Ok(deleted)
+}

@@ -1,0 +1,296 @@
+//! The consistency check of a cluster's objects. It only reads, and tolerates concurrent writers.
+
+use std::rc::Rc;
+
+use futures_util::{StreamExt, stream};
+use tailwater_record::{NO_PRODUCER_ID, NO_TIMESTAMP, batches};
+use tailwater_storage::TopicPartition;
+use uuid::Uuid;
+
+use crate::names::PartitionObject;
+use crate::sweep::References;
+use crate::{Bucket, IndexEntry, Manifest, RemoteError, RemoteSegment, SegmentReader};
+
+/// The most problems, and the most orphans, that a report names. Further ones are only counted.
+const LISTED_MAX: usize = 10_000;
+const CONCURRENT_SEGMENTS: usize = 8;
+
+/// The result of [`Bucket::verify`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BucketReport {
+    /// The partitions with a readable manifest.
+    pub partitions: u64,
+    /// The intact segments.
+    pub segments: u64,
+    /// The record batches in those segments.
+    pub batches: u64,
+    /// The size of those batches.
+    pub bytes: u64,
+    /// The metadata backups that pass their checksums.
+    pub metadata_backups: u64,
+    /// The first 10,000 missing, corrupt or undecryptable objects.
+    pub problems: Vec<RemoteError>,
+    /// The number of problems.
+    pub problem_count: u64,
+    /// The names of the first 10,000 objects that no manifest references, or whose topic is deleted. They are harmless,
+    /// and include uploads in progress.
+    pub orphans: Vec<String>,
+    /// The number of orphans.
+    pub orphan_count: u64,
+}
+
+impl BucketReport {
+    /// Records an error that is about an object. Returns any other, because it makes the check incomplete.
+    fn add_problem(&mut self, error: RemoteError) -> Result<(), RemoteError> {
+        use RemoteError::{Corrupt, Missing, UnsupportedVersion, WrongKey};
+        if !matches!(
+            error,
+            Missing { .. } | Corrupt { .. } | WrongKey { .. } | UnsupportedVersion { .. }
+        ) {
+            return Err(error);
+        }
+        // One unreadable key or page fails several checks.
+        if !self.problems.contains(&error) {
+            self.problem_count += 1;
+            if self.problems.len() < LISTED_MAX {
+                self.problems.push(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the report of one topic.
+    fn merge(&mut self, topic: Self) {
+        self.partitions += topic.partitions;
+        self.segments += topic.segments;
+        self.batches += topic.batches;
+        self.bytes += topic.bytes;
+        self.problem_count += topic.problem_count;
+        self.problems.extend(topic.problems);
+        self.problems.truncate(LISTED_MAX);
+        self.orphan_count += topic.orphan_count;
+        self.orphans.extend(topic.orphans);
+        self.orphans.truncate(LISTED_MAX);
+    }
+
+    fn add_orphan(&mut self, name: String) {
+        self.orphan_count += 1;
+        if self.orphans.len() < LISTED_MAX {
+            self.orphans.push(name);
+        }
+    }
+}
+
+impl Bucket {
+    /// Downloads and checks the metadata backups and everything that the latest manifests reference, and lists orphans.
+    ///
+    /// # Errors
+    /// Only if the store is unavailable or denies access. Damage is in the report.
+    pub async fn verify(&self) -> Result<BucketReport, RemoteError> {
+        self.verify_with_deletions(async |_| false).await
+    }
+
+    /// Like [`Self::verify`], for a bucket in which a topic may be partly deleted. `is_deleted` is called after the check
+    /// of each topic that has problems. If it returns true, the topic's objects count as orphans instead.
+    pub async fn verify_with_deletions(
+        &self,
+        is_deleted: impl AsyncFn(Uuid) -> bool,
+    ) -> Result<BucketReport, RemoteError> {
+        let mut report = BucketReport::default();
+        for name in self.list_cluster_objects("metadata").await? {
+            match self.get_cluster_object(&format!("metadata/{name}")).await {
+                Ok(backup) => report.metadata_backups += u64::from(backup.is_some()),
+                Err(error) => report.add_problem(error)?,
+            }
+        }
+        for topic in self.topics().await? {
+            let mut found = Box::pin(verify_topic(self, topic)).await?;
+            if found.problem_count > 0 && is_deleted(topic).await {
+                found = list_as_orphans(self, topic).await?;
+            }
+            report.merge(found);
+        }
+        Ok(report)
+    }
+}
+
+async fn verify_topic(bucket: &Bucket, topic: Uuid) -> Result<BucketReport, RemoteError> {
+    let mut report = BucketReport::default();
+    for partition in bucket.partitions(topic).await? {
+        let mut check = PartitionCheck {
+            bucket,
+            tp: TopicPartition::new(topic, partition),
+            report: &mut report,
+        };
+        check
+            .run()
+            .await
+            .or_else(|error| report.add_problem(error))?;
+    }
+    Ok(report)
+}
+
+async fn list_as_orphans(bucket: &Bucket, topic: Uuid) -> Result<BucketReport, RemoteError> {
+    let mut report = BucketReport::default();
+    let directory = bucket.client().names.topic(topic);
+    let mut listing = bucket.client().list(&directory);
+    while let Some(names) = listing.next_page().await? {
+        names.into_iter().for_each(|name| report.add_orphan(name));
+    }
+    Ok(report)
+}
+
+/// The check of one partition.
+struct PartitionCheck<'a> {
+    bucket: &'a Bucket,
+    tp: TopicPartition,
+    report: &'a mut BucketReport,
+}
+
+impl PartitionCheck<'_> {
+    async fn run(&mut self) -> Result<(), RemoteError> {
+        let manifest = self.bucket.load_manifest(self.tp).await?;
+        self.find_orphans(manifest.as_ref()).await?;
+        let Some(manifest) = manifest else {
+            return Ok(());
+        };
+        self.report.partitions += 1;
+        for page in &manifest.pages {
+            match self.bucket.load_page(self.tp, page).await {
+                Ok(segments) => self.check_segments(&segments).await?,
+                Err(error) => {
+                    let latest = self.bucket.load_manifest(self.tp).await?;
+                    if latest
+                        .is_some_and(|latest| latest.pages.iter().any(|other| other.id == page.id))
+                    {
+                        self.report.add_problem(error)?;
+                    }
+                }
+            }
+        }
+        self.check_segments(&manifest.segments).await
+    }
+
+    /// Lists the orphans. An object of a session that has no manifest shows that the latest manifests were lost.
+    async fn find_orphans(&mut self, manifest: Option<&Rc<Manifest>>) -> Result<(), RemoteError> {
+        let references = match manifest {
+            None => None,
+            Some(manifest) => match References::load(self.bucket, self.tp, manifest).await {
+                Ok(references) => Some(references),
+                // The check of that page decides whether this is a problem.
+                Err(RemoteError::Missing { .. } | RemoteError::Corrupt { .. }) => None,
+                Err(error) => return Err(error),
+            },
+        };
+        let names = self.bucket.names(self.tp);
+        let (mut listing, mut last_session) = (self.bucket.client().list(&names.directory), 0);
+        while let Some(listed) = listing.next_page().await? {
+            for name in listed {
+                let object = names.parse(&name);
+                if let Some(PartitionObject::Data(id)) = object {
+                    last_session = last_session.max(id.session);
+                }
+                if object.is_none_or(|object| {
+                    references.as_ref().is_some_and(|all| all.is_orphan(object))
+                }) {
+                    self.report.add_orphan(name);
+                }
+            }
+        }
+        if last_session
+            > self
+                .bucket
+                .latest_manifest_number(self.tp)
+                .await?
+                .unwrap_or(0)
+        {
+            self.report
+                .add_problem(self.bucket.missing(&names.manifest(last_session)))?;
+        }
+        Ok(())
+    }
+
+    async fn check_segments(&mut self, segments: &[RemoteSegment]) -> Result<(), RemoteError> {
+        let (bucket, tp) = (self.bucket, self.tp);
+        let checks = stream::iter(segments).map(|segment| check_segment(bucket, tp, segment));
+        let results: Vec<_> = checks.buffered(CONCURRENT_SEGMENTS).collect().await;
+        for (segment, result) in segments.iter().zip(results) {
+            match result {
+                Ok(batches) => {
+                    self.report.segments += 1;
+                    self.report.batches += batches;
+                    self.report.bytes += segment.bytes;
+                }
+                Err(RemoteError::Missing { .. }) if self.was_dropped(segment).await? => {}
+                Err(error) => self.report.add_problem(error)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a commit has dropped the segment since the check began.
+    async fn was_dropped(&self, segment: &RemoteSegment) -> Result<bool, RemoteError> {
+        let Some(latest) = self.bucket.load_manifest(self.tp).await? else {
+            return Ok(true);
+        };
+        if segment.end_offset <= latest.log_start {
+            return Ok(true);
+        }
+        match self
+            .bucket
+            .find_segment(self.tp, &latest, segment.base_offset)
+            .await
+        {
+            // A further commit has dropped the page too.
+            Err(RemoteError::Missing { .. }) => {
+                Ok(self.bucket.latest_manifest_number(self.tp).await? != Some(latest.number))
+            }
+            found => Ok(found? != Some(*segment)),
+        }
+    }
+}
+
+/// Reads all of a segment's objects, compares its batches with the index and the manifest, and returns their number.
+async fn check_segment(
+    bucket: &Bucket,
+    tp: TopicPartition,
+    segment: &RemoteSegment,
+) -> Result<u64, RemoteError> {
+    bucket.producers(tp, segment).await?;
+    let mut entries = bucket
+        .load_index(tp, segment)
+        .await?
+        .entries
+        .into_iter()
+        .peekable();
+    let mut reader = SegmentReader::new(bucket, tp, segment);
+    let (mut count, mut position) = (0, 0);
+    let (mut max_timestamp, mut max_producer_id) = (NO_TIMESTAMP, NO_PRODUCER_ID);
+    while let Some(bytes) = reader.next().await? {
+        for header in batches(&bytes).flatten().map(|batch| batch.header) {
+            entries.next_if_eq(&IndexEntry {
+                offset: header.base_offset,
+                position,
+                max_timestamp_before: max_timestamp,
+            });
+            count += 1;
+            position += header.total_bytes() as u64;
+            max_timestamp = max_timestamp.max(header.max_timestamp);
+            max_producer_id = max_producer_id.max(header.producer_id);
+        }
+    }
+    let names = bucket.names(tp);
+    if let Some(entry) = entries.next() {
+        return Err(bucket.corrupt(
+            &names.index(segment),
+            format!("the entry for offset {} matches no batch", entry.offset),
+        ));
+    }
+    if (max_timestamp, max_producer_id) != (segment.max_timestamp, segment.max_producer_id) {
+        return Err(bucket.corrupt(
+            &names.segment(segment),
+            "its largest timestamp or producer ID differs from the manifest's",
+        ));
+    }
+    Ok(count)
+}

@@ -1,0 +1,138 @@
+//! Failures of the store, and their counters.
+
+use tailwater_shards::Counter;
+use tailwater_shards::object_store::{ObjectErrorKind, PutMode};
+use tailwater_shards::sim::ObjectFaults;
+use tailwater_tiered::{RemoteConfig, RemoteError};
+
+use crate::harness::*;
+
+#[test]
+fn counts_each_failure_and_retries_only_unavailability() {
+    for (kind, errors, attempts) in [
+        (
+            ObjectErrorKind::Unavailable,
+            Counter::RemoteErrorsUnavailable,
+            3,
+        ),
+        (ObjectErrorKind::Denied, Counter::RemoteErrorsDenied, 1),
+        (ObjectErrorKind::Full, Counter::RemoteErrorsFull, 1),
+    ] {
+        run(async move |store| {
+            let bucket = open(config(&store));
+            let mut writer = filled(&bucket, 4).await;
+            store.set_faults(ObjectFaults {
+                fail_puts: Some(kind),
+                ..ObjectFaults::default()
+            });
+            writer.commit(start_at(4)).await.unwrap_err();
+            assert_eq!(counter(errors), attempts);
+            assert_eq!(assert_clean(&bucket).await.segments, 4);
+            let requests = store.requests();
+            let counters = [
+                Counter::RemotePutRequests,
+                Counter::RemoteGetRequests,
+                Counter::RemoteListRequests,
+                Counter::RemoteDeleteRequests,
+            ];
+            assert_eq!(
+                counters.map(counter),
+                [
+                    requests.puts,
+                    requests.gets,
+                    requests.lists,
+                    requests.deletes
+                ]
+            );
+        });
+    }
+}
+
+#[test]
+fn slow_requests_are_counted_and_time_out() {
+    run(async |store| {
+        let bucket = open(RemoteConfig {
+            request_timeout_ms: 15_000,
+            ..config(&store)
+        });
+        set_latency_ms(&store, 11_000);
+        assert_eq!(bucket.load_manifest(TP).await, Ok(None));
+        assert_eq!(counter(Counter::RemoteSlowRequests), 1);
+        set_latency_ms(&store, 3_600_000);
+        assert!(matches!(
+            bucket.verify().await,
+            Err(RemoteError::Unavailable { .. })
+        ));
+    });
+}
+
+#[test]
+fn put_that_failed_but_took_effect_is_not_a_conflict() {
+    run_both(async |store, config| {
+        store.set_faults(ObjectFaults {
+            fail_after_per_1000: 100,
+            ..ObjectFaults::default()
+        });
+        let bucket = open(config);
+        filled(&bucket, 30).await;
+        assert!(counter(Counter::RemoteErrorsUnavailable) > 0);
+        assert_eq!(read_log(&bucket).await.unwrap(), records(0..60));
+    });
+}
+
+#[test]
+fn store_that_ignores_create_only_gets_only_the_probe() {
+    run_both(async |store, config| {
+        store.set_faults(ObjectFaults {
+            ignores_create_only: true,
+            ..ObjectFaults::default()
+        });
+        assert_eq!(
+            fence(&open(config), 0).await.unwrap_err(),
+            RemoteError::NoConditionalPut
+        );
+        assert_eq!(store.names(), [format!("{CLUSTER}/probe")]);
+        assert_eq!(counter(Counter::RemoteErrorsUnsupported), 1);
+    });
+}
+
+#[test]
+fn read_only_bucket_sends_no_writes() {
+    run_both(async |store, config| {
+        let bucket = open(RemoteConfig {
+            is_read_only: true,
+            ..config
+        });
+        assert_eq!(fence(&bucket, 0).await.unwrap_err(), RemoteError::ReadOnly);
+        assert_eq!(
+            bucket.delete_topic(TP.topic).await,
+            Err(RemoteError::ReadOnly)
+        );
+        assert_eq!(store.requests().puts + store.requests().deletes, 0);
+    });
+}
+
+#[test]
+fn cluster_object_is_created_once() {
+    run_both(async |_, config| {
+        let bucket = open(config);
+        let create = |contents: &'static str| {
+            bucket.put_cluster_object("metadata/1", contents.into(), PutMode::Create)
+        };
+        create("first").await.unwrap();
+        assert!(matches!(
+            create("fir").await,
+            Err(RemoteError::Conflict { .. })
+        ));
+        assert_eq!(
+            bucket.list_cluster_objects("metadata").await.unwrap(),
+            ["1"]
+        );
+        assert_eq!(
+            bucket.get_cluster_object("metadata/1").await,
+            Ok(Some("first".into()))
+        );
+        bucket.delete_cluster_object("metadata/1").await.unwrap();
+        assert_eq!(bucket.get_cluster_object("metadata/1").await, Ok(None));
+    });
+}

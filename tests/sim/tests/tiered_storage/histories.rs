@@ -1,0 +1,72 @@
+//! Random histories with tiered storage and encryption. `tailwater-sim --mixed` runs many more.
+
+use tailwater_sim::cluster::run_history;
+use tailwater_sim::{Features, Options, Stats, TieringStats, run};
+
+const STANDALONE_HISTORIES: u64 = 12;
+const CLUSTER_HISTORIES: u64 = 2;
+
+fn tiered(seed: u64) -> Features {
+    Features {
+        is_tiered: true,
+        is_encrypted: seed.is_multiple_of(3),
+    }
+}
+
+fn run_standalone(seed: u64, features: Features) -> Stats {
+    let options = Options {
+        features,
+        ..Options::default()
+    };
+    run(seed, &options).unwrap_or_else(|violation| panic!("{features:?}: {violation}"))
+}
+
+fn assert_covered(sum: TieringStats, histories: u64) {
+    assert!(sum.uploads >= 10 * histories, "{sum:?}");
+    assert!(sum.remote_fetch_bytes >= 10_000 * histories, "{sum:?}");
+    assert!(
+        sum.failed_requests >= histories && sum.orphans_deleted > 0,
+        "{sum:?}"
+    );
+}
+
+#[test]
+fn all_properties_hold_in_tiered_standalone_histories() {
+    let mut sum = TieringStats::default();
+    for seed in 0..STANDALONE_HISTORIES {
+        sum += run_standalone(seed, tiered(seed)).tiering;
+    }
+    assert_covered(sum, STANDALONE_HISTORIES);
+}
+
+#[test]
+fn all_properties_hold_in_encrypted_standalone_histories() {
+    let features = Features {
+        is_tiered: false,
+        is_encrypted: true,
+    };
+    for seed in 0..STANDALONE_HISTORIES {
+        run_standalone(seed, features);
+    }
+}
+
+#[test]
+fn all_properties_hold_in_tiered_cluster_histories() {
+    let mut sum = TieringStats::default();
+    for seed in 0..CLUSTER_HISTORIES {
+        let stats = run_history(seed, tiered(seed), None);
+        sum += stats
+            .unwrap_or_else(|report| panic!("{:?}: {report}", tiered(seed)))
+            .tiering;
+    }
+    assert_covered(sum, CLUSTER_HISTORIES);
+    assert!(sum.attaches > 0, "{sum:?}");
+}
+
+#[test]
+fn same_seed_gives_the_same_tiered_and_encrypted_history() {
+    assert_eq!(
+        run_standalone(3, tiered(3)).trace,
+        run_standalone(3, tiered(3)).trace
+    );
+}

@@ -1,0 +1,89 @@
+//! Shows that the scenarios detect a violation of each ordering rule of `docs/decisions/tiered-storage.md`.
+
+use std::panic::catch_unwind;
+
+use tailwater_shards::mutant::{self, Mutant};
+
+use crate::{crashes, replication};
+
+const OBJECTS_EXIST: &str = "the newest manifest names only existing objects";
+const STAY_LOCAL: &str = "records stay local until they are uploaded";
+
+/// Requires that a scenario, which passes as a test of its own, fails with `message` when `bug` is injected.
+fn assert_caught(bug: Mutant, scenario: fn(), message: &str) {
+    mutant::set(Some(bug));
+    let result = catch_unwind(scenario);
+    mutant::set(None);
+    let payload = result.expect_err(&format!("{bug:?} is not caught"));
+    let reason = payload
+        .downcast_ref::<String>()
+        .and_then(|of| of.lines().next())
+        .unwrap_or_default();
+    assert!(reason.contains(message), "{bug:?} fails with: {reason}");
+}
+
+#[test]
+fn upload_order() {
+    assert_caught(
+        Mutant::ManifestBeforeObjects,
+        crashes::power_fails_while_only_the_pieces_are_delayed,
+        OBJECTS_EXIST,
+    );
+    assert_caught(
+        Mutant::LocalDeletionBeforeManifest,
+        crashes::power_fails_before_each_write_to_the_bucket,
+        STAY_LOCAL,
+    );
+    assert_caught(
+        Mutant::FollowerDeletesWithoutManifest,
+        replication::failover_does_not_wait_for_the_bucket,
+        STAY_LOCAL,
+    );
+    assert_caught(
+        Mutant::UploadAboveStableOffset,
+        replication::uncommitted_records_are_not_uploaded,
+        "uploads stop at the high watermark",
+    );
+}
+
+#[test]
+fn deletion_order() {
+    assert_caught(
+        Mutant::ManifestTrimmedBeforeLogStartDurable,
+        crashes::power_fails_while_the_log_start_waits_for_the_disk,
+        "the log start is durable before",
+    );
+    assert_caught(
+        Mutant::ObjectsDeletedBeforeManifest,
+        crashes::power_fails_before_each_write_to_the_bucket,
+        OBJECTS_EXIST,
+    );
+}
+
+#[test]
+fn fencing() {
+    assert_caught(
+        Mutant::ManifestNotConfirmed,
+        replication::deposed_leader_is_fenced,
+        "the deposed leader is fenced",
+    );
+    assert_caught(
+        Mutant::DivergedManifestNotCut,
+        replication::unclean_election_replaces_the_diverged_remote_segments,
+        "has no batch from offset 7",
+    );
+}
+
+#[test]
+fn attaching() {
+    assert_caught(
+        Mutant::AttachWithoutProducerState,
+        replication::new_replica_copies_only_the_local_part_and_has_the_producer_state,
+        "is deduplicated",
+    );
+    assert_caught(
+        Mutant::EmptyLeaderIgnoresBucket,
+        replication::only_replica_recovers_the_remote_records_after_losing_its_disk,
+        "an empty leader waits for the bucket",
+    );
+}

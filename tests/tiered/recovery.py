@@ -1,0 +1,140 @@
+"""The end-to-end scenario: an encrypted cluster loses nodes, then a disk, then all disks, and is restored."""
+import json
+import shutil
+
+from deployment import EARLIEST_LOCAL, LATEST
+from growth import AUTHORIZER
+from records import FIRST_TIMESTAMP_MS, CompactedTopic, Sequence
+from stores import http
+
+PARTITIONS = 3
+GROUP, COMMITTED_OFFSET = "billing", 5
+
+
+def form(deployment):
+    deployment.configure(AUTHORIZER)
+    nodes = [deployment.add(node_id, *deployment.remote_flags) for node_id in (1, 2, 3)]
+    for node in nodes:
+        node.flags += ["--voters", ",".join(each.voter for each in nodes), "--cluster-secret-file", deployment.secret_file()]
+        node.start()
+    deployment.wait_until_replicated()
+    return nodes
+
+
+def describe(deployment):
+    """Returns what a restore must preserve besides records."""
+    commands = [(name, "list") for name in ("acls", "users", "quotas")] + [("topics", "describe", name, "--configs") for name in ("events", "table")]
+    found = [deployment.rows(*words) for words in commands]
+    found.append([(row["partition"], row["committed_offset"]) for row in deployment.rows("groups", "lag", GROUP)])
+    assert all(found), found
+    return found
+
+
+def replace_disk(deployment, node):
+    """Checks that a node with an empty disk copies nothing that the leaders have only in the bucket."""
+    node.kill()
+    shutil.rmtree(node.data)
+    deployment.wait(f"{node} leads nothing", lambda: all(deployment.leader("events", index) is not node for index in range(PARTITIONS)))
+    starts = deployment.wait("local segments are deleted", lambda: all(found := deployment.offsets("events", EARLIEST_LOCAL)) and found)
+    node.start()
+    deployment.wait_until_replicated()
+    deployment.wait("the new replicas have skipped the remote records", lambda: node.metric("remote_replica_attaches_total") >= PARTITIONS)
+    replicas = {it["partition"]: it for it in json.loads(http(f"http://{node.admin}/v1/partitions"))["partitions"]}
+    assert all(replicas[f"events-{index}"]["local_start_offset"] >= start for index, start in enumerate(starts)), replicas
+    deployment.say(f"{node} has a new disk, and copied {node.metric('replication_bytes_in_total') / 1e6:.0f} MB")
+
+
+def kill_in_turn(deployment, events, megabytes):
+    """Kills each node while records are in flight, and restarts it with the current key flags."""
+    for node in deployment.running():
+        events.send(megabytes / 6)
+        node.kill()
+        events.write(megabytes / 6)
+        node.start()
+        deployment.wait_until_replicated()
+    deployment.say("each node was killed under load")
+
+
+def rotate_key(deployment, events, old, megabytes):
+    """Follows the rolling rotation of docs/security.md, with kills instead of restarts."""
+    new = deployment.generate_key("new.key")
+    for current, previous in ((old, new), (new, old)):
+        deployment.key_flags = ["--encryption-key", current, "--encryption-previous-key", previous]
+        kill_in_turn(deployment, events, megabytes / 2)
+    deployment.cli.run("keys", "rotate", "--remote-storage", deployment.url, *deployment.key_flags)
+    deployment.key_flags = ["--encryption-key", new]
+
+
+def wait_for_snapshots(deployment, topics):
+    """Waits until a restore would include all that these compacted topics have now."""
+    ends = {topic: deployment.offsets(topic, LATEST) for topic in topics}
+
+    def is_complete():
+        reports = deployment.restore(deployment.work / "dry-run", "--dry-run")
+        return all(report["end_offset"] >= end for topic in topics for report, end in zip(reports[topic], ends[topic], strict=True))
+
+    deployment.wait(f"{topics} are backed up", is_complete)
+
+
+def grow(deployment, first, *others):
+    """Makes a cluster of the restored broker, as docs/cluster.md describes."""
+    first.stop()
+    joined = ["--voters", first.voter, "--cluster-secret-file", deployment.secret_file()]
+    first.start_and_wait("--convert-to-cluster", *joined)
+    for node in others:
+        node.start(*joined, "--cluster-advertise", node.cluster_address)
+    deployment.wait_until_replicated()
+    for node in others:
+        deployment.command("cluster", "add-voter", node.id, "--yes")
+    deployment.command("cluster", "rebalance", "--replication-factor", 3, "--yes")
+    deployment.wait_until_replicated()
+
+
+def disaster(deployment):
+    megabytes, old_key = deployment.megabytes, deployment.generate_key("old.key")
+    deployment.key_flags = ["--encryption-key", old_key]
+    nodes = form(deployment)
+    segment_bytes = max(1, min(32, megabytes // 100)) << 20
+    deployment.create_tiered("events", PARTITIONS, {"segment.bytes": segment_bytes, "local.retention.bytes": segment_bytes})
+    events, table = Sequence(deployment.bootstrap, "events", [0] * PARTITIONS), CompactedTopic(deployment, "table")
+    events.write(megabytes * 0.4)
+    table.write(80)
+    deployment.command("users", "add", "alice", stdin="wonderland\n")
+    deployment.command("acls", "allow", "alice", "read", "topic:events")
+    deployment.command("quotas", "set", "--user", "alice", "produce=1MB")
+    deployment.command("groups", "reset", GROUP, "--topic", "events", "--to", COMMITTED_OFFSET, "--execute")
+    before = describe(deployment)
+
+    replace_disk(deployment, deployment.leader("events", 0))
+    rotate_key(deployment, events, old_key, megabytes * 0.5)
+    table.write(25)
+    wait_for_snapshots(deployment, ["table", "__consumer_offsets"])
+    deployment.wait("all records are uploaded", lambda: deployment.uploaded("events") == events.ends)
+    events.write(megabytes * 0.1)
+    uploaded = deployment.uploaded("events")
+    deployment.close()
+    for node in nodes:
+        shutil.rmtree(node.data)
+        node.flags = deployment.remote_flags
+
+    first = nodes[0]
+    deployment.cli.run("restore", deployment.url, "--data-dir", first.data, "--encryption-key", old_key, status=1, says="master key")
+    reports = deployment.restore(first.data)["events"]
+    ends = [report["end_offset"] for report in reports]
+    deployment.say(f"all disks were lost; written up to {events.ends}, uploaded at least up to {uploaded}, restored up to {ends}")
+    for report, least, most in zip(reports, uploaded, events.ends, strict=True):
+        assert report["start_offset"] == 0 and least <= report["end_offset"] <= most, report
+        assert report["max_timestamp_ms"] == FIRST_TIMESTAMP_MS + report["end_offset"] - 1, report
+    first.start_and_wait()
+    events = Sequence(first.address, "events", ends)
+    events.check()
+    table.check(first.address)
+    after = describe(deployment)
+    assert after == before, f"restored {after}, expected {before}"
+    deployment.say("records, configurations, ACLs, users, quotas and offsets are restored")
+
+    grow(deployment, *nodes)
+    events.write(1)
+    deployment.wait("the new cluster uploads", lambda: deployment.uploaded("events") == events.ends)
+    events.check([end - 10 for end in ends])
+    deployment.verify()

@@ -1,0 +1,197 @@
+#!/usr/bin/env python3
+"""The object stores under test: SeaweedFS for S3, Azurite for Azure, and a directory. The servers listen on loopback.
+
+  stores.py DIR    starts SeaweedFS, prints its S3 address, and runs until standard input closes (for tailwater-perf)
+
+Writing needs credentials. Reading does not, so that a bucket can be inspected without the broker's client.
+"""
+import base64
+import contextlib
+import email.utils
+import hmac
+import json
+import signal
+import subprocess
+import sys
+import tempfile
+import urllib.error
+import urllib.parse
+import urllib.request
+from pathlib import Path
+from xml.etree import ElementTree
+
+TESTS = Path(__file__).resolve().parents[1]
+sys.path += [str(TESTS / each) for each in ("deploy", "clients/python")]
+import tools  # noqa: E402
+from brokers import free_port  # noqa: E402
+from waiting import wait_until  # noqa: E402
+
+AZURITE_VERSION = "3.37.0"
+BUCKET, USER, SECRET = "tiered", "tailwater", "dGFpbHdhdGVy"
+# A command prefix that kills the process when this one exits.
+CHILD = ["setpriv", "--pdeathsig", "KILL"]
+
+
+def http(url, method="GET", headers=None):
+    with urllib.request.urlopen(urllib.request.Request(url, method=method, headers=headers or {}), timeout=60) as response:
+        return response.read()
+
+
+class Directory:
+    def __init__(self, work):
+        self.root = work / "directory"
+        self.root.mkdir()
+
+    def url(self, prefix):
+        (self.root / prefix).mkdir(exist_ok=True)
+        return f"file://{self.root / prefix}"
+
+    def environment(self):
+        return {}
+
+    def names(self, prefix):
+        return [str(path.relative_to(self.root)) for path in (self.root / prefix).rglob("*") if path.is_file()]
+
+    def get(self, name):
+        return (self.root / name).read_bytes()
+
+    def close(self):
+        pass
+
+
+class Server:
+    """A server process. Subclasses set `words` and `bucket_url`, and define `create_bucket` and `list_page`."""
+
+    variables = ()
+
+    def __init__(self, work, name):
+        self.data, self.log, self.process = work / name, work / f"{name}.log", None
+        self.data.mkdir()
+        self.port = free_port()
+
+    def start(self):
+        with self.log.open("a") as log:
+            words = [*CHILD, "env", *self.variables, *self.words]
+            self.process = subprocess.Popen(list(map(str, words)), cwd=self.data, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+        def is_ready():
+            assert self.process.poll() is None, f"the server exited: {self.log.read_text()[-2000:]}"
+            with contextlib.suppress(OSError):
+                # The bucket exists after a restart.
+                with contextlib.suppress(urllib.error.HTTPError):
+                    self.create_bucket()
+                return self.names("none") == []
+            return False
+
+        wait_until(f"{self.data.name} is ready", is_ready, 240)
+
+    @contextlib.contextmanager
+    def stopped(self):
+        self.process.send_signal(signal.SIGTERM)
+        self.process.wait(240)
+        yield
+        self.start()
+
+    def close(self):
+        self.process.kill()
+        self.process.wait()
+
+    def query(self, parameters):
+        query = urllib.parse.urlencode({key: value for key, value in parameters.items() if value})
+        return ElementTree.fromstring(http(f"{self.bucket_url}?{query}"))
+
+    def names(self, prefix):
+        names, token = self.list_page(f"{prefix}/", None)
+        while token:
+            page, token = self.list_page(f"{prefix}/", token)
+            names += page
+        return names
+
+    def get(self, name):
+        return http(f"{self.bucket_url}/{name}")
+
+
+class SeaweedFs(Server):
+    def __init__(self, work):
+        super().__init__(work, "seaweedfs")
+        self.filer_port, self.bucket_url = free_port(), f"http://127.0.0.1:{self.port}/{BUCKET}"
+        writer = {"name": USER, "credentials": [{"accessKey": USER, "secretKey": SECRET}], "actions": ["Read", "List", "Write"]}
+        (self.data / "s3.json").write_text(json.dumps({"identities": [writer, {"name": "anonymous", "actions": ["Read", "List"]}]}))
+        self.words = [self.install(), "-logtostderr", "server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
+        self.words += ["-master.telemetry=false", "-master.peers=none", "-volume.max=100", "-volume.preStopSeconds=0"]
+        self.words += ["-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", "-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]
+        self.sockets = []
+        for part, port in {"master": free_port(), "volume": free_port(), "filer": self.filer_port, "s3": self.port}.items():
+            grpc_port = free_port()
+            self.words += [f"-{part}.port={port}", f"-{part}.port.grpc={grpc_port}"]
+            self.sockets.append(Path(f"/tmp/seaweedfs-{part}-grpc-{grpc_port}.sock"))
+        self.start()
+
+    def close(self):
+        super().close()
+        for path in self.sockets:
+            path.unlink(missing_ok=True)
+
+    @staticmethod
+    def install():
+        return tools.tool("weed")
+
+    def create_bucket(self):
+        http(f"http://127.0.0.1:{self.filer_port}/buckets/{BUCKET}/", "POST")
+
+    def url(self, prefix):
+        return f"s3://{BUCKET}/{prefix}"
+
+    def environment(self, secret=SECRET):
+        endpoint = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}", "AWS_ALLOW_HTTP": "true", "AWS_REGION": "us-east-1"}
+        return {**endpoint, "AWS_ACCESS_KEY_ID": USER, "AWS_SECRET_ACCESS_KEY": secret}
+
+    def list_page(self, prefix, token):
+        page = self.query({"list-type": 2, "prefix": prefix, "continuation-token": token})
+        return [key.text for key in page.iterfind("{*}Contents/{*}Key")], page.findtext("{*}NextContinuationToken")
+
+
+class Azurite(Server):
+    variables = (f"AZURITE_ACCOUNTS={USER}:{SECRET}",)
+
+    def __init__(self, work):
+        super().__init__(work, "azurite")
+        self.endpoint = f"http://127.0.0.1:{self.port}/{USER}"
+        self.bucket_url = f"{self.endpoint}/{BUCKET}"
+        self.words = [self.install(), "--disableTelemetry", "--skipApiVersionCheck", "--silent", "--location", self.data]
+        self.words += ["--blobHost", "127.0.0.1", "--blobPort", self.port]
+        self.start()
+
+    @staticmethod
+    def install():
+        prefix = tools.CACHE / f"azurite-{AZURITE_VERSION}"
+        path = prefix / "node_modules/.bin/azurite-blob"
+        if not path.exists():
+            tools.run("npm", "install", "--prefix", prefix, "--ignore-scripts", "--no-audit", "--no-fund", f"azurite@{AZURITE_VERSION}")
+        return path
+
+    def create_bucket(self):
+        """Sends Create Container with Shared Key authorization, in which the eleven standard headers are empty."""
+        headers = {"x-ms-blob-public-access": "container", "x-ms-date": email.utils.formatdate(usegmt=True), "x-ms-version": "2023-11-03"}
+        signed = ["PUT", *[""] * 11, *map(":".join, headers.items()), f"/{USER}/{USER}/{BUCKET}", "restype:container"]
+        signature = base64.b64encode(hmac.digest(base64.b64decode(SECRET), "\n".join(signed).encode(), "sha256")).decode()
+        http(f"{self.bucket_url}?restype=container", "PUT", {**headers, "Authorization": f"SharedKey {USER}:{signature}"})
+
+    def url(self, prefix):
+        return f"az://{BUCKET}/{prefix}"
+
+    def environment(self, secret=SECRET):
+        endpoint = {"AZURE_STORAGE_ENDPOINT": self.endpoint, "AZURE_ALLOW_HTTP": "true"}
+        return {**endpoint, "AZURE_STORAGE_ACCOUNT_NAME": USER, "AZURE_STORAGE_ACCOUNT_KEY": secret}
+
+    def list_page(self, prefix, token):
+        page = self.query({"restype": "container", "comp": "list", "prefix": prefix, "marker": token})
+        return [name.text for name in page.iterfind("Blobs/Blob/Name")], page.findtext("NextMarker")
+
+
+STORES = {"s3": SeaweedFs, "az": Azurite, "file": Directory}
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory(dir=sys.argv[1]) as scratch, contextlib.closing(SeaweedFs(Path(scratch).resolve())) as server:
+        print(f"127.0.0.1:{server.port}", flush=True)
+        sys.stdin.read()
