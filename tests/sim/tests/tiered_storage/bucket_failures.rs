@@ -6,7 +6,7 @@ use tailwater_shards::sim::ObjectFaults;
 use tailwater_sim::cluster::{ClusterSpec, FetchFrom, Isolation, RequestError, ResponseError};
 use tailwater_sim::{BucketFault, check_disk_is_encrypted};
 
-use crate::fixture::{BROKER, PARTITION, TIERED, TOPIC, Tiered, any_epoch, ms};
+use crate::fixture::{BROKER, PARTITION, TIERED, TOPIC, Tiered, WHOLE_SEGMENTS, any_epoch, ms};
 
 /// Starts a broker whose six records are only in the bucket.
 fn offloaded(is_encrypted: bool) -> Tiered {
@@ -206,6 +206,31 @@ fn missing_or_corrupt_object_is_a_retriable_error_for_its_segment_only() {
         tiered.store().insert(&name, intact);
         tiered.check_offloaded();
     }
+}
+
+/// Starts a broker with offsets 0 to 14 in the bucket, and removes the manifest page that lists offsets 0 to 8. Also
+/// returns the page's name and contents.
+fn with_missing_page() -> (Tiered, String, bytes::Bytes) {
+    let mut tiered = Tiered::standalone();
+    tiered.create(&[WHOLE_SEGMENTS, ("retention.ms", "3600000")]);
+    tiered.write_segments(5);
+    tiered.wait_until_offloaded();
+    tiered.bucket.allow_missing_objects();
+    let mut names = tiered.objects().into_iter();
+    let name = names.find(|name| name.contains("/pages/")).unwrap();
+    let page = tiered.store().remove(&name).unwrap();
+    (tiered, name, page)
+}
+
+#[test]
+fn delete_records_inside_a_missing_page_does_not_stop_uploads() {
+    let (mut tiered, name, page) = with_missing_page();
+    tiered.delete_records(4);
+    tiered.write_segments(1);
+    tiered.wait_until_offloaded();
+    assert_eq!(tiered.manifest().unwrap().log_start, 4);
+    tiered.store().insert(&name, page);
+    tiered.check_offloaded();
 }
 
 #[test]
