@@ -66,7 +66,8 @@ pub struct PageRef {
     pub newest_ms: i64,
 }
 
-/// One version of a partition's remote state. Its segments are contiguous, and the first contains the log start offset.
+/// One version of a partition's remote state. Its segments are contiguous, and the first page or segment contains the
+/// log start offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Manifest {
     /// The version, from 1.

@@ -242,7 +242,8 @@ impl ManifestWriter {
         Ok((next, dropped))
     }
 
-    /// Drops the segments that end at or below `start`, or above `end`. Loads only the pages at those two offsets.
+    /// Drops the segments that end at or below `start`, or above `end`. Loads only the pages at those two offsets. A
+    /// missing or corrupt page at `start` is kept whole.
     async fn trim(
         &self,
         manifest: &mut Manifest,
@@ -258,7 +259,16 @@ impl ManifestWriter {
             } else if start <= page.base_offset.max(manifest.log_start) && page.end_offset <= end {
                 manifest.pages.push(page);
             } else {
-                let mut segments = self.bucket.load_page(self.tp, &page).await?;
+                let mut segments = match self.bucket.load_page(self.tp, &page).await {
+                    // Failing would block all later commits, and so all uploads. Readers skip what is below the start.
+                    Err(RemoteError::Missing { .. } | RemoteError::Corrupt { .. })
+                        if page.end_offset <= end =>
+                    {
+                        manifest.pages.push(page);
+                        continue;
+                    }
+                    result => result?,
+                };
                 dropped.segments.extend(segments.extract_if(.., is_dropped));
                 match PageRef::of(page.id, &segments) {
                     Some(narrowed) => manifest.pages.push(narrowed),
