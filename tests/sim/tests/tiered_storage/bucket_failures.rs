@@ -234,6 +234,20 @@ fn delete_records_inside_a_missing_page_does_not_stop_uploads() {
 }
 
 #[test]
+fn retention_drops_a_missing_page_once_all_its_records_have_expired() {
+    let (mut tiered, ..) = with_missing_page();
+    // The leader has cached the first segment's entry.
+    tiered.restart(BROKER);
+    tiered.jump_clocks(4_000_000);
+    tiered.wait_for("retention", |tiered| {
+        tiered.manifest().unwrap().log_start == 15
+    });
+    tiered.written.clear();
+    tiered.write_segments(1);
+    tiered.check_offloaded();
+}
+
+#[test]
 fn emptied_bucket_raises_an_alarm_and_deletes_nothing() {
     let mut tiered = offloaded(false);
     tiered.bucket.allow_missing_objects();
