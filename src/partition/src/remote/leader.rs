@@ -232,20 +232,23 @@ impl LeaderTiering {
         if !has_limit || !is_trimmed || !partition.log().has_remote_only_records() {
             return Ok(0);
         }
-        if self
-            .first_segment
-            .is_none_or(|first| first.end_offset <= manifest.log_start)
-        {
-            self.first_segment = self
-                .bucket
-                .find_segment(tp, manifest, manifest.log_start)
-                .await?;
-        }
-        let is_expired = |first: RemoteSegment| {
-            first.bytes.max(1) <= excess_bytes || expired_before_ms > Some(first.newest_ms)
+        let is_expired = |bytes: u64, newest_ms: i64| {
+            bytes.max(1) <= excess_bytes || expired_before_ms > Some(newest_ms)
         };
-        if !self.first_segment.is_some_and(is_expired) {
-            return Ok(0);
+        // A page that has expired as a whole is not loaded, so a damaged one delays retention only until then.
+        let first_page = manifest.pages.first();
+        if !first_page.is_some_and(|page| is_expired(page.bytes, page.newest_ms)) {
+            let is_deleted = |first: RemoteSegment| first.end_offset <= manifest.log_start;
+            if self.first_segment.is_none_or(is_deleted) {
+                self.first_segment = self
+                    .bucket
+                    .find_segment(tp, manifest, manifest.log_start)
+                    .await?;
+            }
+            let first = self.first_segment;
+            if !first.is_some_and(|first| is_expired(first.bytes, first.newest_ms)) {
+                return Ok(0);
+            }
         }
         Ok(self
             .bucket
