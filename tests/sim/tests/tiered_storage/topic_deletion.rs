@@ -1,5 +1,6 @@
 //! The removal of deleted topics from the bucket, and brokers that lack a bucket.
 
+use tailwater_partition::Partition;
 use tailwater_sim::BucketFault;
 use tailwater_sim::cluster::ClusterSpec;
 
@@ -142,5 +143,35 @@ fn broker_with_a_tiered_topic_does_not_start_without_a_bucket() {
         tiered.config_mut(node).remote = remote;
         tiered.restart(node);
         tiered.check_offloaded();
+    }
+}
+
+#[test]
+fn broker_without_a_bucket_drops_the_remote_records_of_a_topic_that_is_no_longer_tiered() {
+    for (spec, node) in [(ClusterSpec::standalone(), BROKER), (cluster_spec(), A)] {
+        let mut tiered = Tiered::new(spec, false).started();
+        tiered.create_on(&[node], &[("min.insync.replicas", "1")]);
+        tiered.write_segments(2);
+        tiered.wait_until_offloaded();
+        // The tiering task does not run between the change and the removal of the bucket.
+        tiered.stop(node);
+        let remote = tiered.config_mut(node).remote.as_mut().unwrap();
+        remote.task_interval_ms = 3_600_000;
+        tiered.restart(node);
+        tiered.set_config(&[
+            ("remote.storage.enable", "false"),
+            ("remote.log.delete.on.disable", "true"),
+        ]);
+        tiered.stop(node);
+        let config = tiered.config_mut(node);
+        config.remote = None;
+        config.broker.remove("remote.log.storage.system.enable");
+        tiered.restart(node);
+        tiered.wait_for("the log to start at its local records", |tiered| {
+            tiered.inspect(node, Partition::log_start) == Some(6)
+        });
+        tiered.written.clear();
+        tiered.write();
+        tiered.check_log();
     }
 }
