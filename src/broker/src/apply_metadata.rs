@@ -120,6 +120,7 @@ impl BrokerShard {
             detail: error.to_string(),
         })?;
         let partition = Partition::open(log, topic.clone(), role, wall_clock_ms())?;
+        self.finish_disabling_tiering(&partition);
         self.partitions.borrow_mut().insert(partition);
         Ok(())
     }

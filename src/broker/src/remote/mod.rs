@@ -1,4 +1,5 @@
-//! A shard's background work on the bucket. Nothing here runs without `--remote-storage` or `--read-only`.
+//! A shard's background work on the bucket. Without `--remote-storage` or `--read-only`, only
+//! [`BrokerShard::finish_disabling_tiering`] runs.
 //!
 //! - `log_manager` schedules the uploads and the retention of tiered partitions.
 //! - `backup` copies the cluster metadata, and `snapshot` the compacted partitions.
@@ -15,10 +16,15 @@ use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_partition::Partition;
+use tailwater_shards::{sleep, spawn};
 use tailwater_tiered::{Bucket, RemoteConfig};
 
 use crate::Broker;
 use crate::broker::BrokerShard;
+
+/// The interval at which a broker without a bucket tries to drop a partition's remote-only records.
+const DISABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A shard's access to the bucket.
 pub(crate) struct RemoteStorage {
@@ -70,6 +76,29 @@ impl BrokerShard {
                 .get_or_init(|| Bucket::new(remote.config.clone(), cluster_id))
                 .clone(),
         )
+    }
+
+    /// Starts a task that drops the remote-only records of a newly opened partition, if it has any and the broker has no
+    /// bucket. They are left when the bucket is removed soon after tiering was disabled. Nobody can read them, and they
+    /// would stop retention and compaction for good.
+    pub(crate) fn finish_disabling_tiering(&self, partition: &Rc<Partition>) {
+        let has_remote_records =
+            |partition: &Rc<Partition>| partition.is_remote(partition.log_start());
+        if self.remote.is_some() || !has_remote_records(partition) {
+            return;
+        }
+        let weak = Rc::downgrade(partition);
+        let task = async move {
+            loop {
+                sleep(DISABLE_CHECK_INTERVAL).await;
+                let Some(partition) = weak.upgrade().filter(has_remote_records) else {
+                    return;
+                };
+                // The next round retries.
+                _ = partition.drop_disabled_remote_records().await;
+            }
+        };
+        spawn("disable tiering", Box::pin(task)).detach();
     }
 
     /// Returns the configuration of the bucket if this is a read-only broker.

@@ -232,6 +232,7 @@ impl BrokerShard {
         let role = Role::Replica(Rc::clone(&manager.context));
         match Partition::open(log, Arc::clone(topic), role, wall_clock_ms()) {
             Ok(partition) => {
+                self.finish_disabling_tiering(&partition);
                 self.partitions.borrow_mut().insert(Rc::clone(&partition));
                 Some(partition)
             }

@@ -166,6 +166,20 @@ impl Partition {
         }
     }
 
+    /// Drops the records that are only remote, if this replica leads and the topic's configuration deletes them. Does not
+    /// use the bucket.
+    ///
+    /// # Errors
+    /// Fails if the replica is unavailable.
+    pub async fn drop_disabled_remote_records(&self) -> Result<(), TieringError> {
+        self.check_available()?;
+        let mode = self.tiering_mode();
+        if self.is_leader() && matches!(mode, TieringMode::Delete | TieringMode::Compacted) {
+            self.drop_remote_only_records().await?;
+        }
+        Ok(())
+    }
+
     fn tiering_mode(&self) -> TieringMode {
         let topic = self.topic();
         let config = &topic.config;
