@@ -373,6 +373,30 @@ fn timestamp_lookups_match_a_scan_of_remote_and_local_records() {
 }
 
 #[test]
+fn max_timestamp_in_an_open_transaction_is_not_replaced_by_a_remote_record() {
+    let mut tiered = offloaded(1);
+    let producer = tiered.retry("start a producer", async |client| {
+        let node = client
+            .find_coordinator(CoordinatorKey::Transaction("id"))
+            .await?;
+        client.init_producer(node, Some("id"), true).await
+    });
+    let offset = tiered.retry("produce", async move |client| {
+        let batch = build_batch(producer.batch(0), [("key", "open".to_owned())]);
+        client
+            .produce(BROKER, PARTITION, -1, Some(&producer), batch)
+            .await
+    });
+    assert_eq!(tiered.list_offset(-3), offset);
+    let committed = tiered.retry("list an offset", async |client| {
+        client
+            .list_offset(any_epoch(BROKER), PARTITION, -3, Isolation::ReadCommitted)
+            .await
+    });
+    assert_eq!(committed, -1);
+}
+
+#[test]
 fn lookups_in_a_slow_bucket_time_out_without_delaying_local_lookups() {
     let mut tiered = offloaded(1);
     add_latency(&tiered, ms(5000));
