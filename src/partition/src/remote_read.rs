@@ -97,9 +97,18 @@ impl Partition {
         isolation: Isolation,
         local: impl AsyncFn() -> Result<OffsetFound, PartitionError>,
     ) -> Result<OffsetFound, PartitionError> {
+        let if_visible = |found: OffsetFound| match found.offset < self.visible_end(isolation) {
+            true => found,
+            false => OffsetFound::from(None::<TimestampHit>),
+        };
         loop {
             let (timeline, remote) = (self.log().timeline(), self.remote_offsets());
-            let local = local().await;
+            let mut local = local().await;
+            if spec == OffsetSpec::MaxTimestamp && matches!(&local, Ok(found) if found.offset < 0) {
+                // An open transaction may hide the local record with the largest timestamp, which still competes.
+                let hidden = self.log().max_timestamp(self.high_watermark().0).await;
+                local = hidden.map(OffsetFound::from).map_err(PartitionError::from);
+            }
             if remote != self.remote_offsets() {
                 // Segments were deleted during the search, which may have missed their records.
                 continue;
@@ -115,11 +124,9 @@ impl Partition {
                 .await;
             self.log().check_timeline(timeline)?;
             match hit {
-                Ok(None) => return local,
+                Ok(None) => return local.map(if_visible),
                 Ok(Some(hit)) if hit.offset >= self.log_start() => {
-                    return Ok(Some(hit)
-                        .filter(|hit| hit.offset < self.visible_end(isolation))
-                        .into());
+                    return Ok(if_visible(Some(hit).into()));
                 }
                 Err(error) if remote.start == self.log_start() => return Err(read_error(error)),
                 // Retention has overtaken the search.
