@@ -10,7 +10,7 @@ use super::{RatioTable, interleave};
 use crate::compare::statistics::Goal;
 use crate::machine;
 use crate::parts::PartsPlan;
-use crate::report::number;
+use crate::report::{median, number};
 use crate::table::Table;
 
 const TOPIC: &str = "remote";
@@ -99,21 +99,20 @@ pub fn first_record(plan: &PartsPlan) -> anyhow::Result<()> {
             Ok((elapsed_ms(began), request_ms))
         },
     )?;
-    let added = slow
+    // The transfer takes the same time on both sides. A count is rounded, or noise would decide whether 3 is at most 3.
+    let round_trips: Vec<f64> = slow
         .iter()
         .zip(&fast)
-        .map(|(slow, fast)| (slow.0 - fast.0, slow.1 - fast.1));
-    let rows: [(_, (Vec<f64>, Vec<f64>)); 2] = [
-        (
-            "total ms, including the transfer",
-            slow.iter().copied().unzip(),
-        ),
-        ("ms caused by the added latency", added.unzip()),
-    ];
-    println!("\n{ADDED_LATENCY:?} added to each request");
+        .map(|(slow, fast)| ((slow.0 - fast.0) / (slow.1 - fast.1)).round())
+        .collect();
+    let (record_ms, request_ms): (Vec<f64>, Vec<f64>) = slow.into_iter().unzip();
+    println!(
+        "\nwith {ADDED_LATENCY:?} added to each request, the first record takes {} ms, and one small request {} ms",
+        number(median(&record_ms)),
+        number(median(&request_ms))
+    );
+    let one_each = vec![1.0; round_trips.len()];
     let mut table = RatioTable::new("first record", "one small request");
-    for (name, (record_ms, request_ms)) in rows {
-        table.row(name, &record_ms, &request_ms, Goal::AtMost(3.0));
-    }
+    table.row("round trips", &round_trips, &one_each, Goal::AtMost(3.0));
     Ok(())
 }
