@@ -1,12 +1,13 @@
 //! Crashes, races and limits of `DirectoryStore`.
 
 use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use tailwater_shards::object_store::DirectoryStore;
 use tailwater_shards::object_store::ObjectErrorKind::Unavailable;
+use tailwater_shards::object_store::{DirectoryStore, PutMode};
 
 use crate::{create, kind, on_shard};
 
@@ -24,6 +25,20 @@ fn leftovers_of_a_crash_are_hidden_and_unlocked_temporary_files_are_removed() {
         create(store, "a", "x").await.unwrap();
     });
     assert!(!dead.exists() && live.exists());
+}
+
+#[test]
+fn other_users_cannot_access_objects() {
+    let dir = tempfile::tempdir().unwrap();
+    on_shard(None, DirectoryStore::new(dir.path()), async |store| {
+        create(store, "created", "x").await.unwrap();
+        let put = store.put("overwritten", Vec::new(), PutMode::Overwrite);
+        put.await.unwrap();
+    });
+    for name in ["created", "overwritten"] {
+        let metadata = fs::metadata(dir.path().join(name)).unwrap();
+        assert_eq!(metadata.permissions().mode() & 0o007, 0, "{name}");
+    }
 }
 
 #[test]
