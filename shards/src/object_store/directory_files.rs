@@ -8,6 +8,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 
 use super::{DIRECTORIES_MAX, ObjectInfo, ObjectPage, PAGE_OBJECTS_MAX, PutMode, check_name};
-use crate::engine::host;
+use crate::engine::{FILE_MODE, host};
 
 /// The start of a temporary file's name. No object's name starts with a dot.
 const TEMPORARY_PREFIX: &str = ".upload-";
@@ -58,7 +59,11 @@ impl ObjectFiles {
             });
         }
         let source = self.path(&format!("{TEMPORARY_PREFIX}{:016x}", host::random_u64()));
-        let file = File::create_new(&source)?;
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(FILE_MODE)
+            .open(&source)?;
         // On a file system without locks, `prepare` cannot lock the file either, and leaves it alone.
         let _locked = file.lock();
         let result = write_synced(&file, data).and_then(|()| {
@@ -104,7 +109,7 @@ impl ObjectFiles {
     /// Returns a file without a name and a path through which it can be linked, if the system supports both.
     fn create_unnamed(&self) -> Option<(File, PathBuf)> {
         let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-        let file = rustix::fs::open(&self.root, flags, Mode::from_raw_mode(0o666)).ok()?;
+        let file = rustix::fs::open(&self.root, flags, Mode::from_raw_mode(FILE_MODE)).ok()?;
         let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
         path.exists().then(|| (File::from(file), path))
     }
