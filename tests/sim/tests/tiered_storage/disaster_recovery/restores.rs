@@ -329,6 +329,38 @@ fn corrupt_snapshot_fails_the_restore_until_its_partition_is_removed() {
 }
 
 #[test]
+fn segments_without_a_manifest_fail_the_restore_until_it_is_back() {
+    let mut tiered = Tiered::standalone();
+    populate(&mut tiered, &[BROKER]);
+    let image = tiered.image(BROKER).unwrap();
+    tiered.wipe(BROKER);
+    tiered.bucket.allow_missing_objects();
+    for topic in [TOPIC, TABLE] {
+        let prefix = format!("/topics/{}/0/manifests/", image.topic(topic).unwrap().id);
+        let mut names = tiered.store().names();
+        names.retain(|name| name.contains(&prefix));
+        let manifests = Vec::from_iter(
+            names
+                .iter()
+                .map(|name| tiered.store().remove(name).unwrap()),
+        );
+        let config = restore_config(&tiered, BROKER);
+        let error = try_restore(&mut tiered, config).unwrap().unwrap_err();
+        let message = error.to_string();
+        assert!(
+            message.starts_with(&format!("cannot restore {topic}-0"))
+                && message.contains("/manifests"),
+            "{message}"
+        );
+        for (name, manifest) in names.iter().zip(manifests) {
+            tiered.store().insert(name, manifest);
+        }
+    }
+    lose_disks_and_restore(&mut tiered);
+    check_populated(&mut tiered);
+}
+
+#[test]
 fn lost_cluster_is_restored_to_three_replicas() {
     let mut old = Tiered::cluster();
     populate(&mut old, &[A, B, C]);
