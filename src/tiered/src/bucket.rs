@@ -121,6 +121,22 @@ impl Bucket {
         }))
     }
 
+    /// Checks that a partition for which [`Self::load_manifest`] found nothing has no objects. A writer stores a manifest
+    /// before anything else, so any object means that the manifests were lost, or that the first has just been written.
+    ///
+    /// # Errors
+    /// [`RemoteError::Missing`] if the partition has objects.
+    pub async fn check_partition_is_empty(&self, tp: TopicPartition) -> Result<(), RemoteError> {
+        let names = self.names(tp);
+        let mut listing = self.client().list(&names.directory);
+        while let Some(listed) = listing.next_page().await? {
+            if listed.iter().any(|name| names.parse(name).is_some()) {
+                return Err(self.missing(&names.manifests()));
+            }
+        }
+        Ok(())
+    }
+
     /// Loads a manifest without a listing. Only the last three exist, so [`RemoteError::Missing`] is normal here, and is
     /// not counted. Under an older number there may briefly be a fenced writer's uncommitted manifest.
     pub async fn load_manifest_number(
