@@ -1,8 +1,15 @@
 //! Failures of the store, and their counters.
 
-use tailwater_shards::Counter;
-use tailwater_shards::object_store::{ObjectErrorKind, PutMode};
-use tailwater_shards::sim::ObjectFaults;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tailwater_shards::object_store::{
+    ObjectErrorKind, ObjectFuture, ObjectPage, ObjectStore, PutMode,
+};
+use tailwater_shards::sim::{ObjectFaults, SimObjectStore};
+use tailwater_shards::{Counter, now};
 use tailwater_tiered::{RemoteConfig, RemoteError};
 
 use crate::harness::*;
@@ -134,5 +141,66 @@ fn cluster_object_is_created_once() {
         );
         bucket.delete_cluster_object("metadata/1").await.unwrap();
         assert_eq!(bucket.get_cluster_object("metadata/1").await, Ok(None));
+    });
+}
+
+#[test]
+fn large_objects_are_loaded_one_at_a_time() {
+    run_both(async |store, config| {
+        let bucket = open(config);
+        for (name, bytes, round_trips) in [("small", 1 << 20, 1), ("large", 3 << 20, 5)] {
+            let contents = Bytes::from(vec![7; bytes]);
+            let put = bucket.put_cluster_object(name, contents.clone(), PutMode::Create);
+            put.await.unwrap();
+            set_latency_ms(&store, 1000);
+            let began = now();
+            for loaded in join_all([name; 4].map(|name| bucket.get_cluster_object(name))).await {
+                assert!(loaded.unwrap() == Some(contents.clone()));
+            }
+            assert_eq!(began.elapsed().as_secs(), round_trips);
+        }
+    });
+}
+
+/// A store whose listings never end.
+#[derive(Debug)]
+struct EndlessListing(SimObjectStore);
+
+impl ObjectStore for EndlessListing {
+    fn put(&self, name: &str, data: Vec<Bytes>, mode: PutMode) -> ObjectFuture<()> {
+        self.0.put(name, data, mode)
+    }
+
+    fn get(&self, name: &str, range: Range<u64>) -> ObjectFuture<Bytes> {
+        self.0.get(name, range)
+    }
+
+    fn list(&self, directory: &str, after: Option<&str>) -> ObjectFuture<ObjectPage> {
+        let pages = after.map_or(0, |token| token.parse::<u32>().unwrap());
+        assert!(pages < 200_000, "the listing has no limit");
+        let page = self.0.list(directory, None);
+        Box::pin(async move {
+            Ok(ObjectPage {
+                next: Some((pages + 1).to_string()),
+                ..page.await?
+            })
+        })
+    }
+
+    fn list_directories(&self, directory: &str) -> ObjectFuture<Vec<String>> {
+        self.0.list_directories(directory)
+    }
+
+    fn delete(&self, name: &str) -> ObjectFuture<()> {
+        self.0.delete(name)
+    }
+}
+
+#[test]
+fn listing_that_never_ends_fails() {
+    run(async |store| {
+        let bucket = open(RemoteConfig::new(Arc::new(EndlessListing(store)), "sim://"));
+        let error = bucket.load_manifest(TP).await.unwrap_err();
+        assert!(matches!(error, RemoteError::Unavailable { .. }), "{error}");
     });
 }

@@ -352,3 +352,32 @@ fn records_are_in_plaintext_only_without_a_key() {
         assert_eq!(store.names().iter().any(has_record), !is_encrypted);
     }
 }
+
+#[test]
+fn repeatedly_failing_upload_does_not_sweep_a_large_partition_each_time() {
+    const PAGES: u64 = 5;
+    let mut tiered = offloaded(false);
+    let remote = tiered.config_mut(BROKER).remote.as_mut().unwrap();
+    remote.sweep_interval_ms = 3_600_000;
+    tiered.restart(BROKER);
+    tiered.write_segments(1);
+    tiered.wait_until_offloaded();
+    let name = tiered.objects().remove(0);
+    let directory = name.split("/manifests/").next().unwrap();
+    for number in 0..PAGES * 1000 {
+        tiered
+            .store()
+            .insert(&format!("{directory}/other/{number}"), "");
+    }
+    tiered.store().set_latency(ms(100)..ms(100));
+    tiered.bucket.inject(BucketFault::Full);
+    let before = tiered.store().requests().lists;
+    tiered.write_segments(1);
+    tiered.run_for(ms(20_000));
+    let sweeps = (tiered.store().requests().lists - before) / PAGES;
+    let failures = tiered.counter(BROKER, Counter::RemoteTieringErrors);
+    assert!(
+        sweeps > 0 && sweeps * 2 < failures,
+        "{sweeps} sweeps, {failures} failures"
+    );
+}

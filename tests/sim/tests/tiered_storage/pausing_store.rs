@@ -1,10 +1,12 @@
-//! An object store wrapper that holds back one node's writes at a chosen point.
+//! An object store wrapper that holds back or denies one node's writes at a chosen point.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use tailwater_shards::object_store::{ObjectFuture, ObjectPage, ObjectStore, PutMode};
+use tailwater_shards::object_store::{
+    ObjectError, ObjectErrorKind, ObjectFuture, ObjectPage, ObjectStore, PutMode,
+};
 use tailwater_shards::sim::SimObjectStore;
 use tailwater_shards::sleep;
 
@@ -22,6 +24,7 @@ struct HoldRule {
 pub(crate) struct PausingStore {
     store: SimObjectStore,
     rule: Arc<Mutex<Option<HoldRule>>>,
+    denied: Arc<Mutex<Vec<String>>>,
 }
 
 impl PausingStore {
@@ -30,6 +33,7 @@ impl PausingStore {
         let pausing = Self {
             store: tiered.store().clone(),
             rule: Arc::default(),
+            denied: Arc::default(),
         };
         tiered.config_mut(node).remote.as_mut().unwrap().store = Arc::new(pausing.clone());
         pausing
@@ -42,6 +46,11 @@ impl PausingStore {
             passes_left: passes,
             is_holding: false,
         });
+    }
+
+    /// Denies the puts and deletes whose object name contains one of `name_parts`.
+    pub(crate) fn deny(&self, name_parts: Vec<String>) {
+        *self.denied.lock().unwrap() = name_parts;
     }
 
     pub(crate) fn is_holding(&self) -> bool {
@@ -71,6 +80,15 @@ impl PausingStore {
         Box::pin(async move {
             while !pausing.try_pass(&name) {
                 sleep(ms(5)).await;
+            }
+            if pausing
+                .denied
+                .lock()
+                .unwrap()
+                .iter()
+                .any(|part| name.contains(part))
+            {
+                return Err(ObjectError::new(ObjectErrorKind::Denied, name));
             }
             request.await
         })

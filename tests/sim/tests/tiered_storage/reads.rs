@@ -437,3 +437,40 @@ fn own_consumer_fails_once_download_errors_have_lasted_for_its_timeout() {
     });
     assert_eq!(code, Some(ErrorCode::KafkaStorageError));
 }
+
+#[test]
+fn long_timestamp_scan_downloads_growing_blocks() {
+    const BATCHES: i64 = 400;
+    let mut tiered = Tiered::new(ClusterSpec::standalone(), false);
+    let remote = tiered.config_mut(BROKER).remote.as_mut().unwrap();
+    (remote.piece_bytes, remote.roll_ms) = (64 << 10, 5_000);
+    let mut tiered = tiered.started();
+    tiered.create(&[
+        ("retention.ms", "-1"),
+        ("local.retention.ms", "-2"),
+        ("segment.ms", "5000"),
+    ]);
+    // The first record has the largest timestamp, so the index cannot narrow a search once it is deleted.
+    for timestamp in [1000].into_iter().chain(1..BATCHES) {
+        let record = NewRecord {
+            timestamp,
+            key: None,
+            value: None,
+            headers: &[],
+        };
+        let batch = BatchBuilder::new().record(record).build();
+        tiered
+            .run(async move |client| client.produce(BROKER, PARTITION, -1, None, batch).await)
+            .unwrap();
+    }
+    tiered.run_for(ms(6_000));
+    tiered.set_config(&[("local.retention.ms", "1")]);
+    tiered.wait_until_offloaded();
+    tiered.delete_records(1);
+    tiered.run_for(ms(200));
+    let before = tiered.store().requests().gets;
+    assert_eq!(tiered.list_offset(BATCHES - 1), BATCHES - 1);
+    // The segment has 54 index entries, and 14 blocks of the full size.
+    let gets = tiered.store().requests().gets - before;
+    assert!((14..30).contains(&gets), "{gets} gets");
+}

@@ -323,3 +323,26 @@ fn follower_fetches_the_surviving_records_of_a_dropped_remote_segment_again() {
     tiered.write_segments(1);
     tiered.check_log();
 }
+
+#[test]
+fn new_replica_rebuilds_a_missing_producer_state() {
+    let mut tiered = offloaded_on(&[A, B]);
+    let producers = [(); 2].map(|()| init_producer(&mut tiered, None));
+    // The last two segments each have the only batch of one producer.
+    let originals = producers.each_ref().map(|producer| {
+        let original = produce_as(&mut tiered, producer, 0, "once");
+        tiered.wait_until_offloaded();
+        original
+    });
+    tiered.written.extend(originals.clone());
+    tiered.bucket.allow_missing_objects();
+    let mut names = tiered.objects().into_iter();
+    let name = names.rfind(|name| name.ends_with("/producers")).unwrap();
+    tiered.store().remove(&name);
+    tiered.reassign(TOPIC, 0, &[C]);
+    tiered.wait_for_leader(TOPIC, 0, &[A, B]);
+    for (producer, original) in producers.iter().zip(originals) {
+        assert_eq!(produce_as(&mut tiered, producer, 0, "once"), original);
+    }
+    tiered.check_log();
+}

@@ -175,3 +175,23 @@ fn broker_without_a_bucket_drops_the_remote_records_of_a_topic_that_is_no_longer
         tiered.check_log();
     }
 }
+
+#[test]
+fn topics_that_cannot_be_deleted_do_not_block_other_deletions() {
+    let mut tiered = Tiered::new(ClusterSpec::standalone(), false);
+    let pausing = PausingStore::install(&mut tiered, BROKER);
+    let mut tiered = tiered.started();
+    // No prefix is emptied before a backup has its deletion.
+    pausing.hold("/metadata/", 0);
+    for _ in 0..5 {
+        tiered.create(&[]);
+        delete_topic(&mut tiered);
+    }
+    let image = tiered.newest_image().unwrap();
+    let locked = image.remote_deletions().take(4);
+    pausing.deny(locked.map(|id| id.to_string()).collect());
+    pausing.release();
+    tiered.wait_for("the last deletion to finish", |tiered| {
+        tiered.newest_image().unwrap().remote_deletions().len() == 4
+    });
+}
