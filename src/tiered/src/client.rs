@@ -22,6 +22,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const CONCURRENT_DELETES: usize = 16;
 /// The most names that [`Client::list_all`] returns. Beyond it, the listing fails.
 const LISTED_NAMES_MAX: usize = 1 << 20;
+/// The most pages of one listing, which then fails. Full pages of 16 MiB pieces would name more than a petabyte.
+const LISTED_PAGES_MAX: u32 = 100_000;
 
 /// One shard's access to the stored bytes of a cluster's objects.
 pub(crate) struct Client {
@@ -276,6 +278,7 @@ impl Client {
             client: self,
             directory,
             after: None,
+            pages: 0,
             is_done: false,
         }
     }
@@ -304,6 +307,7 @@ pub(crate) struct Listing<'a> {
     client: &'a Client,
     directory: &'a str,
     after: Option<String>,
+    pages: u32,
     is_done: bool,
 }
 
@@ -313,6 +317,13 @@ impl Listing<'_> {
         if self.is_done {
             return Ok(None);
         }
+        if self.pages == LISTED_PAGES_MAX {
+            return Err(self.client.report(RemoteError::Unavailable {
+                object: self.directory.to_owned(),
+                detail: format!("the listing has more than {LISTED_PAGES_MAX} pages"),
+            }));
+        }
+        self.pages += 1;
         let send = || {
             self.client
                 .config
