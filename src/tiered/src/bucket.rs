@@ -9,6 +9,7 @@ use futures_util::future::{LocalBoxFuture, join};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tailwater_encryption::{DataKey, TAG_BYTES};
 use tailwater_shards::object_store::PutMode;
+use tailwater_shards::sync::Semaphore;
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
@@ -24,6 +25,9 @@ use crate::{Manifest, PageRef, RemoteConfig, RemoteError, RemoteSegment, Segment
 pub(crate) const MANIFEST_BYTES_MAX: u64 = 16 << 20;
 /// The largest contents of any other object that is read whole, and the largest range of a segment.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
+/// The size from which a shard loads only one whole object at a time. Only very many aborted transactions or producers
+/// make an index or a producer state this large.
+const LARGE_OBJECT_BYTES: u64 = 2 << 20;
 /// The maximum number of lookups of the latest manifest, which a writer may delete between the listing and the get.
 const LOAD_ATTEMPTS: usize = 5;
 /// The concurrent gets of a range that spans pieces.
@@ -32,7 +36,7 @@ const CONCURRENT_GETS: usize = 8;
 /// One shard's handle to the objects of one cluster. Clones share their state.
 ///
 /// Any operation fails with the [`RemoteError`] of a request, or of an object that cannot be verified. Only topic keys
-/// are cached. Loading one object takes one round trip, even if its key must be loaded too.
+/// are cached. Loading an object below 2 MiB takes one round trip, even if its key must be loaded too.
 #[derive(Clone)]
 pub struct Bucket {
     inner: Rc<Inner>,
@@ -42,6 +46,8 @@ struct Inner {
     client: Client,
     keys: KeyCache,
     upload_memory: UploadMemory,
+    /// Held while an object of at least [`LARGE_OBJECT_BYTES`] is loaded.
+    large_load: Semaphore,
 }
 
 impl fmt::Debug for Bucket {
@@ -55,6 +61,7 @@ impl Bucket {
     pub fn new(config: RemoteConfig, cluster_id: Uuid) -> Self {
         let inner = Rc::new(Inner {
             upload_memory: UploadMemory::new(&config),
+            large_load: Semaphore::new(1),
             keys: KeyCache::default(),
             client: Client::new(config, Names { cluster_id }),
         });
@@ -436,7 +443,16 @@ impl Bucket {
     ) -> LocalBoxFuture<'a, Result<Option<Bytes>, RemoteError>> {
         Box::pin(async move {
             let limit = envelope::stored_bytes(max_bytes, self.config().keys.is_some());
-            let Some((stored, key)) = self.download(topic, name, 0..limit).await? else {
+            let mut found = self.download(topic, name, 0..LARGE_OBJECT_BYTES).await?;
+            let mut _permit = None;
+            if found
+                .take_if(|(stored, _)| stored.len() as u64 == LARGE_OBJECT_BYTES)
+                .is_some()
+            {
+                _permit = Some(self.inner.large_load.acquire(1).await);
+                found = self.download(topic, name, 0..limit).await?;
+            }
+            let Some((stored, key)) = found else {
                 return Ok(None);
             };
             let contents = envelope::open(name, key.as_ref(), &stored).await;
