@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_record::{BatchHeader, Limits, Workspace, first_at_or_after};
+use tailwater_shards::sync::Permit;
 use tailwater_shards::{YieldBudget, offload};
 use tailwater_storage::TimestampHit;
 
@@ -168,7 +169,7 @@ async fn largest_from(header: BatchHeader, slices: Vec<Bytes>, from: i64) -> i64
     .await
 }
 
-/// A cursor over the batches of an offset range.
+/// A cursor over the batches of an offset range. Most scans end in their first block, so blocks start small and double.
 struct BatchScan<'a> {
     reader: &'a RemoteReader,
     log: &'a RemoteLog,
@@ -176,6 +177,10 @@ struct BatchScan<'a> {
     offsets: Range<i64>,
     /// The current block and the indexes of its remaining batches.
     block: Option<(Block, Range<usize>)>,
+    /// The size of the next block.
+    block_bytes: usize,
+    /// Held once the blocks grow.
+    long_scan: Option<Permit>,
     work: YieldBudget,
 }
 
@@ -186,6 +191,8 @@ impl<'a> BatchScan<'a> {
             log,
             offsets,
             block: None,
+            block_bytes: reader.block_bytes_max / 16,
+            long_scan: None,
             work: YieldBudget::default(),
         }
     }
@@ -205,10 +212,21 @@ impl<'a> BatchScan<'a> {
                     return Ok(Some((header, block.batch(batch))));
                 }
             }
-            self.block = None;
+            if self.block.take().is_some() {
+                self.grow_blocks();
+            }
             if self.offsets.is_empty() || !Box::pin(self.load_next_block(timestamp)).await? {
                 return Ok(None);
             }
+        }
+    }
+
+    fn grow_blocks(&mut self) {
+        if self.long_scan.is_none() {
+            self.long_scan = self.reader.long_scans.try_acquire(1);
+        }
+        if self.long_scan.is_some() {
+            self.block_bytes = self.reader.block_bytes_max.min(self.block_bytes * 2);
         }
     }
 
@@ -232,13 +250,7 @@ impl<'a> BatchScan<'a> {
         if from >= offsets.end {
             return Ok(false);
         }
-        let location = BlockLocation::new(
-            segment,
-            &index,
-            from,
-            offsets.end,
-            self.reader.block_bytes_max / 16,
-        );
+        let location = BlockLocation::new(segment, &index, from, offsets.end, self.block_bytes);
         self.offsets.start = location.offsets.end;
         let block = catalog.load_block(self.log, location, Bytes::new()).await?;
         let batches = block.batches_in(from..self.offsets.start);

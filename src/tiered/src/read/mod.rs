@@ -35,6 +35,8 @@ use crate::{Bucket, RemoteError};
 const DOWNLOADS_MAX: u64 = 32;
 /// The most offset lookups in progress per shard. Further ones wait.
 const LOOKUPS_MAX: u64 = 16;
+/// The most lookups per shard whose blocks grow beyond the smallest size. Further ones continue with small blocks.
+const LONG_SCANS_MAX: u64 = 2;
 /// The most downloads per shard that start before their segment's index has arrived. Further ones wait for the index.
 const EARLY_DOWNLOADS_MAX: u64 = 2;
 
@@ -74,6 +76,7 @@ pub struct RemoteReader {
     early_downloads: Semaphore,
     read_aheads: Semaphore,
     lookups: Semaphore,
+    long_scans: Semaphore,
     last_log_id: Cell<u64>,
 }
 
@@ -94,6 +97,7 @@ impl RemoteReader {
             early_downloads: Semaphore::new(EARLY_DOWNLOADS_MAX),
             read_aheads: Semaphore::new(DOWNLOADS_MAX),
             lookups: Semaphore::new(LOOKUPS_MAX),
+            long_scans: Semaphore::new(LONG_SCANS_MAX),
             last_log_id: Cell::new(0),
         })
     }
