@@ -12,6 +12,10 @@ use super::reconcile::Reconciliation;
 use super::{ReplicaVersion, TieringError, TieringMode};
 use crate::Partition;
 
+/// The least pause between a sweep and one that a failed upload causes, as a multiple of the former's duration. A sweep
+/// lists the whole partition, and no upload runs meanwhile.
+const SWEEP_PAUSE_FACTOR: u32 = 10;
+
 /// The tiering state of a leader in one leader epoch. It is the only writer of the partition's manifest, and its steps
 /// run one at a time.
 pub struct LeaderTiering {
@@ -29,6 +33,8 @@ pub struct LeaderTiering {
     /// The first remote segment, cached so that retention checks need no request.
     first_segment: Option<RemoteSegment>,
     sweep_at: Instant,
+    /// The earliest time of a sweep after a failed upload.
+    early_sweep_at: Instant,
 }
 
 impl LeaderTiering {
@@ -46,6 +52,7 @@ impl LeaderTiering {
             is_purged: false,
             first_segment: None,
             sweep_at: now() + Duration::from_millis(delay_ms),
+            early_sweep_at: now(),
         }
     }
 
@@ -107,7 +114,8 @@ impl LeaderTiering {
             return Ok(());
         };
         // Unless this succeeds, it leaves objects that repeated attempts would accumulate.
-        let sweep_at = std::mem::replace(&mut self.sweep_at, now());
+        let sweep_at = self.sweep_at;
+        self.sweep_at = sweep_at.min(self.early_sweep_at);
         let segment =
             Box::pin(partition.upload_segment(writer, from, upto, producer_expiration_ms)).await?;
         if mutant::is(Mutant::LocalDeletionBeforeManifest) {
@@ -208,7 +216,10 @@ impl LeaderTiering {
         if now() >= self.sweep_at {
             // A sweep that keeps failing must not stop uploads.
             self.sweep_at = now() + Duration::from_millis(self.bucket.config().sweep_interval_ms);
-            writer.sweep().await?;
+            let began = now();
+            let result = writer.sweep().await;
+            self.early_sweep_at = now() + began.elapsed() * SWEEP_PAUSE_FACTOR;
+            result?;
         }
         Ok(())
     }
