@@ -39,6 +39,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
         broker: Rc::clone(broker),
         emptied_at: BTreeMap::new(),
         fenced_at: now(),
+        last_failed: Uuid::nil(),
     };
     let run = async move {
         while !task.broker.is_stopping() {
@@ -57,6 +58,8 @@ struct DeletionTask {
     emptied_at: BTreeMap<Uuid, Instant>,
     /// The last time that a broker was seen to be fenced. Its metadata may be arbitrarily old.
     fenced_at: Instant,
+    /// The topic whose deletion failed last. A pass starts after it, so that undeletable objects block no other topic.
+    last_failed: Uuid,
 }
 
 impl DeletionTask {
@@ -77,7 +80,10 @@ impl DeletionTask {
             Duration::from_millis(bucket.config().sweep_interval_ms).min(QUIET_PERIOD_MAX);
         let is_cluster_settled = !has_fenced_broker && self.fenced_at.elapsed() >= quiet_period;
         let (mut topic_ids, mut failures, mut work) = (Vec::new(), 0, YieldBudget::default());
-        for id in image.remote_deletions() {
+        let last_failed = self.last_failed;
+        let later = image.remote_deletions().filter(|id| *id > last_failed);
+        let earlier = image.remote_deletions().take_while(|id| *id <= last_failed);
+        for id in later.chain(earlier) {
             work.spend(1).await;
             let mut emptied_at = previous.remove(&id);
             let is_due =
@@ -94,7 +100,7 @@ impl DeletionTask {
                         emptied_at = Some(now());
                     }
                     // The bucket has counted and logged the error. Some late objects may have been found and deleted.
-                    Err(_) => (failures, emptied_at) = (failures + 1, None),
+                    Err(_) => (failures, emptied_at, self.last_failed) = (failures + 1, None, id),
                 }
             }
             self.emptied_at.extend(emptied_at.map(|at| (id, at)));
