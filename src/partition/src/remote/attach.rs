@@ -122,21 +122,6 @@ impl Partition {
         Ok(())
     }
 
-    /// Loads the producer state at the end of the manifest. With `is_replica`, it can be rolled back.
-    pub(super) async fn load_producers(
-        &self,
-        bucket: &Bucket,
-        manifest: &Manifest,
-        is_replica: bool,
-    ) -> Result<ProducerStates, TieringError> {
-        let snapshot = match manifest.last_segment() {
-            Some(segment) => Some(bucket.producers(self.tp(), segment).await?),
-            None => None,
-        };
-        let (end, now_ms) = (manifest.end_offset(), wall_clock_ms());
-        Ok(ProducerStates::recover(snapshot.as_deref(), &[], end, now_ms, is_replica)?.0)
-    }
-
     fn is_extended_by(&self, manifest: &Manifest) -> bool {
         manifest.kind == ManifestKind::Tiered && manifest.end_offset() > self.log_end()
     }

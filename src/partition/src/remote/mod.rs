@@ -3,6 +3,7 @@
 //! - `leader` uploads segments, applies retention and maintains the manifest; `reconcile` runs first in each session.
 //! - `follower` deletes the local segments that the leader has uploaded.
 //! - `upload` copies a range of the log to the bucket, and `attach` replaces the log by the remote records.
+//! - `producers` loads the producer state that both need.
 //!
 //! # Invariants
 //!
@@ -11,8 +12,10 @@
 //! - Remote records are durable and below the last stable offset.
 
 mod attach;
+mod batch_headers;
 mod follower;
 mod leader;
+mod producers;
 mod reconcile;
 mod upload;
 

@@ -1,12 +1,12 @@
 //! Copies a range of the log to the bucket as one remote segment.
 
-use bytes::{Buf, Bytes};
-use tailwater_record::{BatchHeader, HEADER_BYTES};
-use tailwater_shards::{YieldBudget, wall_clock_ms, yield_now};
-use tailwater_storage::{BatchSummary, Read};
+use bytes::Bytes;
+use tailwater_shards::{wall_clock_ms, yield_now};
 use tailwater_tiered::{ManifestKind, ManifestWriter, RemoteError, RemoteSegment};
 
 use super::TieringError;
+use super::batch_headers::BatchHeaders;
+use super::producers::replay;
 use crate::producer_state::ProducerStates;
 use crate::{Partition, PartitionError};
 
@@ -81,8 +81,8 @@ impl Partition {
         Ok(upload.finish(upto, newest_ms, aborted, producers).await?)
     }
 
-    /// Loads the producer state of the last remote segment. A lost state must not stop uploads for good, so it is
-    /// treated as if its producers had expired.
+    /// Loads the producer state of the last remote segment. A state that cannot be rebuilt must not stop uploads for good,
+    /// so it is treated as if its producers had expired.
     async fn producers_at_remote_end(
         &self,
         writer: &ManifestWriter,
@@ -99,63 +99,5 @@ impl Partition {
             }
             result => result,
         }
-    }
-}
-
-/// Applies the batches of `read` to `producers`.
-async fn replay(producers: &mut ProducerStates, read: &Read, expiration_ms: i64) {
-    let (now_ms, mut work) = (wall_clock_ms(), YieldBudget::default());
-    for (header, control_batch) in BatchHeaders::new(read) {
-        if let Some(batch) = BatchSummary::of(&header, &control_batch) {
-            producers.copy(&batch, now_ms, expiration_ms);
-        }
-        work.spend(1).await;
-    }
-    // This releases the transactions that have ended.
-    producers.stable_end(read.next);
-}
-
-/// The batch headers in a [`Read`], which storage has validated. A control batch comes with its bytes.
-struct BatchHeaders<'a> {
-    current: &'a [u8],
-    rest: std::slice::Iter<'a, Bytes>,
-}
-
-impl<'a> BatchHeaders<'a> {
-    fn new(read: &'a Read) -> Self {
-        Self {
-            current: &[],
-            rest: read.slices.iter(),
-        }
-    }
-
-    /// Passes the next `len` bytes to `sink`. Returns `None` if there are fewer.
-    fn consume(&mut self, mut len: usize, mut sink: impl FnMut(&[u8])) -> Option<()> {
-        while len > 0 {
-            if self.current.is_empty() {
-                self.current = self.rest.next()?;
-            }
-            let count = len.min(self.current.len());
-            sink(&self.current[..count]);
-            self.current.advance(count);
-            len -= count;
-        }
-        Some(())
-    }
-}
-
-impl Iterator for BatchHeaders<'_> {
-    type Item = (BatchHeader, smallvec::SmallVec<[u8; 128]>);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let mut bytes = smallvec::SmallVec::new();
-        self.consume(HEADER_BYTES, |part| bytes.extend_from_slice(part))?;
-        let header = BatchHeader::parse(&bytes).ok()?;
-        self.consume(header.total_bytes() - HEADER_BYTES, |part| {
-            if header.attributes.is_control() {
-                bytes.extend_from_slice(part);
-            }
-        })?;
-        Some((header, bytes))
     }
 }

@@ -1,0 +1,50 @@
+//! Iteration over the batch headers of a read.
+
+use bytes::{Buf, Bytes};
+use tailwater_record::{BatchHeader, HEADER_BYTES};
+use tailwater_storage::Read;
+
+/// The batch headers in a [`Read`], which have been validated. A control batch comes with its bytes.
+pub(super) struct BatchHeaders<'a> {
+    current: &'a [u8],
+    rest: std::slice::Iter<'a, Bytes>,
+}
+
+impl<'a> BatchHeaders<'a> {
+    pub(super) fn new(read: &'a Read) -> Self {
+        Self {
+            current: &[],
+            rest: read.slices.iter(),
+        }
+    }
+
+    /// Passes the next `len` bytes to `sink`. Returns `None` if there are fewer.
+    fn consume(&mut self, mut len: usize, mut sink: impl FnMut(&[u8])) -> Option<()> {
+        while len > 0 {
+            if self.current.is_empty() {
+                self.current = self.rest.next()?;
+            }
+            let count = len.min(self.current.len());
+            sink(&self.current[..count]);
+            self.current.advance(count);
+            len -= count;
+        }
+        Some(())
+    }
+}
+
+impl Iterator for BatchHeaders<'_> {
+    type Item = (BatchHeader, smallvec::SmallVec<[u8; 128]>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut bytes = smallvec::SmallVec::new();
+        self.consume(HEADER_BYTES, |part| bytes.extend_from_slice(part))?;
+        let header = BatchHeader::parse(&bytes).ok()?;
+        self.consume(header.total_bytes() - HEADER_BYTES, |part| {
+            if header.attributes.is_control() {
+                bytes.extend_from_slice(part);
+            }
+        })?;
+        Some((header, bytes))
+    }
+}

@@ -1,0 +1,79 @@
+//! The producer state of remote segments.
+
+use bytes::Bytes;
+use tailwater_shards::{YieldBudget, wall_clock_ms};
+use tailwater_storage::{BatchSummary, Read};
+use tailwater_tiered::{Bucket, Manifest, ManifestKind, RemoteError, RemoteSegment, SegmentReader};
+
+use super::TieringError;
+use super::batch_headers::BatchHeaders;
+use crate::Partition;
+use crate::producer_state::ProducerStates;
+
+impl Partition {
+    /// Loads the producer state at the end of the manifest, and rebuilds it if its object is missing or corrupt. With
+    /// `is_replica`, it can be rolled back. A snapshot has no producer state.
+    pub(super) async fn load_producers(
+        &self,
+        bucket: &Bucket,
+        manifest: &Manifest,
+        is_replica: bool,
+    ) -> Result<ProducerStates, TieringError> {
+        let last = manifest.last_segment();
+        let snapshot = match last.filter(|_| manifest.kind == ManifestKind::Tiered) {
+            Some(last) => Some(match bucket.producers(self.tp(), last).await {
+                Err(error @ (RemoteError::Missing { .. } | RemoteError::Corrupt { .. })) => {
+                    let rebuilt = Box::pin(self.rebuild_producers(bucket, manifest, last)).await?;
+                    tracing::warn!(partition = %self.name(), %error, "rebuilt the remote producer state from the last segment");
+                    rebuilt
+                }
+                result => result?,
+            }),
+            None => None,
+        };
+        let (end, now_ms) = (manifest.end_offset(), wall_clock_ms());
+        Ok(ProducerStates::recover(snapshot.as_deref(), &[], end, now_ms, is_replica)?.0)
+    }
+
+    /// Computes the encoded producer state of `segment` from its batches and its predecessor's state.
+    async fn rebuild_producers(
+        &self,
+        bucket: &Bucket,
+        manifest: &Manifest,
+        segment: &RemoteSegment,
+    ) -> Result<Bytes, TieringError> {
+        let (tp, start) = (self.tp(), segment.base_offset);
+        let mut snapshot = None;
+        if start > manifest.log_start
+            && let Some(previous) = bucket.find_segment(tp, manifest, start - 1).await?
+        {
+            snapshot = Some(bucket.producers(tp, &previous).await?);
+        }
+        let (mut producers, _) =
+            ProducerStates::recover(snapshot.as_deref(), &[], start, wall_clock_ms(), false)?;
+        let mut reader = SegmentReader::new(bucket, tp, segment);
+        while let Some(batches) = reader.next().await? {
+            let read = Read {
+                bytes: batches.len(),
+                slices: [batches].into(),
+                next: segment.end_offset,
+                ..Read::default()
+            };
+            replay(&mut producers, &read, i64::MAX).await;
+        }
+        Ok(producers.snapshot())
+    }
+}
+
+/// Applies the batches of `read` to `producers`.
+pub(super) async fn replay(producers: &mut ProducerStates, read: &Read, expiration_ms: i64) {
+    let (now_ms, mut work) = (wall_clock_ms(), YieldBudget::default());
+    for (header, control_batch) in BatchHeaders::new(read) {
+        if let Some(batch) = BatchSummary::of(&header, &control_batch) {
+            producers.copy(&batch, now_ms, expiration_ms);
+        }
+        work.spend(1).await;
+    }
+    // This releases the transactions that have ended.
+    producers.stable_end(read.next);
+}
