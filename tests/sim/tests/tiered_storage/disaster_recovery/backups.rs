@@ -147,3 +147,33 @@ fn stale_copy_of_a_cluster_is_fenced_when_it_passes_the_version_of_the_backup() 
     tiered.wait_for_counter(1, Counter::RemoteMetadataBackupConflicts);
     assert_eq!(tiered.store().version(), version);
 }
+
+#[test]
+fn restore_keeps_the_retention_and_cleanup_policy_of_static_settings() {
+    let mut tiered = Tiered::standalone();
+    tiered.create(&[]);
+    tiered.write_segments(2);
+    tiered.wait_until_offloaded();
+    tiered.run_for(ms(400));
+    // Only the static settings change, and no metadata.
+    let statics = [
+        ("log.retention.hours", "-1"),
+        ("log.cleanup.policy", "compact,delete"),
+    ];
+    for (key, value) in statics {
+        let settings = &mut tiered.config_mut(BROKER).broker;
+        settings.insert(key.into(), value.into());
+    }
+    tiered.restart(BROKER);
+    tiered.run_for(ms(2500));
+    for (key, _) in statics {
+        tiered.config_mut(BROKER).broker.remove(key);
+    }
+    lose_disks_and_restore(&mut tiered);
+    tiered.jump_clocks(8 * 24 * 3_600_000);
+    tiered.run_for(ms(2500));
+    tiered.check_log();
+    tiered.create_topic(TABLE, &[&[BROKER]], &[]);
+    let image = tiered.image(BROKER).unwrap();
+    assert!(image.topic(TABLE).unwrap().config.compact);
+}
