@@ -3,9 +3,35 @@
 use std::sync::Arc;
 
 use super::MetadataState;
-use crate::config::{BrokerScope, BrokerSettings, check_stored_broker, check_stored_topic};
+use crate::config::{
+    BrokerScope, BrokerSettings, Overrides, check_stored_broker, check_stored_topic,
+};
 use crate::controller::ALL_PARTITIONS_MAX;
 use crate::{MetadataError, MetadataImage, MetadataRecord, TRANSACTIONS_TOPIC, Topic};
+
+/// The topic keys that decide which records are deleted, each with the broker key of its default.
+const RETENTION_KEYS: [(&str, &str); 5] = [
+    ("cleanup.policy", "log.cleanup.policy"),
+    ("delete.retention.ms", "log.cleaner.delete.retention.ms"),
+    ("min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms"),
+    ("retention.bytes", "log.retention.bytes"),
+    ("retention.ms", "log.retention.ms"),
+];
+
+/// Returns the dynamic cluster-wide defaults, plus the static values of [`RETENTION_KEYS`] that differ from the built-in
+/// ones. Without those, a restored broker that lacks the old configuration file would delete records.
+fn cluster_defaults(settings: &BrokerSettings) -> Overrides {
+    let settings = settings.with_dynamic(BrokerScope::ThisBroker, Overrides::new());
+    let built_in = BrokerSettings::default();
+    let mut values = settings.dynamic(BrokerScope::AllBrokers).clone();
+    for (topic_key, broker_key) in RETENTION_KEYS {
+        let value = settings.topic_value(topic_key);
+        if value != built_in.topic_value(topic_key) {
+            values.extend(value.map(|value| (broker_key.to_owned(), value)));
+        }
+    }
+    values
+}
 
 impl MetadataImage {
     /// Returns the topics that a backup names. A restore aborts all transactions, so it needs no transaction state, and
@@ -17,12 +43,16 @@ impl MetadataImage {
 
     /// Returns the records that recreate the topics, dynamic configuration and security metadata on a standalone broker.
     /// The leader epoch of every topic is then that broker's generation. The remote deletions come last, by topic ID.
+    /// This node's static retention and cleanup policy become dynamic cluster-wide defaults.
     pub fn backup_records(&self) -> Vec<MetadataRecord> {
         let own_scope = self.cluster().is_none().then_some(BrokerScope::ThisBroker);
         let scopes = [BrokerScope::AllBrokers].into_iter().chain(own_scope);
         let configs = scopes.map(|scope| MetadataRecord::SetBrokerValues {
             scope,
-            values: self.settings().dynamic(scope).clone(),
+            values: match scope {
+                BrokerScope::AllBrokers => cluster_defaults(self.settings()),
+                BrokerScope::ThisBroker => self.settings().dynamic(scope).clone(),
+            },
         });
         let topics = self
             .backup_topics()
