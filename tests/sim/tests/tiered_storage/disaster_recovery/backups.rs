@@ -177,3 +177,20 @@ fn restore_keeps_the_retention_and_cleanup_policy_of_static_settings() {
     let image = tiered.image(BROKER).unwrap();
     assert!(image.topic(TABLE).unwrap().config.compact);
 }
+
+#[test]
+fn corrupt_newest_backup_fails_the_restore_until_it_is_removed() {
+    let mut tiered = Tiered::standalone();
+    populate(&mut tiered, &[BROKER]);
+    create_and_wait_for_backup(&mut tiered, "later", &[BROKER]);
+    tiered.wipe(BROKER);
+    tiered.bucket.allow_missing_objects();
+    let newest = backups(&tiered).pop().unwrap();
+    tiered.store().insert(&newest, "garbage");
+    let config = restore_config(&tiered, BROKER);
+    let error = try_restore(&mut tiered, config).unwrap().unwrap_err();
+    assert!(error.to_string().contains("previous backup"), "{error}");
+    tiered.store().remove(&newest);
+    lose_disks_and_restore(&mut tiered);
+    check_populated(&mut tiered);
+}
