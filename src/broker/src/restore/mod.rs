@@ -123,8 +123,18 @@ async fn run(mut config: RestoreConfig) -> Result<RestoreReport, RestoreError> {
 }
 
 async fn load_backup(bucket: &Bucket) -> Result<MetadataBackup, RestoreError> {
-    let backup = MetadataBackup::load_latest(bucket).await?;
+    let backup = match MetadataBackup::load_latest(bucket).await {
+        Err(BackupError::Remote(error)) if is_corrupt_backup(&error) => {
+            return Err(RestoreError::CorruptBackup(error));
+        }
+        other => other?,
+    };
     Ok(backup.ok_or_else(|| BackupError::NotFound(bucket.config().url.clone()))?)
+}
+
+/// Returns whether a backup itself is corrupt, rather than the key that all backups share.
+fn is_corrupt_backup(error: &RemoteError) -> bool {
+    matches!(error, RemoteError::Corrupt { object, .. } if object.contains("metadata/"))
 }
 
 async fn create_directory(config: &RestoreConfig) -> Result<Storage, RestoreError> {

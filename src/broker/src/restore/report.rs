@@ -61,6 +61,11 @@ pub enum RestoreError {
     /// There is no usable metadata backup.
     #[error(transparent)]
     Backup(BackupError),
+    /// The newest metadata backup is corrupt. Using an older one undoes changes, so the operator must choose that.
+    #[error(
+        "{0}; to restore from the previous backup, move this object out of the prefix and try again. That loses the last changes to topics, retention, ACLs and credentials"
+    )]
+    CorruptBackup(RemoteError),
     /// A bucket request failed, the master key is wrong, or an object is missing or corrupt.
     #[error(transparent)]
     Remote(#[from] RemoteError),
