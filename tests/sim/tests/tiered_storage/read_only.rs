@@ -295,3 +295,21 @@ fn partition_is_unavailable_until_its_manifest_is_loaded() {
     tiered.run_for(ms(500));
     assert_eq!(read(&mut tiered, reader, TOPIC).unwrap().len(), 6);
 }
+
+#[test]
+fn reports_backup_and_manifest_numbers_that_have_decreased() {
+    for directory in ["/metadata/", "/manifests/"] {
+        let mut tiered = source();
+        tiered.create_topic("other", &[&[BROKER]], &[]);
+        tiered.run_for(ms(500));
+        tiered.kill(BROKER);
+        tiered.run_for(ms(500));
+        let reader = start_reader(&mut tiered);
+        assert_eq!(tiered.counter(reader, Counter::ReadOnlyRefreshErrors), 0);
+        tiered.bucket.allow_missing_objects();
+        let mut names = tiered.store().names().into_iter();
+        let newest = names.rfind(|name| name.contains(directory)).unwrap();
+        tiered.store().remove(&newest);
+        tiered.wait_for_counter(reader, Counter::ReadOnlyRefreshErrors);
+    }
+}
