@@ -49,6 +49,18 @@ pub enum ReadOnlyError {
     /// A partition could not be attached to its manifest.
     #[error("partition {0}: {1}")]
     Partition(String, TieringError),
+    /// The newest backup or manifest is older than the one in use. Following it could bring back revoked ACLs.
+    #[error(
+        "the newest {what} has number {found}, but {loaded} was loaded earlier; if the bucket was rolled back, restart with an empty --data-dir"
+    )]
+    RolledBack {
+        /// The kind of object, and the partition of a manifest.
+        what: String,
+        /// The highest number in the bucket, or 0 if there is none.
+        found: u64,
+        /// The number in use.
+        loaded: u64,
+    },
 }
 
 impl Broker {
@@ -163,7 +175,16 @@ impl BucketFollower {
         let url = &self.bucket.config().url;
         let number = MetadataBackup::latest_number(&self.bucket).await?;
         let number = number.ok_or_else(|| BackupError::NotFound(url.clone()))?;
-        if number <= self.backup_number.get() {
+        let loaded = self.backup_number.get();
+        if number < loaded {
+            // The partitions may still have new records.
+            self.report(&ReadOnlyError::RolledBack {
+                what: "metadata backup".to_owned(),
+                found: number,
+                loaded,
+            });
+        }
+        if number <= loaded {
             return Ok(());
         }
         let backup = MetadataBackup::load(&self.bucket, number).await?;
@@ -227,9 +248,20 @@ fn bucket_views(broker: &BrokerShard) -> Vec<Rc<Partition>> {
 /// Attaches all of this shard's partitions to their newest manifests. Returns the first error.
 async fn refresh_partitions(broker: &BrokerShard) -> Result<(), ReadOnlyError> {
     let bucket = broker.bucket().ok_or(BrokerError::ShuttingDown)?;
-    let refresh = async |partition: Rc<Partition>| {
+    let refresh = async |partition: Rc<Partition>| -> Result<(), ReadOnlyError> {
         let result = refresh_partition(&bucket, &partition).await;
-        result.map_err(|error| ReadOnlyError::Partition(partition.name(), error))
+        let found = result.map_err(|error| ReadOnlyError::Partition(partition.name(), error))?;
+        let loaded = partition
+            .remote_summary()
+            .map_or(0, |summary| summary.manifest);
+        if found < loaded {
+            return Err(ReadOnlyError::RolledBack {
+                what: format!("manifest of {}", partition.name()),
+                found,
+                loaded,
+            });
+        }
+        Ok(())
     };
     let results = stream::iter(bucket_views(broker))
         .map(refresh)
@@ -239,17 +271,21 @@ async fn refresh_partitions(broker: &BrokerShard) -> Result<(), ReadOnlyError> {
         .await
 }
 
-async fn refresh_partition(bucket: &Bucket, partition: &Rc<Partition>) -> Result<(), TieringError> {
+/// Attaches a partition to its newest manifest. Returns that manifest's number, or 0 if there is none.
+async fn refresh_partition(
+    bucket: &Bucket,
+    partition: &Rc<Partition>,
+) -> Result<u64, TieringError> {
     let attached = partition.remote_summary().map(|summary| summary.manifest);
     let latest = bucket.latest_manifest_number(partition.tp()).await?;
     if let Some(number) = latest.filter(|_| latest > attached) {
         let manifest = bucket.load_manifest_number(partition.tp(), number).await?;
         // A manifest with a higher epoch than the advertised one waits for the backup that preceded it.
         if manifest.leader_epoch > partition.leader_epoch() {
-            return Ok(());
+            return Ok(number);
         }
         partition.attach_remote(bucket, &manifest).await?;
     }
     partition.set_readable(true);
-    Ok(())
+    Ok(latest.unwrap_or(0))
 }
