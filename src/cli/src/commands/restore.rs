@@ -1,7 +1,7 @@
 //! `tailwater restore URL`: rebuilds a data directory from a bucket, and reports what it recovered.
 
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
@@ -66,6 +66,7 @@ pub(crate) struct Restore {
 impl Restore {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let keys = self.keys.load().map_err(anyhow::Error::msg)?;
+        let is_encrypted = keys.is_some();
         let store = remote_storage::open(&self.url).map_err(Usage)?;
         let config = RestoreConfig {
             storage: StorageConfig {
@@ -94,7 +95,7 @@ impl Restore {
             ),
         };
         TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?;
-        self.print_summary(&report);
+        self.print_summary(&report, is_encrypted);
         Ok(())
     }
 
@@ -122,7 +123,25 @@ impl Restore {
         })
     }
 
-    fn print_summary(&self, report: &RestoreReport) {
+    /// Returns the command that starts a broker on the restored directory. The master key is a placeholder.
+    fn serve_command(&self, data_dir: &Path, is_encrypted: bool) -> String {
+        let mut command = format!(
+            "tailwater serve --data-dir {} --node-id {} --remote-storage {}",
+            shell_word(&data_dir.to_string_lossy()),
+            self.node_id,
+            shell_word(&self.url)
+        );
+        if let Some(wal_dir) = &self.wal_dir {
+            command.push_str(" --wal-dir ");
+            command.push_str(shell_word(&wal_dir.to_string_lossy()));
+        }
+        if is_encrypted {
+            command.push_str(" --encryption-key KEY");
+        }
+        command
+    }
+
+    fn print_summary(&self, report: &RestoreReport, is_encrypted: bool) {
         notice!(
             "cluster {}, metadata last changed at {}",
             BASE64_URL_SAFE_NO_PAD.encode(report.cluster_id),
@@ -147,10 +166,8 @@ impl Restore {
             counted(report.clamped_offsets, "committed offset")
         );
         notice!(
-            "start the broker with its other settings and keys: tailwater serve --data-dir {} --node-id {} --remote-storage {}",
-            shell_word(&data_dir.to_string_lossy()),
-            self.node_id,
-            shell_word(&self.url)
+            "start the broker with its other settings and keys: {}",
+            self.serve_command(data_dir, is_encrypted)
         );
         let replicas = replication_factor(report);
         if replicas > 1 {
@@ -203,4 +220,27 @@ fn row(restored: &RestoredPartition) -> Row {
         restored.bytes.into(),
         restored.aborted_transactions.into(),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        restore: Restore,
+    }
+
+    #[test]
+    fn serve_command_has_every_flag_that_the_directory_needs() {
+        let words = "restore file:///b --data-dir /data --wal-dir /wal --node-id 7";
+        let restore = Line::try_parse_from(words.split(' ')).unwrap().restore;
+        assert_eq!(
+            restore.serve_command(Path::new("/data"), true),
+            "tailwater serve --data-dir /data --node-id 7 --remote-storage file:///b --wal-dir /wal --encryption-key KEY"
+        );
+    }
 }
