@@ -247,3 +247,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="TailwaterRemoteStorageConflict"}', value: 1}
           - {labels: '{alertname="TailwaterRemoteDataUnreadable"}', value: 1}
+
+  - name: a hanging transaction holds back a snapshot
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_remote_snapshot_lag_seconds{job="tailwater", instance="a"}', values: 0+60x50}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 34m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 38m
+        exp_samples:
+          - {labels: '{alertname="TailwaterSnapshotLagHigh"}', value: 1}

@@ -145,7 +145,7 @@ fn partitions(totals: &BrokerTotals) -> [MetricFamily; 3] {
     ]
 }
 
-fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 5] {
+fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 6] {
     let by_topic = |name, help, value: fn(RemoteTotals) -> SampleValue| {
         let sample =
             |topic: &TopicSeries| topic.remote.map(|it| ([topic.name.to_string()], value(it)));
@@ -177,6 +177,11 @@ fn tiered_storage(totals: &BrokerTotals) -> [MetricFamily; 5] {
             "Replicas that have stopped uploading and deleting because the bucket does not match their logs.",
         )
         .value(Some(totals.remote_conflicts)),
+        MetricFamily::gauge(
+            "tailwater_remote_snapshot_lag_seconds",
+            "Longest time for which the snapshot of a compacted partition has been due, or 0 if all are complete.",
+        )
+        .value(Some(totals.snapshot_lag.as_secs_f64())),
     ]
 }
 

@@ -85,6 +85,11 @@ impl RemoteSnapshot {
         })
     }
 
+    /// Returns the offset after the snapshot's last record.
+    pub fn end_offset(&self) -> i64 {
+        self.writer.manifest().end_offset()
+    }
+
     /// Checks that this broker still leads the partition in the writer's epoch.
     ///
     /// # Errors

@@ -150,6 +150,14 @@ groups:
         annotations:
           summary: Broker {{ $labels.instance }} cannot back up metadata or compacted topics.
           description: A restore would return outdated configurations and offsets. Its log has the cause.
+      - alert: TailwaterSnapshotLagHigh
+        expr: |-
+          tailwater_remote_snapshot_lag_seconds{job=~".*tailwater.*"} > 1800
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Snapshots of compacted topics on broker {{ $labels.instance }} are {{ $value | humanizeDuration }} late.
+          description: A restore would return outdated records and group offsets. Check the bucket's bandwidth and `tailwater transactions find-hanging`.
   - name: tailwater-clients
     rules:
       - alert: TailwaterProduceLatencyHigh

@@ -6,6 +6,8 @@ mod lag;
 mod pacer;
 mod traffic;
 
+use std::time::Duration;
+
 use tailwater_partition::RemoteStats;
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
@@ -40,6 +42,8 @@ pub struct TopicMetrics {
     pub traffic: Vec<(Uuid, Traffic)>,
     /// The replicas on this shard.
     pub logs: Vec<LogMetrics>,
+    /// See [`Broker::snapshot_lag`].
+    pub snapshot_lag: Duration,
 }
 
 impl Broker {
@@ -64,6 +68,7 @@ impl Broker {
             }
             work.spend(1).await;
         }
+        metrics.snapshot_lag = self.snapshot_lag();
         metrics
     }
 }

@@ -12,7 +12,7 @@ pub(crate) mod read_only;
 mod snapshot;
 mod topic_deletion;
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -32,6 +32,7 @@ pub(crate) struct RemoteStorage {
     /// Created once the cluster ID is known.
     bucket: OnceCell<Bucket>,
     is_halted: Cell<bool>,
+    pending_snapshots: RefCell<snapshot::PendingSnapshots>,
 }
 
 impl RemoteStorage {
@@ -40,6 +41,7 @@ impl RemoteStorage {
             config,
             bucket: OnceCell::new(),
             is_halted: Cell::new(false),
+            pending_snapshots: RefCell::default(),
         }
     }
 }
@@ -133,5 +135,13 @@ impl Broker {
     /// Returns this shard's handle to the bucket, or `None` if there is none or the node has not joined its cluster yet.
     pub fn bucket(&self) -> Option<Bucket> {
         self.inner.bucket()
+    }
+
+    /// Returns the longest time for which one of this shard's snapshots has been due, or zero if all are complete.
+    pub fn snapshot_lag(&self) -> Duration {
+        let remote = self.inner.remote.as_ref();
+        remote.map_or(Duration::ZERO, |remote| {
+            remote.pending_snapshots.borrow().lag()
+        })
     }
 }

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_metadata::TRANSACTIONS_TOPIC;
 use tailwater_partition::{Partition, PartitionError, RemoteSnapshot, TieringError};
-use tailwater_shards::{Counter, YieldBudget, count, sleep, spawn};
+use tailwater_shards::{Counter, Instant, YieldBudget, count, now, sleep, spawn};
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Bucket, ManifestKind, RemoteConfig};
 
@@ -15,6 +16,60 @@ use crate::broker::BrokerShard;
 
 type Snapshots = BTreeMap<TopicPartition, RemoteSnapshot>;
 
+/// The partitions whose snapshots are due, each with the high watermark to reach and the time at which it was seen.
+#[derive(Default)]
+pub(super) struct PendingSnapshots(BTreeMap<TopicPartition, (i64, Instant)>);
+
+impl PendingSnapshots {
+    /// Returns the age of the oldest entry.
+    pub(super) fn lag(&self) -> Duration {
+        let ages = self.0.values().map(|(_, since)| since.elapsed());
+        ages.max().unwrap_or_default()
+    }
+
+    /// Adds a partition that needs a snapshot, with its entry in `previous` if it has one.
+    fn add(&mut self, partition: &Partition, previous: Option<(i64, Instant)>) {
+        let (topic, end) = (partition.topic(), partition.high_watermark().0);
+        let is_copied =
+            topic.config.compact && &*topic.name != TRANSACTIONS_TOPIC && topic.shadow().is_none();
+        if is_copied && partition.is_leader() && end > 0 {
+            let (offset, since) = previous.unwrap_or((end, now()));
+            self.0.insert(partition.tp(), (offset.min(end), since));
+        }
+    }
+
+    /// Removes a partition's entry if its snapshot, which ends at `end_offset`, has reached it.
+    fn complete(&mut self, tp: TopicPartition, end_offset: i64) {
+        if self
+            .0
+            .get(&tp)
+            .is_some_and(|(offset, _)| *offset <= end_offset)
+        {
+            self.0.remove(&tp);
+        }
+    }
+}
+
+/// Marks all snapshots as due before a round, so that the lag also shows partitions that wait for their turn.
+async fn mark_pending(broker: &BrokerShard) {
+    let Some(remote) = &broker.remote else {
+        return;
+    };
+    let (mut pending, mut work) = (PendingSnapshots::default(), YieldBudget::default());
+    let partitions = broker.partitions.borrow().all();
+    for partition in partitions {
+        work.spend(1).await;
+        let previous = remote
+            .pending_snapshots
+            .borrow()
+            .0
+            .get(&partition.tp())
+            .copied();
+        pending.add(&partition, previous);
+    }
+    *remote.pending_snapshots.borrow_mut() = pending;
+}
+
 /// Starts this shard's task. Its first round follows the first metadata backup.
 pub(super) fn start(broker: &Rc<BrokerShard>, config: &RemoteConfig) {
     let broker = Rc::clone(broker);
@@ -23,6 +78,7 @@ pub(super) fn start(broker: &Rc<BrokerShard>, config: &RemoteConfig) {
         let mut snapshots = Snapshots::new();
         while !broker.is_stopping() {
             let mut pause_ms = startup_ms;
+            mark_pending(&broker).await;
             if let Some(bucket) = broker.bucket().filter(|_| broker.backup.borrow().is_some()) {
                 snapshots = Box::pin(update_all(&broker, &bucket, snapshots)).await;
                 pause_ms = interval_ms;
@@ -87,5 +143,9 @@ async fn update(
         (None, None) | (Some(ManifestKind::Tiered), _) => return Ok(None),
     };
     snapshot.update().await?;
+    if let Some(remote) = &broker.remote {
+        let mut pending = remote.pending_snapshots.borrow_mut();
+        pending.complete(partition.tp(), snapshot.end_offset());
+    }
     Ok(Some(snapshot))
 }

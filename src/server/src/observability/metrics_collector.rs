@@ -77,6 +77,8 @@ pub struct BrokerTotals {
     pub partitions_omitted: usize,
     /// The number of local replicas that have stopped tiering because the bucket does not match their logs.
     pub remote_conflicts: usize,
+    /// The longest time for which the snapshot of a compacted partition has been due.
+    pub snapshot_lag: Duration,
 }
 
 /// The lag of the groups that this broker coordinates.
@@ -151,6 +153,7 @@ impl MetricsCollector {
         }
         for report in reports {
             totals.connections += report.connections;
+            totals.snapshot_lag = totals.snapshot_lag.max(report.topics.snapshot_lag);
             for (pool, bytes) in report.memory {
                 *totals.memory.entry(pool).or_default() += bytes;
             }

@@ -121,7 +121,7 @@ fn restores_metadata_records_and_offsets_and_then_continues() {
     }
 }
 
-fn begin_transaction(tiered: &mut Tiered, id: &'static str) -> ProducerSession {
+pub(super) fn begin_transaction(tiered: &mut Tiered, id: &'static str) -> ProducerSession {
     let session = tiered.retry("init the producer", async move |client| {
         let node = client
             .find_coordinator(CoordinatorKey::Transaction(id))

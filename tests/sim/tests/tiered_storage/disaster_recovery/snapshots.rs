@@ -5,6 +5,7 @@ use tailwater_sim::BucketFault;
 use tailwater_sim::cluster::{ClusterSpec, Election};
 use tailwater_tiered::ManifestKind;
 
+use super::restores::begin_transaction;
 use super::*;
 
 /// Returns the numbers of full and incremental snapshots.
@@ -231,4 +232,23 @@ fn snapshot_is_written_again_after_the_topic_was_tiered() {
         tiered.manifest().unwrap().kind == ManifestKind::Snapshot
     });
     wait_for_snapshot(&mut tiered, TOPIC);
+}
+
+#[test]
+fn snapshot_lag_rises_until_an_open_transaction_ends() {
+    let lag = |tiered: &Tiered| {
+        let mut lag = ms(0);
+        tiered.for_each_broker(BROKER, |broker| lag = lag.max(broker.snapshot_lag()));
+        lag
+    };
+    let mut tiered = Tiered::standalone();
+    populate(&mut tiered, &[BROKER]);
+    let session = begin_transaction(&mut tiered, "open");
+    tiered.wait_for("the lag to span two rounds", |tiered| {
+        lag(tiered) > ms(2500)
+    });
+    tiered.retry("commit", async move |client| {
+        client.end_txn(BROKER, &session, true).await
+    });
+    tiered.wait_for("the lag to end", |tiered| lag(tiered).is_zero());
 }
