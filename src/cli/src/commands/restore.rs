@@ -16,7 +16,7 @@ use tailwater_tiered::RemoteConfig;
 use uuid::Uuid;
 
 use super::output::{Column, Row, table};
-use super::terminal::TerminalSafe;
+use super::terminal::{TerminalSafe, is_shell_word};
 use super::{Usage, shell_word};
 use crate::encryption::KeyArgs;
 use crate::escape::notice;
@@ -127,16 +127,16 @@ impl Restore {
     fn serve_command(&self, data_dir: &Path, is_encrypted: bool) -> String {
         let mut command = format!(
             "tailwater serve --data-dir {} --node-id {} --remote-storage {}",
-            shell_word(&data_dir.to_string_lossy()),
+            path_word(data_dir),
             self.node_id,
             shell_word(&self.url)
         );
         if let Some(wal_dir) = &self.wal_dir {
             command.push_str(" --wal-dir ");
-            command.push_str(shell_word(&wal_dir.to_string_lossy()));
+            command.push_str(path_word(wal_dir));
         }
         if is_encrypted {
-            command.push_str(" --encryption-key KEY");
+            command.push_str(" --encryption-key SOURCE");
         }
         command
     }
@@ -176,6 +176,14 @@ impl Restore {
             );
         }
     }
+}
+
+/// Returns a path for a suggested command, or a placeholder if pasting it would be unsafe.
+fn path_word(path: &Path) -> &str {
+    let text = path
+        .to_str()
+        .filter(|text| is_shell_word(text.trim_start_matches('/')));
+    text.unwrap_or("DIR")
 }
 
 /// Returns the highest replication factor of any topic in the old cluster.
@@ -240,7 +248,7 @@ mod tests {
         let restore = Line::try_parse_from(words.split(' ')).unwrap().restore;
         assert_eq!(
             restore.serve_command(Path::new("/data"), true),
-            "tailwater serve --data-dir /data --node-id 7 --remote-storage file:///b --wal-dir /wal --encryption-key KEY"
+            "tailwater serve --data-dir /data --node-id 7 --remote-storage file:///b --wal-dir /wal --encryption-key SOURCE"
         );
     }
 }
