@@ -205,3 +205,23 @@ fn reports_missing_objects_orphans_and_an_absent_backup_in_a_bucket() {
     fs::rename(&piece, piece.ancestors().nth(3).unwrap().join("stray")).unwrap();
     assert_fails_with(&["0.log is missing", "1 orphaned object", "2 problems found"]);
 }
+
+#[test]
+fn lists_partitions_without_objects_in_a_bucket() {
+    let (dir, bucket) = (scratch(), scratch());
+    let url = format!("file://{}", bucket.path().display());
+    let broker = Options::new(dir.path())
+        .flag("--remote-storage", &url)
+        .flag("--remote-task-interval", "100ms")
+        .start();
+    let admin = Admin::new(&broker.bootstrap());
+    admin.create("local", 1, &[]);
+    admin.create("table", 2, &[("cleanup.policy", "compact")]);
+    // Repeats until the metadata backup names the topics.
+    let mut results = std::iter::repeat_with(|| run_verify(&PathBuf::from(&url))).take(1_000);
+    let (status, output) = results
+        .find(|(_, output)| output.contains("topic table has no objects for 2 partitions: 0, 1"))
+        .expect("the partitions are listed");
+    assert!(status.success(), "{output}");
+    assert!(!output.contains("topic local"), "{output}");
+}
