@@ -225,6 +225,12 @@ impl MetadataBackup {
         self.contents.epoch_bound
     }
 
+    /// Returns whether the topic is tiered or compacted, so that its records belong in the bucket.
+    pub fn is_uploaded(&self, topic: Uuid) -> bool {
+        let entry = self.contents.topics.get(&topic);
+        entry.is_some_and(|entry| entry.kind.is_some())
+    }
+
     /// Builds the metadata of a standalone broker, on top of its static `settings`.
     ///
     /// # Errors
