@@ -7,6 +7,7 @@ use tailwater_sim::cluster::{ClusterSpec, FetchFrom, Isolation, RequestError, Re
 use tailwater_sim::{BucketFault, check_disk_is_encrypted};
 
 use crate::fixture::{BROKER, PARTITION, TIERED, TOPIC, Tiered, WHOLE_SEGMENTS, any_epoch, ms};
+use crate::log_capture::assert_logged;
 
 /// Starts a broker whose six records are only in the bucket.
 fn offloaded(is_encrypted: bool) -> Tiered {
@@ -46,12 +47,13 @@ fn assert_retriable(result: Result<Vec<bytes::Bytes>, RequestError>) {
     );
 }
 
-/// Checks that a fault stops uploads but not clients, is counted, and that uploads resume afterwards.
-fn survives(fault: BucketFault, counter: Counter) {
+/// Checks that a fault stops uploads but not clients, is counted and logged, and that uploads resume afterwards.
+fn survives(fault: BucketFault, counter: Counter, message: &str) {
     let mut tiered = offloaded(false);
     tiered.bucket.inject(fault);
     tiered.write_segments(2);
     tiered.wait_for_counter(BROKER, counter);
+    assert_logged(message);
     tiered.run_for(ms(1_000));
     let lagging = stats(&tiered, BROKER);
     tiered.require(
@@ -73,17 +75,29 @@ fn survives(fault: BucketFault, counter: Counter) {
 
 #[test]
 fn slow_bucket_delays_only_uploads() {
-    survives(BucketFault::Slow(ms(25_000)), Counter::RemoteSlowRequests);
+    survives(
+        BucketFault::Slow(ms(25_000)),
+        Counter::RemoteSlowRequests,
+        "remote storage is slow",
+    );
 }
 
 #[test]
 fn full_bucket_keeps_segments_local() {
-    survives(BucketFault::Full, Counter::RemoteErrorsFull);
+    survives(
+        BucketFault::Full,
+        Counter::RemoteErrorsFull,
+        "remote storage is full",
+    );
 }
 
 #[test]
 fn rejected_credentials_keep_segments_local() {
-    survives(BucketFault::Denied, Counter::RemoteErrorsDenied);
+    survives(
+        BucketFault::Denied,
+        Counter::RemoteErrorsDenied,
+        "remote storage denied access",
+    );
 }
 
 #[test]
@@ -111,6 +125,7 @@ fn outage_of_an_hour_with_a_restart_loses_nothing() {
         (1..3 * 3_600).contains(&failed),
         "{failed} requests in 3,600 task intervals"
     );
+    assert_logged("remote storage is unavailable");
     tiered.bucket.heal();
     tiered.sim.run_for(ms(60_000));
     tiered.check_offloaded();
@@ -168,6 +183,7 @@ fn store_without_create_only_puts_is_not_used() {
     tiered.create(&[]);
     tiered.write_segments(5);
     tiered.wait_for_counter(BROKER, Counter::RemoteErrorsUnsupported);
+    assert_logged("remote storage is incompatible");
     assert!(tiered.manifest().is_none());
     tiered.check_log();
 }
@@ -197,6 +213,13 @@ fn missing_or_corrupt_object_is_a_retriable_error_for_its_segment_only() {
         }
         assert_retriable(fetch(&mut tiered, BROKER, 0));
         assert!(tiered.counter(BROKER, counter) > 0, "{name}: {counter:?}");
+        assert!(tiered.counter(BROKER, Counter::RemoteFetchErrors) > 0);
+        assert_logged(if counter == corrupt {
+            "a remote object is corrupt"
+        } else {
+            "a remote object is missing"
+        });
+        assert_logged("remote read failed");
         assert_eq!(
             fetch(&mut tiered, BROKER, 5).unwrap()[0],
             tiered.written[5].1
@@ -259,6 +282,7 @@ fn emptied_bucket_raises_an_alarm_and_deletes_nothing() {
     tiered.restart(BROKER);
     tiered.write_segments(2);
     tiered.wait_for("an alarm", |tiered| stats(tiered, BROKER).is_conflicted);
+    assert_logged("manifest is missing or outdated");
     assert_eq!((tiered.list_offset(-2), tiered.list_offset(-4)), (0, 6));
     for name in &names {
         tiered.store().insert(name, copy.object(name).unwrap());
@@ -317,6 +341,7 @@ fn copied_data_directory_raises_an_alarm_and_loses_nothing() {
             tiered.run_for(ms(500));
         }
         tiered.wait_for("an alarm", |tiered| tiered.alarms() > 0);
+        assert_logged("another cluster writes to this bucket prefix");
         // A restart must not make a broker adopt the other's records.
         for node in [BROKER, copy] {
             tiered.restart(node);

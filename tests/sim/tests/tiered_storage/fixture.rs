@@ -80,6 +80,7 @@ impl DerefMut for Tiered {
 impl Tiered {
     /// Creates stopped nodes and an empty bucket, with the seed in `SCENARIO_SEED` or 1.
     pub(crate) fn new(spec: ClusterSpec, is_encrypted: bool) -> Self {
+        crate::log_capture::start();
         let seed = std::env::var("SCENARIO_SEED").map_or(1, |seed| seed.parse().unwrap());
         let spec = spec.with("log.retention.check.interval.ms", "100");
         let (mut cluster, bucket) = (SimCluster::new(seed, spec), SimBucket::new(is_encrypted));

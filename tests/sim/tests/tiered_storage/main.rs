@@ -6,6 +6,7 @@ mod crashes;
 mod disaster_recovery;
 mod fixture;
 mod histories;
+mod log_capture;
 mod log_manager;
 mod mutants;
 mod pausing_store;

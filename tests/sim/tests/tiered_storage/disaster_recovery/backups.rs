@@ -4,6 +4,7 @@ use tailwater_shards::Counter;
 use tailwater_sim::cluster::ClusterSpec;
 
 use super::*;
+use crate::log_capture::assert_logged;
 
 fn backups(tiered: &Tiered) -> Vec<String> {
     let names = tiered.store().names().into_iter();
@@ -97,6 +98,7 @@ fn stale_copy_of_a_data_directory_stays_fenced_across_restarts() {
         });
         tiered.kill(BROKER);
     }
+    assert_logged("a restored or copied cluster with the same ID writes to the bucket");
     assert_eq!(tiered.store().version(), version);
 }
 
