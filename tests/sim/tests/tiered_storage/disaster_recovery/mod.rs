@@ -65,7 +65,8 @@ fn try_restore(
 }
 
 fn restore_to(tiered: &mut Tiered, node: i32) -> RestoreReport {
-    let config = restore_config(tiered, node);
+    let mut config = restore_config(tiered, node);
+    config.storage.wal_dir = tiered.config_mut(node).wal_dir.clone();
     try_restore(tiered, config).unwrap().unwrap()
 }
 

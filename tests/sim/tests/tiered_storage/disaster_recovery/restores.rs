@@ -4,15 +4,23 @@ use tailwater_broker::BackupError;
 use tailwater_broker::restore::RestoreSource;
 use tailwater_encryption::{MasterKey, MasterKeys};
 use tailwater_metadata::Upsertion;
-use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType};
+use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType, Token};
 use tailwater_shards::sim::{CutKind, CutMoment};
 use tailwater_shards::spawn;
 use tailwater_sim::BucketFault;
-use tailwater_sim::cluster::{ClusterSpec, ProducerSession, SimCluster, build_batch};
+use tailwater_sim::cluster::messages::{
+    IncrementalAlterConfigsRequest, incremental_alter_configs_request as alter,
+};
+use tailwater_sim::cluster::{
+    ClusterSpec, ProducerSession, RequestError, SimCluster, build_batch, text,
+};
 use tailwater_tiered::{Bucket, RemoteError};
 use uuid::Uuid;
 
 use super::*;
+
+/// The cluster-wide `log.retention.ms` that [`set_default_retention`] sets.
+const RETENTION_MS: i64 = 987_654_321;
 
 fn cluster_id(tiered: &Tiered, node: i32) -> Uuid {
     let mut id = Uuid::nil();
@@ -31,6 +39,29 @@ fn epoch_and_producer_id(tiered: &mut Tiered) -> (i32, i64) {
     })
 }
 
+fn set_default_retention(tiered: &mut Tiered) {
+    const BROKER_RESOURCE: i8 = 4;
+    tiered.retry("set the default retention", async |client| {
+        let config = alter::AlterableConfig::default()
+            .with_name(text("log.retention.ms"))
+            .with_value(Some(text(&RETENTION_MS.to_string())));
+        let resource = alter::AlterConfigsResource::default()
+            .with_resource_type(BROKER_RESOURCE)
+            .with_configs(vec![config]);
+        let request = IncrementalAlterConfigsRequest::default().with_resources(vec![resource]);
+        RequestError::check(client.call(1, 1, &request).await?.responses[0].error_code)
+    });
+}
+
+fn check_default_retention(tiered: &Tiered, node: i32) {
+    let image = tiered.image(node).unwrap();
+    assert_eq!(
+        image.topic(TOPIC).unwrap().config.retention_ms,
+        RETENTION_MS
+    );
+}
+
+/// Adds a user with an ACL, a SCRAM credential and a delegation token.
 fn add_user(tiered: &Tiered) {
     tiered.for_each_broker(BROKER, |broker| {
         let acl = Acl {
@@ -49,8 +80,19 @@ fn add_user(tiered: &Tiered) {
             salt: vec![1; 16],
             salted: vec![2; 32],
         };
+        let now_ms = wall_clock_ms();
+        let token = Token {
+            id: "token".into(),
+            owner: "User:alice".into(),
+            requester: "User:alice".into(),
+            renewers: vec!["User:bob".into()],
+            issued_ms: now_ms,
+            expires_ms: now_ms + 3_600_000,
+            max_ms: now_ms + 7_200_000,
+        };
         let broker = broker.clone();
         spawn("add user", async move {
+            broker.create_token(token).await.unwrap();
             broker.create_acls(vec![acl]).await.unwrap();
             broker
                 .alter_credentials(Vec::new(), vec![user])
@@ -61,10 +103,27 @@ fn add_user(tiered: &Tiered) {
     });
 }
 
+fn check_user(tiered: &Tiered) {
+    let image = tiered.image(BROKER).unwrap();
+    assert_eq!(image.security().acls.iter().count(), 1);
+    assert_eq!(image.security().mechanisms_of("alice").count(), 1);
+    assert_eq!(image.security().tokens.values().count(), 1);
+}
+
+fn check_wal_dir(tiered: &Tiered, dir: &str) {
+    let mut files = tiered.machine(BROKER).files();
+    files.retain(|(path, _)| path.extension().is_some_and(|extension| extension == "wal"));
+    assert!(
+        !files.is_empty() && files.iter().all(|(path, _)| path.starts_with(dir)),
+        "{files:?}"
+    );
+}
+
 #[test]
 fn restores_metadata_records_and_offsets_and_then_continues() {
     let mut tiered = Tiered::standalone();
     add_user(&tiered);
+    set_default_retention(&mut tiered);
     tiered.create_topic("plain", &[&[BROKER]], &[("retention.ms", "123456")]);
     tiered.produce("plain", 0, "lost");
     commit_offset(&mut tiered, ("plain", 0), 1);
@@ -75,7 +134,7 @@ fn restores_metadata_records_and_offsets_and_then_continues() {
         cluster_id(&tiered, BROKER),
         tiered.image(BROKER).unwrap().backup_records(),
     );
-    for (end, clamped) in [(6, 2), (9, 0)] {
+    for (end, clamped, wal_dir) in [(6, 2, None), (9, 0, Some("/wal"))] {
         // The bucket never learns of this restart and this record.
         tiered.bucket.inject(BucketFault::Down);
         tiered.kill(BROKER);
@@ -83,6 +142,7 @@ fn restores_metadata_records_and_offsets_and_then_continues() {
         tiered.produce(TOPIC, 0, "lost");
         let old = epoch_and_producer_id(&mut tiered);
         tiered.config_mut(BROKER).cpus = vec![0, 1];
+        tiered.config_mut(BROKER).wal_dir = wal_dir.map(Into::into);
         let report = lose_disks_and_restore(&mut tiered);
         let ends = [TOPIC, TABLE, "plain"].map(|topic| restored(&report, topic));
         assert_eq!(ends.map(|of| of.end_offset), [end, 2, 0]);
@@ -102,10 +162,10 @@ fn restores_metadata_records_and_offsets_and_then_continues() {
             (cluster_id(&tiered, BROKER), report.clamped_offsets),
             (id, clamped)
         );
-        let image = tiered.image(BROKER).unwrap();
-        assert_eq!(image.backup_records(), records);
-        assert_eq!(image.security().acls.iter().count(), 1);
-        assert_eq!(image.security().mechanisms_of("alice").count(), 1);
+        assert_eq!(tiered.image(BROKER).unwrap().backup_records(), records);
+        check_user(&tiered);
+        check_default_retention(&tiered, BROKER);
+        check_wal_dir(&tiered, wal_dir.unwrap_or("/data/wal"));
         assert_eq!(tiered.inspect(BROKER, |of| of.size_bytes()), Some(0));
         check_populated(&mut tiered);
         assert_eq!(
@@ -203,7 +263,17 @@ fn restores_with_only_the_new_key_after_a_rotation() {
 
 #[test]
 fn interrupted_restore_cannot_be_served_and_can_be_repeated() {
-    let mut tiered = Tiered::standalone();
+    interrupt_restores(false);
+}
+
+#[test]
+fn interrupted_encrypted_restore_cannot_be_served_and_can_be_repeated() {
+    interrupt_restores(true);
+}
+
+/// Crashes a restore at every third disk operation.
+fn interrupt_restores(is_encrypted: bool) {
+    let mut tiered = Tiered::new(ClusterSpec::standalone(), is_encrypted).started();
     populate(&mut tiered, &[BROKER]);
     tiered.allow_exit(BROKER, true);
     let (id, seed, mut rejected) = (cluster_id(&tiered, BROKER), tiered.sim.seed(), 0);
@@ -363,6 +433,7 @@ fn segments_without_a_manifest_fail_the_restore_until_it_is_back() {
 #[test]
 fn lost_cluster_is_restored_to_three_replicas() {
     let mut old = Tiered::cluster();
+    set_default_retention(&mut old);
     populate(&mut old, &[A, B, C]);
     let (id, before) = (cluster_id(&old, A), epoch_and_producer_id(&mut old));
     let (
@@ -394,6 +465,7 @@ fn lost_cluster_is_restored_to_three_replicas() {
         tiered.wait_for_isr(topic, 0, &[A, B, C]);
     }
     assert_eq!(cluster_id(&tiered, B), id);
+    check_default_retention(&tiered, B);
     tiered.wipe(A);
     tiered.write_segments(1);
     tiered.wait_until_offloaded();
