@@ -18,13 +18,14 @@ class LoopbackNode(Node):
         super().__init__(deployment, node_id, flags)
         self.address, self.admin, self.cluster_address = (f"127.0.0.1:{free_port()}" for _ in range(3))
         self.environment = {**self.environment, **deployment.store.environment()}
+        self.listeners = self.address
         self.voter = f"{node_id}@{self.cluster_address}"
 
     def launcher(self):
         return CHILD
 
     def start(self, *flags):
-        super().start("--listen", self.address, "--admin", self.admin, "--poll", "park", *self.cluster.key_flags, *flags)
+        super().start("--listen", self.listeners, "--admin", self.admin, "--poll", "park", *self.cluster.key_flags, *flags)
 
     def start_and_wait(self, *flags):
         self.start(*flags)

@@ -153,14 +153,28 @@ def unmounted(deployment):
     deployment.verify()
 
 
+def check_login(deployment, address, user, password):
+    """Checks that a SASL listener serves records with the user's password, and rejects another one."""
+    settings = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=SCRAM-SHA-256", f"sasl.username={user}", "sasl.password=env:PASSWORD"]
+    client = ["-b", address, *(word for setting in settings for word in ("-X", setting))]
+    deployment.cli.environment["PASSWORD"] = password
+    assert deployment.cli.run("consume", "events", "-p", 0, "-n", 1, "-f", "%k", *client).strip() == record(0, 0)[0]
+    deployment.cli.environment["PASSWORD"] = f"not {password}"
+    deployment.cli.run("topics", "list", *client, status=1, says="invalid credentials")
+
+
 def read_only(deployment):
     """A second broker follows the bucket, and never writes to it."""
     writer = deployment.start_standalone()
+    # Uploads wait for a backup that names their topic, which therefore also has the user.
+    deployment.command("users", "add", "alice", stdin="wonderland\n")
     events, table = create_events(deployment), CompactedTopic(deployment, "table")
     events.write(3)
     table.write(20)
     deployment.wait_until_offloaded("events")
     reader = deployment.add(2, "--read-only", deployment.url, "--remote-task-interval=200ms")
+    sasl_address = f"127.0.0.1:{free_port()}"
+    reader.listeners = f"PLAINTEXT://{reader.address},SASL_PLAINTEXT://{sasl_address}"
     reader.start_and_wait()
 
     def wait_for_ends(topic, ends):
@@ -173,6 +187,7 @@ def read_only(deployment):
     writer.stop()
     events.check(bootstrap=reader.address)
     table.check(reader.address)
+    check_login(deployment, sasl_address, "alice", "wonderland")
     deployment.cli.run("produce", "events", "-b", reader.address, stdin=b"x\n", status=1, says="read-only")
     deployment.cli.run("topics", "delete", "events", "--execute", "-b", reader.address, status=1, says="read-only")
     requests = {name: reader.metric("remote_requests_total", operation=name) for name in ("get", "put", "delete")}

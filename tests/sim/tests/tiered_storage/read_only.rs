@@ -1,14 +1,16 @@
 //! A read-only broker on the bucket of a running broker.
 
+use tailwater_partition::Partition;
 use tailwater_record::BatchBuilder;
 use tailwater_shards::Counter;
 use tailwater_sim::BucketFault;
 use tailwater_sim::cluster::messages::{self as m, create_acls_request, delete_acls_request};
 use tailwater_sim::cluster::{
-    ClusterSpec, FetchFrom, Isolation, RequestError, ResponseError, build_batch, text,
+    ClusterSpec, CoordinatorKey, FetchFrom, Isolation, ProducerSession, RequestError,
+    ResponseError, build_batch, text,
 };
 
-use crate::fixture::{BROKER, PARTITION, TOPIC, Tiered, any_epoch, ms};
+use crate::fixture::{A, B, BROKER, PARTITION, TOPIC, Tiered, any_epoch, ms};
 
 const AUTHORIZER_KEY: &str = "authorizer.class.name";
 
@@ -38,6 +40,7 @@ fn set_read_only(tiered: &mut Tiered, node: i32) {
 
 fn start_reader(tiered: &mut Tiered) -> i32 {
     let node = tiered.add_node(2);
+    tiered.config_mut(node).cluster = None;
     set_read_only(tiered, node);
     tiered.restart(node);
     node
@@ -86,11 +89,7 @@ fn startup_failure(tiered: &mut Tiered, node: i32) -> String {
 fn follows_records_and_topics_without_writing_to_the_bucket() {
     let mut tiered = source();
     let reader = start_reader(&mut tiered);
-    let mut expected: Vec<_> = tiered
-        .written
-        .iter()
-        .map(|(_, value)| value.clone())
-        .collect();
+    let mut expected = written_values(&tiered);
     assert_eq!(read(&mut tiered, reader, TOPIC).unwrap(), expected);
 
     tiered.send(BROKER, -1, "later").unwrap();
@@ -121,6 +120,90 @@ fn follows_records_and_topics_without_writing_to_the_bucket() {
         writes.map(|counter| tiered.counter(reader, counter)),
         [0, 0]
     );
+}
+
+fn written_values(tiered: &Tiered) -> Vec<String> {
+    tiered
+        .written
+        .iter()
+        .map(|(_, value)| value.clone())
+        .collect()
+}
+
+fn wait_for_end_offset(tiered: &mut Tiered, node: i32, end: i64) {
+    tiered.wait_for("the read-only broker to catch up", |tiered| {
+        tiered.inspect(node, Partition::log_end) == Some(end)
+    });
+}
+
+#[test]
+fn follows_a_cluster_across_a_leader_change() {
+    let mut tiered = Tiered::cluster();
+    tiered.create(&[]);
+    tiered.write_segments(2);
+    tiered.wait_until_offloaded();
+    let (reader, mut expected) = (start_reader(&mut tiered), written_values(&tiered));
+    assert_eq!(read(&mut tiered, reader, TOPIC).unwrap(), expected);
+
+    // The fixture's helpers would also ask the read-only broker for the leader.
+    tiered.kill(A);
+    tiered.wait_for("a new leader", |tiered| {
+        tiered.inspect(B, Partition::is_leader) == Some(true)
+    });
+    assert_eq!(tiered.send(B, -1, "later"), Ok(6));
+    expected.push("later".to_owned());
+    wait_for_end_offset(&mut tiered, reader, 7);
+    assert_eq!(read(&mut tiered, reader, TOPIC).unwrap(), expected);
+    tiered.check_no_alarm();
+}
+
+/// Begins a transaction with one record, whose value is `id`.
+fn begin_transaction(tiered: &mut Tiered, id: &'static str) -> ProducerSession {
+    tiered.retry("begin a transaction", async move |client| {
+        let node = client
+            .find_coordinator(CoordinatorKey::Transaction(id))
+            .await?;
+        let session = client.init_producer(node, Some(id), true).await?;
+        let batch = build_batch(session.batch(0), [(id, id)]);
+        client
+            .produce(BROKER, PARTITION, -1, Some(&session), batch)
+            .await?;
+        Ok(session)
+    })
+}
+
+fn end_transaction(tiered: &mut Tiered, session: ProducerSession, commits: bool) {
+    tiered.retry("end a transaction", async move |client| {
+        client.end_txn(BROKER, &session, commits).await
+    });
+}
+
+#[test]
+fn read_committed_gets_the_outcome_of_a_transaction_that_is_open_at_the_remote_end() {
+    for commits in [false, true] {
+        let mut tiered = source();
+        let mut expected = written_values(&tiered);
+        let first = begin_transaction(&mut tiered, "first");
+        assert_eq!(tiered.send(BROKER, -1, "plain"), Ok(7));
+        expected.extend(commits.then(|| "first".to_owned()));
+        expected.push("plain".to_owned());
+        tiered.run_for(ms(400));
+        // The second transaction holds the last stable offset between the first one's record and its marker.
+        let second = begin_transaction(&mut tiered, "second");
+        end_transaction(&mut tiered, first, commits);
+        let reader = start_reader(&mut tiered);
+        wait_for_end_offset(&mut tiered, reader, 8);
+        // The reader may hold back the transaction, but must neither skip a committed record nor serve an aborted one.
+        let found = read(&mut tiered, reader, TOPIC).unwrap();
+        assert!(
+            found.len() >= 6 && expected.starts_with(&found),
+            "{found:?}"
+        );
+
+        end_transaction(&mut tiered, second, false);
+        wait_for_end_offset(&mut tiered, reader, 11);
+        assert_eq!(read(&mut tiered, reader, TOPIC).unwrap(), expected);
+    }
 }
 
 #[test]
