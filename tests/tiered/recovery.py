@@ -1,5 +1,6 @@
 """The end-to-end scenario: an encrypted cluster loses nodes, then a disk, then all disks, and is restored."""
 import json
+import re
 import shutil
 
 from deployment import EARLIEST_LOCAL, LATEST
@@ -61,7 +62,9 @@ def rotate_key(deployment, events, old, megabytes):
     for current, previous in ((old, new), (new, old)):
         deployment.key_flags = ["--encryption-key", current, "--encryption-previous-key", previous]
         kill_in_turn(deployment, events, megabytes / 2)
-    deployment.cli.run("keys", "rotate", "--remote-storage", deployment.url, *deployment.key_flags)
+    outputs = [deployment.cli.text("keys", "rotate", "--remote-storage", deployment.url, *deployment.key_flags) for _ in range(2)]
+    first, second = (int(re.search(r"rewrapped (\d+) key", output)[1]) for output in outputs)
+    assert first > 0 and second == 0, outputs
     deployment.key_flags = ["--encryption-key", new]
 
 
