@@ -46,6 +46,10 @@ mutant! {
     DivergedManifestNotCut,
     /// Injected bug (tiering): a leader that has lost its log does not recover the remote records.
     EmptyLeaderIgnoresBucket,
+    /// Injected bug (tiering): a leader writes a manifest before a metadata backup names its partition.
+    ManifestBeforeBackup,
+    /// Injected bug (tiering): a deleted topic's prefix is emptied before a metadata backup contains the deletion.
+    TopicEmptiedBeforeBackup,
     /// Injected bug (bucket): a segment is added to the manifest while its pieces are still being uploaded.
     ManifestBeforeObjects,
     /// Injected bug (bucket): objects are deleted before the manifest that drops them is written.

@@ -4,7 +4,8 @@ use std::panic::catch_unwind;
 
 use tailwater_shards::mutant::{self, Mutant};
 
-use crate::{crashes, replication};
+use crate::disaster_recovery::backups;
+use crate::{crashes, replication, topic_deletion};
 
 const OBJECTS_EXIST: &str = "the newest manifest names only existing objects";
 const STAY_LOCAL: &str = "records stay local until they are uploaded";
@@ -57,6 +58,20 @@ fn deletion_order() {
         Mutant::ObjectsDeletedBeforeManifest,
         crashes::power_fails_before_each_write_to_the_bucket,
         OBJECTS_EXIST,
+    );
+}
+
+#[test]
+fn backup_order() {
+    assert_caught(
+        Mutant::ManifestBeforeBackup,
+        backups::nothing_is_uploaded_until_a_backup_names_the_partition,
+        "uploads wait for a metadata backup",
+    );
+    assert_caught(
+        Mutant::TopicEmptiedBeforeBackup,
+        topic_deletion::topic_stays_restorable_until_its_deletion_is_backed_up,
+        "the deletion waits for a metadata backup",
     );
 }
 

@@ -114,14 +114,18 @@ fn restored_broker_completes_an_interrupted_deletion() {
 }
 
 #[test]
-fn topic_stays_restorable_until_its_deletion_is_backed_up() {
+pub(crate) fn topic_stays_restorable_until_its_deletion_is_backed_up() {
     let mut tiered = Tiered::new(ClusterSpec::standalone(), false);
     let pausing = PausingStore::install(&mut tiered, BROKER);
     let mut tiered = tiered.started();
-    upload_topic(&mut tiered);
+    let id = upload_topic(&mut tiered);
     pausing.hold("/metadata/", 0);
     delete_topic(&mut tiered);
     tiered.run_for(ms(3000));
+    tiered.require(
+        has_objects(&tiered, &id),
+        "the deletion waits for a metadata backup",
+    );
     lose_disks_and_restore(&mut tiered);
     pausing.release();
     tiered.check_log();

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_metadata::{MetadataImage, MetadataRecord, PRODUCER_IDS_PER_GENERATION};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{
     Counter, Instant, ShardId, count, now, random_uuid, sleep, spawn, spawn_blocking, wall_clock_ms,
 };
@@ -35,6 +36,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns whether a leader in `leader_epoch` may write the partition's manifest.
 pub(crate) fn is_backed_up(broker: &BrokerShard, tp: TopicPartition, leader_epoch: i32) -> bool {
+    if mutant::is(Mutant::ManifestBeforeBackup) {
+        return true;
+    }
     let (backup, image) = (broker.backup.borrow(), broker.image.borrow());
     let (Some(backup), Some(topic)) = (&*backup, image.topic_by_id(tp.topic)) else {
         return false;
@@ -48,6 +52,9 @@ pub(crate) fn is_backed_up(broker: &BrokerShard, tp: TopicPartition, leader_epoc
 
 /// Returns whether the objects of a deleted topic may be deleted.
 pub(crate) fn is_deletion_backed_up(broker: &BrokerShard, topic: Uuid) -> bool {
+    if mutant::is(Mutant::TopicEmptiedBeforeBackup) {
+        return true;
+    }
     let backup = broker.backup.borrow();
     // A backup from before the topic's creation omits it too, so look for the deletion itself. Deletions are the last
     // records, in order, and their encoding sorts after that of all others.

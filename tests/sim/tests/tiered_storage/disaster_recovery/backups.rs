@@ -53,7 +53,7 @@ fn one_node_writes_each_backup_and_another_takes_over() {
 }
 
 #[test]
-fn nothing_is_uploaded_until_a_backup_names_the_partition() {
+pub(crate) fn nothing_is_uploaded_until_a_backup_names_the_partition() {
     let mut tiered = Tiered::standalone();
     tiered.wait_for_counter(BROKER, Counter::RemoteMetadataBackups);
     // An unreadable newer backup makes every attempt fail.
@@ -68,12 +68,10 @@ fn nothing_is_uploaded_until_a_backup_names_the_partition() {
     tiered.write_segments(1);
     tiered.wait_for_counter(BROKER, Counter::RemoteMetadataBackupErrors);
     tiered.run_for(ms(2000));
-    assert!(
-        !tiered
-            .store()
-            .names()
-            .iter()
-            .any(|name| name.contains("/topics/"))
+    let names = tiered.store().names();
+    tiered.require(
+        !names.iter().any(|name| name.contains("/topics/")),
+        "uploads wait for a metadata backup",
     );
     tiered.store().remove(&blocker);
     tiered.wait_until_offloaded();

@@ -1,6 +1,6 @@
 //! Metadata backups, snapshots of compacted topics, and restores from the bucket alone.
 
-mod backups;
+pub(crate) mod backups;
 mod restores;
 mod snapshots;
 
