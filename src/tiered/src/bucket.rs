@@ -128,20 +128,29 @@ impl Bucket {
         }))
     }
 
-    /// Checks that a partition for which [`Self::load_manifest`] found nothing has no objects. A writer stores a manifest
-    /// before anything else, so any object means that the manifests were lost, or that the first has just been written.
+    /// Loads a partition's latest manifest, and returns `None` only if the partition has no objects at all.
     ///
     /// # Errors
-    /// [`RemoteError::Missing`] if the partition has objects.
-    pub async fn check_partition_is_empty(&self, tp: TopicPartition) -> Result<(), RemoteError> {
+    /// [`RemoteError::Missing`] if it has other objects. A writer stores a manifest first, so the manifests were lost.
+    pub async fn load_manifest_unless_empty(
+        &self,
+        tp: TopicPartition,
+    ) -> Result<Option<Rc<Manifest>>, RemoteError> {
+        if let Some(manifest) = self.load_manifest(tp).await? {
+            return Ok(Some(manifest));
+        }
         let names = self.names(tp);
         let mut listing = self.client().list(&names.directory);
         while let Some(listed) = listing.next_page().await? {
             if listed.iter().any(|name| names.parse(name).is_some()) {
-                return Err(self.missing(&names.manifests()));
+                // The first manifest may have been written just now.
+                let manifest = self.load_manifest(tp).await?;
+                return manifest
+                    .map(Some)
+                    .ok_or_else(|| self.missing(&names.manifests()));
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Loads a manifest without a listing. Only the last three exist, so [`RemoteError::Missing`] is normal here, and is

@@ -142,11 +142,11 @@ impl PartitionRestorer {
         tp: TopicPartition,
         configured: Option<ManifestKind>,
     ) -> Result<Option<Rc<Manifest>>, RestoreError> {
-        let latest = self.bucket.load_manifest(tp).await?;
-        if latest.is_none() && configured.is_some() {
-            // If the partition were restored empty, the broker would sweep its segments as orphans.
-            self.bucket.check_partition_is_empty(tp).await?;
-        }
+        let latest = match configured {
+            // If a partition with segments were restored empty, the broker would sweep them as orphans.
+            Some(_) => self.bucket.load_manifest_unless_empty(tp).await?,
+            None => self.bucket.load_manifest(tp).await?,
+        };
         let kind = match (latest.as_ref().map(|latest| latest.kind), configured) {
             // The snapshot of a topic that is no longer compacted is out of date.
             (Some(ManifestKind::Snapshot), None) => return Ok(None),
