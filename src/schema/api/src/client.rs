@@ -5,7 +5,6 @@
 )]
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,17 +13,15 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 use tailwater_client::SaslCredentials;
 use tailwater_security::tls::{Keystore, Secret};
-use tailwater_security::{base64, http};
-use ureq::http::{Method, Request, Uri, header};
+use ureq::http::Method;
 
 use crate::cache::ExpiringCache;
+use crate::rest::{RestClient, RestError, authorization, escape};
 use crate::{
     CompatibilityLevel, DEPENDENCIES_MAX, DEPENDENCY_BYTES_MAX, Dependency, Reference,
     RegisteredSchema, Schema, SchemaError, SchemaSource, UnionStyle, check_limit, split_schema_id,
 };
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-const RESPONSE_BYTES_MAX: u64 = 32 << 20;
 const CONTENT_TYPE: &str = "application/vnd.schemaregistry.v1+json";
 /// How long a schema is cached by id. It never changes, but the permission to read it may.
 const SCHEMA_LIFETIME: Duration = Duration::from_secs(10);
@@ -58,6 +55,32 @@ pub enum RegistryError {
     Schema(#[from] SchemaError),
 }
 
+impl From<RestError> for RegistryError {
+    fn from(error: RestError) -> Self {
+        #[derive(Deserialize)]
+        struct ErrorBody {
+            error_code: i32,
+            message: String,
+        }
+        match error {
+            RestError::InvalidUrl(reason) => Self::InvalidUrl(reason),
+            RestError::Unreachable(reason) => Self::Unreachable(reason),
+            RestError::InvalidResponse(reason) => Self::InvalidResponse(reason),
+            RestError::Rejected(status, body) => {
+                let error = serde_json::from_slice(&body).unwrap_or_else(|_| ErrorBody {
+                    error_code: status.as_u16().into(),
+                    message: format!("HTTP status {status}"),
+                });
+                Self::Rejected {
+                    status: status.as_u16(),
+                    error_code: error.error_code,
+                    message: error.message,
+                }
+            }
+        }
+    }
+}
+
 type Result<T> = std::result::Result<T, RegistryError>;
 
 /// One version of a subject.
@@ -89,9 +112,7 @@ pub struct Decoded {
 /// [`RegistryError::InvalidResponse`]. Redirects are not followed, so credentials reach no other server.
 #[derive(Debug, Clone)]
 pub struct RegistryClient {
-    agent: ureq::Agent,
-    url: String,
-    authorization: Option<Secret>,
+    rest: RestClient,
     by_id: Arc<ExpiringCache<i32, Result<RegisteredSchema>>>,
     latest_ids: Arc<ExpiringCache<String, i32>>,
 }
@@ -102,18 +123,8 @@ impl RegistryClient {
     /// # Errors
     /// The URL or the truststore is invalid.
     pub fn new(url: &str, trust: Option<&Keystore>) -> Result<Self> {
-        let is_valid = url.parse::<Uri>().is_ok_and(|url| {
-            matches!(url.scheme_str(), Some("http" | "https"))
-                && url.host().is_some_and(|host| !host.is_empty())
-        });
-        if !is_valid || url.contains(['@', '?', '#']) {
-            let reason = "expected an http:// or https:// URL without credentials or a query";
-            return Err(RegistryError::InvalidUrl(reason.to_owned()));
-        }
         Ok(Self {
-            agent: http::agent(REQUEST_TIMEOUT, false, trust).map_err(RegistryError::InvalidUrl)?,
-            url: url.trim_end_matches('/').to_owned(),
-            authorization: None,
+            rest: RestClient::new(url, trust, CONTENT_TYPE)?,
             by_id: Arc::default(),
             latest_ids: Arc::default(),
         })
@@ -122,27 +133,19 @@ impl RegistryClient {
     /// Returns a client that sends this `Authorization` header, and has a cache of its own.
     #[must_use]
     pub fn with_authorization(&self, header: Option<Secret>) -> Self {
+        let mut rest = self.rest.clone();
+        rest.authorization = header;
         Self {
-            authorization: header,
+            rest,
             by_id: Arc::default(),
             latest_ids: Arc::default(),
-            ..self.clone()
         }
     }
 
     /// Returns a client that authenticates with Kafka credentials, and has a cache of its own.
     #[must_use]
     pub fn with_credentials(&self, credentials: Option<&SaslCredentials>) -> Self {
-        use SaslCredentials::{OAuthBearer, Plain, SaltedScram, Scram};
-        let header = credentials.and_then(|credentials| match credentials {
-            Scram { user, password, .. } | Plain { user, password } => {
-                let pair = format!("{user}:{}", password.0);
-                Some(format!("Basic {}", base64(pair.as_bytes())))
-            }
-            OAuthBearer(Secret(token)) => Some(format!("Bearer {token}")),
-            SaltedScram { .. } => None,
-        });
-        self.with_authorization(header.map(Secret))
+        self.with_authorization(credentials.and_then(authorization))
     }
 
     /// Returns the subjects that the user may read.
@@ -315,46 +318,7 @@ impl RegistryClient {
     }
 
     fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: String) -> Result<T> {
-        let response = self.send(method, path, body)?;
-        serde_json::from_slice(&response)
-            .map_err(|error| RegistryError::InvalidResponse(error.to_string()))
-    }
-
-    /// Returns the body of a successful response.
-    fn send(&self, method: Method, path: &str, body: String) -> Result<Vec<u8>> {
-        #[derive(Deserialize)]
-        struct ErrorBody {
-            error_code: i32,
-            message: String,
-        }
-        let unreachable = |error| RegistryError::Unreachable(format!("{}: {error}", self.url));
-        let mut request = Request::builder()
-            .method(method)
-            .uri(format!("{}{path}", self.url))
-            .header(header::CONTENT_TYPE, CONTENT_TYPE);
-        if let Some(Secret(value)) = &self.authorization {
-            request = request.header(header::AUTHORIZATION, value);
-        }
-        let request = request.body(body);
-        let request = request.map_err(|error| RegistryError::InvalidUrl(error.to_string()))?;
-        let request = self.agent.configure_request(request);
-        let sent = self.agent.run(request.max_redirects(0).build());
-        let mut response = sent.map_err(unreachable)?;
-        let body = response.body_mut().with_config().limit(RESPONSE_BYTES_MAX);
-        let body = body.read_to_vec().map_err(unreachable)?;
-        if response.status().is_success() {
-            return Ok(body);
-        }
-        let status = response.status().as_u16();
-        let error = serde_json::from_slice(&body).unwrap_or_else(|_| ErrorBody {
-            error_code: status.into(),
-            message: format!("HTTP status {}", response.status()),
-        });
-        Err(RegistryError::Rejected {
-            status,
-            error_code: error.error_code,
-            message: error.message,
-        })
+        Ok(self.rest.call(method, path, body)?)
     }
 }
 
@@ -367,23 +331,8 @@ struct ReferenceClosure {
     bytes: usize,
 }
 
-/// Returns whether requests to `url` cannot be read on the network, because it is HTTPS or on loopback.
-pub fn is_confidential(url: &str) -> bool {
-    url.parse::<Uri>().is_ok_and(|url| {
-        let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let is_loopback = host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-        url.scheme_str() == Some("https") || host == "localhost" || is_loopback
-    })
-}
-
 fn config_path(subject: Option<&str>) -> String {
     subject.map_or("/config".to_owned(), |name| {
         format!("/config/{}", escape(name))
     })
-}
-
-/// Percent-encodes a path segment.
-fn escape(segment: &str) -> String {
-    let encoded: String = form_urlencoded::byte_serialize(segment.as_bytes()).collect();
-    encoded.replace('+', "%20")
 }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use tailwater_schema_avro::{AvroSchema, UnionStyle};
-use tailwater_schema_format::{Dependency, Incompatibility, SchemaError};
+use tailwater_schema_format::{Dependency, Incompatibility, SchemaError, ValueType};
 use tailwater_schema_json::JsonSchema;
 use tailwater_schema_protobuf::ProtobufSchema;
 
@@ -205,5 +205,92 @@ impl Schema {
             Self::Protobuf(schema) => schema.decode(payload),
             Self::Json(schema) => schema.decode(payload),
         }
+    }
+
+    /// Converts a payload to JSON with Avro's logical types applied, which [`Schema::encode`] does not accept.
+    ///
+    /// # Errors
+    /// The payload is malformed, or exceeds a limit.
+    pub fn decode_logical(&self, payload: &[u8]) -> Result<String, SchemaError> {
+        match self {
+            Self::Avro(schema) => schema.decode_logical(payload),
+            Self::Protobuf(_) | Self::Json(_) => self.decode(payload, UnionStyle::Plain),
+        }
+    }
+
+    /// Returns the type of the JSON from [`Schema::decode_logical`]. For Protobuf, `payload` selects the message.
+    pub fn value_type(&self, payload: Option<&[u8]>) -> ValueType {
+        match self {
+            Self::Avro(schema) => schema.value_type(),
+            Self::Protobuf(schema) => schema.value_type(payload),
+            Self::Json(schema) => schema.value_type(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(schema_type: SchemaType, text: &str) -> Schema {
+        Schema::parse(schema_type, text, &[]).expect("a valid schema")
+    }
+
+    #[test]
+    fn applies_valid_avro_logical_types() {
+        let decimal = r#""decimal","precision":4,"scale":2"#;
+        for (base, logical, json, expected) in [
+            ("bytes", decimal, r#""\u00fb""#, "-0.05"),
+            ("bytes", decimal, r#""\u0000\u00fb""#, "2.51"),
+            (
+                "bytes",
+                r#""decimal","precision":1,"scale":2"#,
+                r#""a""#,
+                r#""YQ==""#,
+            ),
+            ("int", r#""date""#, "-1", r#""1969-12-31""#),
+            ("int", r#""date""#, "2147483647", "2147483647"),
+            (
+                "long",
+                r#""timestamp-millis""#,
+                "253402300799999",
+                r#""9999-12-31T23:59:59.999Z""#,
+            ),
+            (
+                "long",
+                r#""timestamp-millis""#,
+                "-9223372036854775808",
+                "-9223372036854775808",
+            ),
+            (
+                "long",
+                r#""local-timestamp-micros""#,
+                "-1",
+                r#""1969-12-31T23:59:59.999999""#,
+            ),
+        ] {
+            let schema = parse(
+                SchemaType::Avro,
+                &format!(r#"{{"type":"{base}","logicalType":{logical}}}"#),
+            );
+            let payload = schema.encode(json, &EncodeOptions::default()).expect(json);
+            assert_eq!(schema.decode_logical(&payload).as_deref(), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn limits_the_type_of_an_exponentially_large_schema() {
+        fn size(value: &ValueType) -> usize {
+            match value {
+                ValueType::Struct(fields) => fields.iter().map(|field| size(&field.1)).sum(),
+                _ => 1,
+            }
+        }
+        let message = |n| format!("message M{n} {{ M{0} a = 1; M{0} b = 2; }}", (n + 1) % 200);
+        let text = format!(
+            r#"syntax = "proto3"; {}"#,
+            (0..200).map(message).collect::<String>()
+        );
+        assert!((2..20_000).contains(&size(&parse(SchemaType::Protobuf, &text).value_type(None))));
     }
 }

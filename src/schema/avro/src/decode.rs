@@ -3,9 +3,11 @@
 //! Every value writes at least one byte, so the limit on the output also limits the work, even for arrays of values
 //! that take no space in the payload.
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 use tailwater_schema_format::SchemaError;
 
+use crate::logical::{LogicalType, format_decimal};
 use crate::print::{write_char, write_string};
 use crate::record_error::{RecordError, Segment, check_depth};
 use crate::types::{Kind, Record, TypeId, TypeTable};
@@ -17,15 +19,17 @@ pub(crate) fn decode(
     schema: &AvroSchema,
     payload: &[u8],
     unions: UnionStyle,
+    is_logical: bool,
 ) -> std::result::Result<String, SchemaError> {
     let mut decoder = Decoder {
         types: &schema.types,
         unions,
+        is_logical,
         input: payload,
         out: String::new(),
     };
     match schema.types[schema.root].kind {
-        Kind::Bytes => decoder.bytes(payload.len())?,
+        Kind::Bytes => decoder.bytes(payload.len(), decoder.logical_type(schema.root))?,
         _ => decoder.value(schema.root, 0)?,
     }
     match decoder.input.len() {
@@ -39,6 +43,8 @@ pub(crate) fn decode(
 struct Decoder<'a> {
     types: &'a TypeTable,
     unions: UnionStyle,
+    /// Whether logical types are applied, and other bytes are written in Base64.
+    is_logical: bool,
     input: &'a [u8],
     out: String,
 }
@@ -51,12 +57,16 @@ impl<'a> Decoder<'a> {
             Kind::Array(item) => self.collection(*item, false, depth)?,
             Kind::Map(item) => self.collection(*item, true, depth)?,
             Kind::Union(branches) => self.union(branches, depth)?,
-            kind => self.scalar(kind)?,
+            kind => self.scalar(kind, self.logical_type(id))?,
         }
         Ok(check_record_size(self.out.len())?)
     }
 
-    fn scalar(&mut self, kind: &Kind) -> Result<'a> {
+    fn logical_type(&self, id: TypeId) -> Option<LogicalType> {
+        self.is_logical.then(|| LogicalType::of(&self.types[id]))?
+    }
+
+    fn scalar(&mut self, kind: &Kind, logical: Option<LogicalType>) -> Result<'a> {
         match kind {
             Kind::Null => self.out.push_str("null"),
             Kind::Boolean => match self.take_array()? {
@@ -69,7 +79,9 @@ impl<'a> Decoder<'a> {
                 if matches!(kind, Kind::Int) && i32::try_from(value).is_err() {
                     return Err(RecordError::invalid(format!("{value} does not fit an int")));
                 }
-                self.out.push_str(&value.to_string());
+                let time = logical.and_then(|logical| logical.format_time(value));
+                self.out
+                    .push_str(&time.unwrap_or_else(|| value.to_string()));
             }
             Kind::Float => {
                 let value = f32::from_le_bytes(self.take_array()?);
@@ -81,9 +93,9 @@ impl<'a> Decoder<'a> {
             }
             Kind::Bytes => {
                 let length = self.length()?;
-                self.bytes(length)?;
+                self.bytes(length, logical)?;
             }
-            Kind::Fixed(size) => self.bytes(*size)?,
+            Kind::Fixed(size) => self.bytes(*size, logical)?,
             Kind::String => drop(self.string()?),
             Kind::Enum(symbols) => {
                 let symbol = self.select(&symbols.symbols, "enum symbol")?;
@@ -179,9 +191,18 @@ impl<'a> Decoder<'a> {
         Ok(text)
     }
 
-    fn bytes(&mut self, length: usize) -> Result<'a> {
+    fn bytes(&mut self, length: usize, logical: Option<LogicalType>) -> Result<'a> {
         let bytes = self.take(length)?;
-        self.characters(bytes.iter().copied().map(char::from))
+        match logical {
+            Some(LogicalType::Decimal { scale, .. }) => {
+                let number = format_decimal(bytes, scale)
+                    .ok_or_else(|| RecordError::invalid("the decimal has more than 128 bits"))?;
+                self.out.push_str(&number);
+                Ok(())
+            }
+            _ if self.is_logical => self.characters(BASE64_STANDARD.encode(bytes).chars()),
+            _ => self.characters(bytes.iter().copied().map(char::from)),
+        }
     }
 
     /// Writes a JSON string, which escapes can make six times as large as its input.

@@ -23,6 +23,7 @@
 mod compatibility;
 mod decode;
 mod encode;
+mod logical;
 mod parse;
 mod print;
 mod record_error;
@@ -31,7 +32,8 @@ mod tests;
 mod types;
 
 use tailwater_schema_format::{
-    Dependency, Incompatibility, Json, RECORD_BYTES_MAX, SchemaError, check_limit, check_sizes,
+    Dependency, Incompatibility, Json, RECORD_BYTES_MAX, SchemaError, TypeExpansion, ValueType,
+    check_limit, check_sizes,
 };
 
 use crate::parse::Parser;
@@ -144,7 +146,22 @@ impl AvroSchema {
     /// The payload is not exactly one value of the schema, or exceeds a limit.
     pub fn decode(&self, payload: &[u8], unions: UnionStyle) -> Result<String, SchemaError> {
         check_record_size(payload.len())?;
-        decode::decode(self, payload, unions)
+        decode::decode(self, payload, unions, false)
+    }
+
+    /// Converts Avro's binary encoding to JSON that can be interpreted without the schema: decimals are numbers, dates
+    /// and timestamps are ISO 8601 strings, other bytes are in Base64, and unions are plain.
+    ///
+    /// # Errors
+    /// Fails like [`AvroSchema::decode`], and if a decimal needs more than 128 bits.
+    pub fn decode_logical(&self, payload: &[u8]) -> Result<String, SchemaError> {
+        check_record_size(payload.len())?;
+        decode::decode(self, payload, UnionStyle::Plain, true)
+    }
+
+    /// Returns the type of the JSON from [`AvroSchema::decode_logical`].
+    pub fn value_type(&self) -> ValueType {
+        logical::value_type(&self.types, self.root, &mut TypeExpansion::default())
     }
 }
 

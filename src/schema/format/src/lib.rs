@@ -7,10 +7,12 @@
 //! while it recurses, and stays within the 2 MiB stack of a thread in an unoptimized build.
 
 mod json;
+mod value_type;
 
 use std::fmt;
 
 pub use json::Json;
+pub use value_type::{TypeExpansion, ValueType};
 
 /// Maximum size of one schema's text.
 pub const SCHEMA_BYTES_MAX: usize = 1 << 20;

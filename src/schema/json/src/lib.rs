@@ -26,10 +26,12 @@ mod tests;
 mod text;
 mod uri;
 mod validation;
+mod value_type;
 
 use serde::de::IgnoredAny;
 use tailwater_schema_format::{
-    Dependency, Incompatibility, Json, RECORD_BYTES_MAX, SchemaError, check_limit, check_sizes,
+    Dependency, Incompatibility, Json, RECORD_BYTES_MAX, SchemaError, TypeExpansion, ValueType,
+    check_limit, check_sizes,
 };
 
 use crate::graph::{Graph, ROOT};
@@ -124,6 +126,11 @@ impl JsonSchema {
         let compact = text::compact(json, "the record's nesting depth")?;
         serde_json::from_str::<IgnoredAny>(json).map_err(malformed_record)?;
         Ok(compact.text)
+    }
+
+    /// Returns the type of valid records, with properties sorted by name.
+    pub fn value_type(&self) -> ValueType {
+        value_type::value_type(&self.graph, ROOT, &mut TypeExpansion::default())
     }
 }
 

@@ -26,14 +26,17 @@ mod record;
 mod scanner;
 #[cfg(test)]
 mod tests;
+mod value_type;
 
 use std::fmt::{self, Display};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use prost_reflect::FileDescriptor;
-use tailwater_schema_format::{Dependency, Incompatibility, SchemaError, check_sizes};
+use prost_reflect::{FileDescriptor, Kind};
+use tailwater_schema_format::{
+    Dependency, Incompatibility, SchemaError, TypeExpansion, ValueType, check_sizes,
+};
 
 use crate::compiler::Compiler;
 use crate::printer::Order;
@@ -125,6 +128,16 @@ impl ProtobufSchema {
     /// The payload is malformed or exceeds a limit.
     pub fn decode(&self, payload: &[u8]) -> Result<String, SchemaError> {
         record::decode(&self.file, payload)
+    }
+
+    /// Returns the type of the message that a payload's indexes select, or without a payload of the first message.
+    pub fn value_type(&self, payload: Option<&[u8]>) -> ValueType {
+        match record::read_indexes(&self.file, &mut payload.unwrap_or(&[0])) {
+            Ok(message) => {
+                value_type::value_type(&Kind::Message(message), &mut TypeExpansion::default())
+            }
+            Err(_) => ValueType::Any,
+        }
     }
 }
 

@@ -96,7 +96,7 @@ fn find_message(
         .ok_or_else(|| invalid_record(format!("the schema has no message '{name}'")))
 }
 
-fn read_indexes(
+pub(crate) fn read_indexes(
     file: &FileDescriptor,
     payload: &mut &[u8],
 ) -> Result<MessageDescriptor, SchemaError> {

@@ -1,0 +1,135 @@
+//! Logical types, and the [`ValueType`] of records that are decoded with them.
+
+use jiff::SignedDuration;
+use jiff::civil::{DateTime, datetime};
+use tailwater_schema_format::{Json, TypeExpansion, ValueType};
+
+use crate::types::{Kind, Type, TypeId, TypeTable};
+
+const EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
+/// Maximum number of a type's properties that are searched, which happens for every value.
+const PROPERTIES_MAX: usize = 16;
+
+/// A logical type whose values cannot be interpreted without the writer's schema.
+#[derive(Clone, Copy)]
+pub(crate) enum LogicalType {
+    Decimal {
+        precision: u8,
+        scale: u8,
+    },
+    Date,
+    Timestamp {
+        unit: fn(i64) -> SignedDuration,
+        is_local: bool,
+    },
+}
+
+impl LogicalType {
+    /// Returns a type's logical type. The specification requires that an invalid one is ignored.
+    pub(crate) fn of(avro: &Type) -> Option<Self> {
+        let property = |name: &str| {
+            let mut properties = avro.properties.iter().take(PROPERTIES_MAX);
+            properties.find(|one| one.0 == name).map(|one| &one.1)
+        };
+        let digits = |json: &Json| match json {
+            Json::Number(number) => u8::try_from(number.as_u64()?).ok(),
+            _ => None,
+        };
+        match (&avro.kind, property("logicalType")?.as_str()?) {
+            (Kind::Bytes | Kind::Fixed(_), "decimal") => {
+                let precision = digits(property("precision")?)?;
+                let scale = property("scale").map_or(Some(0), digits)?;
+                // Kafka Connect declares 64 digits by default. Only values that need more than 38 are errors.
+                let precision = precision.min(ValueType::PRECISION_MAX);
+                (precision >= scale.max(1)).then_some(Self::Decimal { precision, scale })
+            }
+            (Kind::Int, "date") => Some(Self::Date),
+            (Kind::Long, name) => {
+                let local = name.strip_prefix("local-");
+                let unit = match local.unwrap_or(name) {
+                    "timestamp-millis" => SignedDuration::from_millis,
+                    "timestamp-micros" => SignedDuration::from_micros,
+                    "timestamp-nanos" => SignedDuration::from_nanos,
+                    _ => return None,
+                };
+                Some(Self::Timestamp {
+                    unit,
+                    is_local: local.is_some(),
+                })
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns a date or timestamp as a JSON string, or `None` if its year has more than four digits.
+    pub(crate) fn format_time(self, value: i64) -> Option<String> {
+        match self {
+            Self::Date => {
+                let elapsed = SignedDuration::from_secs(value.checked_mul(86_400)?);
+                Some(format!("\"{}\"", EPOCH.checked_add(elapsed).ok()?.date()))
+            }
+            Self::Timestamp { unit, is_local } => {
+                let zone = if is_local { "" } else { "Z" };
+                Some(format!(
+                    "\"{}{zone}\"",
+                    EPOCH.checked_add(unit(value)).ok()?
+                ))
+            }
+            Self::Decimal { .. } => None,
+        }
+    }
+}
+
+/// Returns a big-endian two's complement decimal as a JSON number, or `None` if it needs more than 128 bits.
+pub(crate) fn format_decimal(bytes: &[u8], scale: u8) -> Option<String> {
+    let is_negative = bytes.first().is_some_and(|&byte| byte >= 0x80);
+    let shift_in = |value: i128, &byte| Some(value.checked_mul(256)? | i128::from(byte));
+    let unscaled = bytes.iter().try_fold(-i128::from(is_negative), shift_in)?;
+    let (sign, scale) = (if is_negative { "-" } else { "" }, usize::from(scale));
+    let mut text = format!("{sign}{:01$}", unscaled.unsigned_abs(), scale + 1);
+    if scale > 0 {
+        text.insert(text.len() - scale, '.');
+    }
+    Some(text)
+}
+
+pub(crate) fn value_type(
+    types: &TypeTable,
+    id: TypeId,
+    expansion: &mut TypeExpansion<TypeId>,
+) -> ValueType {
+    expansion.visit(id, |expansion| {
+        let mut child = |id: &TypeId| value_type(types, *id, expansion);
+        match (LogicalType::of(&types[id]), &types[id].kind) {
+            (Some(LogicalType::Decimal { precision, scale }), _) => {
+                ValueType::Decimal { precision, scale }
+            }
+            (Some(LogicalType::Date), _) => ValueType::Date,
+            (
+                Some(LogicalType::Timestamp {
+                    is_local: false, ..
+                }),
+                _,
+            ) => ValueType::Timestamp,
+            (Some(LogicalType::Timestamp { .. }), _) | (_, Kind::String | Kind::Enum(_)) => {
+                ValueType::String
+            }
+            (_, Kind::Null) => ValueType::Null,
+            (_, Kind::Boolean) => ValueType::Boolean,
+            (_, Kind::Int) => ValueType::Int32,
+            (_, Kind::Long) => ValueType::Int64,
+            (_, Kind::Float) => ValueType::Float32,
+            (_, Kind::Double) => ValueType::Float64,
+            (_, Kind::Bytes | Kind::Fixed(_)) => ValueType::Bytes,
+            (_, Kind::Array(item)) => ValueType::List(child(item).into()),
+            (_, Kind::Map(item)) => ValueType::Map(child(item).into()),
+            (_, Kind::Union(branches)) => ValueType::union(branches.iter().map(child)),
+            (_, Kind::Record(record)) => ValueType::from_fields(
+                record
+                    .fields
+                    .iter()
+                    .map(|field| (&field.name, child(&field.type_id))),
+            ),
+        }
+    })
+}

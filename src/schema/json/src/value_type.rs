@@ -1,0 +1,83 @@
+//! The [`ValueType`] of the records that a schema accepts.
+
+use jsonschema::JsonType;
+use serde_json::Value;
+use tailwater_schema_format::{TypeExpansion, ValueType};
+
+use crate::graph::{Graph, Node, NodeId};
+
+pub(crate) fn value_type(
+    graph: &Graph,
+    id: NodeId,
+    expansion: &mut TypeExpansion<NodeId>,
+) -> ValueType {
+    expansion.visit(id, |expansion| {
+        let node = &graph.nodes[id];
+        let mut child = |id: &NodeId| value_type(graph, *id, expansion);
+        let own = match node.types.as_slice() {
+            _ if node.is_only_reference() => ValueType::Any,
+            [] if !node.properties.is_empty() => named_type(node, JsonType::Object, &mut child),
+            [] => ValueType::Any,
+            types => ValueType::union(types.iter().map(|name| named_type(node, *name, &mut child))),
+        };
+        let all = node
+            .references
+            .iter()
+            .chain(&node.all_of)
+            .map(&mut child)
+            .fold(own, intersect);
+        let unions = [&node.one_of, &node.any_of]
+            .into_iter()
+            .filter(|branches| !branches.is_empty());
+        unions
+            .map(|branches| ValueType::union(branches.iter().map(&mut child)))
+            .fold(all, intersect)
+    })
+}
+
+/// Returns the type for one name in the `type` keyword.
+fn named_type(
+    node: &Node,
+    name: JsonType,
+    child: &mut dyn FnMut(&NodeId) -> ValueType,
+) -> ValueType {
+    match name {
+        JsonType::Null => ValueType::Null,
+        JsonType::Boolean => ValueType::Boolean,
+        JsonType::Integer => ValueType::Int64,
+        JsonType::Number => ValueType::Float64,
+        JsonType::String => match node.keywords.get("format").and_then(Value::as_str) {
+            Some("date") => ValueType::Date,
+            Some("date-time") => ValueType::Timestamp,
+            _ => ValueType::String,
+        },
+        JsonType::Array => {
+            ValueType::List(node.items.as_ref().map_or(ValueType::Any, child).into())
+        }
+        JsonType::Object if !node.properties.is_empty() => {
+            ValueType::from_fields(node.properties.iter().map(|(name, id)| (name, child(id))))
+        }
+        JsonType::Object => match &node.additional_properties {
+            Some(id) if node.pattern_properties.is_empty() => ValueType::Map(child(id).into()),
+            _ => ValueType::Any,
+        },
+    }
+}
+
+/// Returns a type for values that have both types.
+fn intersect(first: ValueType, second: ValueType) -> ValueType {
+    match (first, second) {
+        (ValueType::Struct(mut fields), ValueType::Struct(more)) => {
+            for field in more {
+                match fields.binary_search_by(|known| known.0.cmp(&field.0)) {
+                    Err(position) if fields.len() < ValueType::FIELDS_MAX => {
+                        fields.insert(position, field)
+                    }
+                    _ => {}
+                }
+            }
+            ValueType::Struct(fields)
+        }
+        (ValueType::Any, other) | (other, _) => other,
+    }
+}

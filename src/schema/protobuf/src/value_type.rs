@@ -1,0 +1,55 @@
+//! The [`ValueType`] of a message in Protobuf's JSON mapping.
+
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use tailwater_schema_format::{TypeExpansion, ValueType};
+
+pub(crate) fn value_type(kind: &Kind, expansion: &mut TypeExpansion<Kind>) -> ValueType {
+    expansion.visit(kind.clone(), |expansion| match kind {
+        Kind::Bool => ValueType::Boolean,
+        Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => ValueType::Int32,
+        Kind::Uint32 | Kind::Fixed32 | Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => {
+            ValueType::Int64
+        }
+        Kind::Uint64 | Kind::Fixed64 => ValueType::Decimal {
+            precision: 20,
+            scale: 0,
+        },
+        Kind::Float => ValueType::Float32,
+        Kind::Double => ValueType::Float64,
+        Kind::String | Kind::Enum(_) => ValueType::String,
+        Kind::Bytes => ValueType::Bytes,
+        Kind::Message(message) => message_type(message, expansion),
+    })
+}
+
+fn message_type(message: &MessageDescriptor, expansion: &mut TypeExpansion<Kind>) -> ValueType {
+    let mut numbered = |number| {
+        (message.get_field(number)).map_or(ValueType::Any, |field| field_type(&field, expansion))
+    };
+    match message.full_name().strip_prefix("google.protobuf.") {
+        _ if message.is_map_entry() => ValueType::Map(numbered(2).into()),
+        Some("Timestamp") => ValueType::Timestamp,
+        Some(
+            "BoolValue" | "Int32Value" | "UInt32Value" | "Int64Value" | "UInt64Value"
+            | "FloatValue" | "DoubleValue" | "StringValue" | "BytesValue",
+        ) => numbered(1),
+        Some(_) => ValueType::Any,
+        None => {
+            let fields: Vec<_> = message.fields().collect();
+            ValueType::from_fields(
+                fields
+                    .iter()
+                    .map(|field| (field.name(), field_type(field, expansion))),
+            )
+        }
+    }
+}
+
+fn field_type(field: &FieldDescriptor, expansion: &mut TypeExpansion<Kind>) -> ValueType {
+    let item = value_type(&field.kind(), expansion);
+    if field.is_list() {
+        ValueType::List(item.into())
+    } else {
+        item
+    }
+}
