@@ -1,0 +1,120 @@
+//! The columns that do not depend on the fields of the value.
+
+use arrow::datatypes::{DataType, Field, TimeUnit};
+
+use crate::Layout;
+
+/// The column with the partition index.
+pub const PARTITION: &str = "_partition";
+/// The column with the offset.
+pub const OFFSET: &str = "_offset";
+/// The column with the record's timestamp, or null if it has none.
+pub const TIMESTAMP: &str = "_timestamp";
+/// The column with the key: text in queries, and the exact bytes in sinks.
+pub const KEY: &str = "_key";
+/// The column with the list of headers.
+pub const HEADERS: &str = "_headers";
+/// The column with the whole value as text.
+pub const VALUE: &str = "_value";
+/// The column with the exact bytes of the key.
+pub const RAW_KEY: &str = "_raw_key";
+/// The column that is true if the value is null.
+pub const TOMBSTONE: &str = "_tombstone";
+
+pub(crate) const UTC: &str = "+00:00";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MetadataColumn {
+    Partition,
+    Offset,
+    Timestamp,
+    Key,
+    Headers,
+    Value,
+    RawKey,
+    Tombstone,
+}
+
+impl MetadataColumn {
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Partition,
+        Self::Offset,
+        Self::Timestamp,
+        Self::Key,
+        Self::Headers,
+        Self::Value,
+        Self::RawKey,
+        Self::Tombstone,
+    ];
+
+    pub(crate) fn of(field: &Field) -> Option<Self> {
+        Self::ALL
+            .into_iter()
+            .find(|column| column.name() == field.name())
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Partition => PARTITION,
+            Self::Offset => OFFSET,
+            Self::Timestamp => TIMESTAMP,
+            Self::Key => KEY,
+            Self::Headers => HEADERS,
+            Self::Value => VALUE,
+            Self::RawKey => RAW_KEY,
+            Self::Tombstone => TOMBSTONE,
+        }
+    }
+
+    pub(crate) fn field(self, layout: Layout) -> Field {
+        let bytes = match layout {
+            Layout::Query => DataType::Utf8,
+            Layout::Sink => DataType::Binary,
+        };
+        let data_type = match self {
+            Self::Partition => DataType::Int32,
+            Self::Offset => DataType::Int64,
+            Self::Timestamp => timestamp_type(),
+            Self::Key => bytes,
+            Self::Headers => {
+                let header = vec![
+                    Field::new("key", DataType::Utf8, true),
+                    Field::new("value", bytes, true),
+                ];
+                list_type(DataType::Struct(header.into()))
+            }
+            Self::Value => DataType::Utf8,
+            Self::RawKey => DataType::Binary,
+            Self::Tombstone => DataType::Boolean,
+        };
+        Field::new(self.name(), data_type, true)
+    }
+
+    /// Returns whether an existing table may use this type for the column.
+    pub(crate) fn accepts(self, data_type: &DataType) -> bool {
+        let is_bytes = |data_type: &DataType| data_type.is_string() || data_type.is_binary();
+        match (self, data_type) {
+            (Self::Partition, DataType::Int32)
+            | (Self::Partition | Self::Offset, DataType::Int64)
+            | (Self::Timestamp, DataType::Timestamp(TimeUnit::Microsecond, _))
+            | (Self::Tombstone, DataType::Boolean) => true,
+            (Self::Key | Self::Value | Self::RawKey, _) => is_bytes(data_type),
+            (Self::Headers, DataType::List(item)) => match item.data_type() {
+                DataType::Struct(pair) => {
+                    pair.len() == 2 && pair.iter().all(|field| is_bytes(field.data_type()))
+                }
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+}
+
+pub(crate) fn timestamp_type() -> DataType {
+    DataType::Timestamp(TimeUnit::Microsecond, Some(UTC.into()))
+}
+
+/// Returns a list whose item has the name that Parquet specifies.
+pub(crate) fn list_type(item: DataType) -> DataType {
+    DataType::List(Field::new("element", item, true).into())
+}

@@ -1,0 +1,77 @@
+//! The mapping between the names of fields and of columns.
+//!
+//! Delta Lake and most query engines ignore case, so a field whose name is taken gets the column `NAME__2`, or the next
+//! free number. The mapping follows from the column names alone, because not every table format can store more.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use arrow::datatypes::Fields;
+
+use crate::metadata::MetadataColumn;
+
+/// Maximum number of names that differ only in case.
+const SUFFIX_MAX: u8 = 9;
+
+/// The names of the columns of a table or struct.
+#[derive(Debug, Default)]
+pub(crate) struct ColumnNames {
+    /// Column names in lower case.
+    taken: BTreeSet<String>,
+    /// The position of each field's column.
+    pub(crate) positions: BTreeMap<String, usize>,
+}
+
+impl ColumnNames {
+    pub(crate) fn new(columns: &Fields, is_top_level: bool) -> Self {
+        let mut names = Self::default();
+        if is_top_level {
+            names
+                .taken
+                .extend(MetadataColumn::ALL.map(|column| column.name().to_owned()));
+        }
+        for (position, column) in columns.iter().enumerate() {
+            if !is_top_level || MetadataColumn::of(column).is_none() {
+                names.insert(column.name(), position);
+            }
+        }
+        names
+    }
+
+    /// Names the column of a new field. Returns `None` if no valid name maps back to the field.
+    pub(crate) fn add(&mut self, field: &str, position: usize) -> Option<String> {
+        if field.is_empty() || field.contains(char::is_control) {
+            return None;
+        }
+        let numbered = (2..=SUFFIX_MAX).map(|number| format!("{field}__{number}"));
+        let mut candidates = [field.to_owned()].into_iter().chain(numbered);
+        let column =
+            candidates.find(|column| !self.is_taken(column) && self.field_of(column) == field)?;
+        self.insert(&column, position);
+        Some(column)
+    }
+
+    fn insert(&mut self, column: &str, position: usize) {
+        self.positions
+            .insert(self.field_of(column).to_owned(), position);
+        self.taken.insert(column.to_lowercase());
+    }
+
+    fn is_taken(&self, column: &str) -> bool {
+        self.taken.contains(&column.to_lowercase())
+    }
+
+    /// Returns the field that a column holds if it is the next one.
+    fn field_of<'a>(&self, column: &'a str) -> &'a str {
+        match column
+            .rsplit_once("__")
+            .map(|(field, number)| (field, number.parse()))
+        {
+            Some((field, Ok(2..=SUFFIX_MAX)))
+                if self.is_taken(field) && !self.positions.contains_key(field) =>
+            {
+                field
+            }
+            _ => column,
+        }
+    }
+}

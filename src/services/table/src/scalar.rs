@@ -1,0 +1,146 @@
+//! Conversions of JSON scalars. Each returns `None` if the value is malformed, has another type, or would change.
+
+use std::sync::LazyLock;
+
+use arrow::array::timezone::Tz;
+use arrow::compute::kernels::cast_utils::{Parser, string_to_datetime};
+use arrow::datatypes::{DataType, Date32Type};
+use jiter::{Jiter, NumberAny, NumberInt, Peek};
+
+use crate::metadata::UTC;
+
+static UTC_ZONE: LazyLock<Tz> = LazyLock::new(|| UTC.parse().expect("the offset is valid"));
+
+/// Reads a value of a type that is buffered as an integer. Timestamps are truncated to microseconds.
+#[inline]
+pub(crate) fn integer(
+    json: &mut Jiter<'_>,
+    peek: Peek,
+    data_type: &DataType,
+    allows_quotes: bool,
+) -> Option<i64> {
+    let mut number = || {
+        if peek == Peek::String {
+            return decimal(json, peek, 0, allows_quotes)?.try_into().ok();
+        }
+        let start = json.current_index();
+        match json.known_number(peek).ok()? {
+            NumberAny::Int(NumberInt::Int(value)) => Some(value),
+            _ => parse_decimal(json.slice_to_current(start), 0)?
+                .try_into()
+                .ok(),
+        }
+    };
+    match data_type {
+        DataType::Boolean => json.known_bool(peek).ok().map(i64::from),
+        DataType::Date32 => {
+            // Arrow would also accept a timestamp, and drop its time.
+            let text = json
+                .next_str()
+                .ok()
+                .filter(|text| text.len() == "YYYY-MM-DD".len())?;
+            Date32Type::parse(text).map(i64::from)
+        }
+        DataType::Timestamp(..) => Some(
+            string_to_datetime(&*UTC_ZONE, json.next_str().ok()?)
+                .ok()?
+                .timestamp_micros(),
+        ),
+        DataType::Int8 => i8::try_from(number()?).ok().map(i64::from),
+        DataType::Int16 => i16::try_from(number()?).ok().map(i64::from),
+        DataType::Int32 => i32::try_from(number()?).ok().map(i64::from),
+        _ => number(),
+    }
+}
+
+/// Reads a double. A fraction is rounded to the nearest one, but an integer must keep its digits.
+#[inline]
+pub(crate) fn float(json: &mut Jiter<'_>, peek: Peek) -> Option<f64> {
+    const EXACT_MAX: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
+    if peek == Peek::String {
+        return match json.known_str().ok()? {
+            "NaN" => Some(f64::NAN),
+            "Infinity" => Some(f64::INFINITY),
+            "-Infinity" => Some(f64::NEG_INFINITY),
+            _ => None,
+        };
+    }
+    let start = json.current_index();
+    let value = json.known_float(peek).ok()?;
+    if value.abs() < EXACT_MAX {
+        return Some(value);
+    }
+    let text = str::from_utf8(json.slice_to_current(start)).ok()?;
+    let is_kept = text.contains(['.', 'e', 'E'])
+        || text == value.to_string()
+        || text == format!("{value:.0}");
+    (value.is_finite() && is_kept).then_some(value)
+}
+
+/// Returns whether a double is a single-precision number, or the shortest decimal form of one.
+pub(crate) fn fits_float32(value: f64) -> bool {
+    let narrow = value as f32;
+    // The Avro and Protobuf decoders print with different algorithms, which may disagree on the last digit.
+    value.is_nan()
+        || f64::from(narrow) == value
+        || narrow.to_string().parse() == Ok(value)
+        || serde_json::to_string(&narrow).is_ok_and(|text| text.parse() == Ok(value))
+}
+
+/// Reads a number, multiplied by ten to the power of `scale`.
+pub(crate) fn decimal(
+    json: &mut Jiter<'_>,
+    peek: Peek,
+    scale: i8,
+    allows_quotes: bool,
+) -> Option<i128> {
+    let text = match peek {
+        Peek::String if allows_quotes => json.known_bytes(),
+        _ => json.known_number_bytes(peek),
+    };
+    parse_decimal(text.ok()?, scale)
+}
+
+/// Parses a decimal exactly. Arrow's parser silently drops the digits beyond the scale.
+fn parse_decimal(text: &[u8], scale: i8) -> Option<i128> {
+    let (mantissa, exponent) = match text.iter().position(|byte| matches!(byte, b'e' | b'E')) {
+        Some(at) => (
+            &text[..at],
+            str::from_utf8(&text[at + 1..]).ok()?.parse::<i32>().ok()?,
+        ),
+        None => (text, 0),
+    };
+    let (sign, mantissa) = mantissa
+        .strip_prefix(b"-")
+        .map_or((1, mantissa), |rest| (-1, rest));
+    let mut parts = mantissa.splitn(2, |&byte| byte == b'.');
+    let whole = parts.next().filter(|whole| !whole.is_empty())?;
+    let mut digits_left = whole.len() as i64 + i64::from(exponent) + i64::from(scale);
+    let mut value = 0_i128;
+    for &byte in whole.iter().chain(parts.next().unwrap_or_default()) {
+        let digit = char::from(byte).to_digit(10)?;
+        if digits_left > 0 {
+            value = value.checked_mul(10)?.checked_add(digit.into())?;
+            digits_left -= 1;
+        } else if digit != 0 {
+            return None;
+        }
+    }
+    (sign * value).checked_mul(10_i128.checked_pow(digits_left.max(0).try_into().ok()?)?)
+}
+
+/// Appends bytes unchanged if they are text, and otherwise as `\x` and hexadecimal digits, like PostgreSQL.
+///
+/// Text that starts with `\x` is encoded too, so different bytes never give the same result.
+pub(crate) fn write_as_text(bytes: &[u8], out: &mut Vec<u8>) {
+    const PREFIX: &[u8] = b"\\x";
+    let has_control = bytes.iter().fold(false, |found, byte| {
+        found | matches!(byte, 0..=8 | 14..=26 | 28..=31)
+    });
+    if !has_control && !bytes.starts_with(PREFIX) && str::from_utf8(bytes).is_ok() {
+        return out.extend_from_slice(bytes);
+    }
+    out.extend_from_slice(PREFIX);
+    let nibbles = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    out.extend(nibbles.map(|nibble| b"0123456789abcdef"[usize::from(nibble)]));
+}
