@@ -55,14 +55,14 @@ pub(crate) fn exit_with_parent() {
 /// Runs `count` nodes until SIGTERM, SIGINT or SIGHUP. The error is a message for the user.
 pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
     let settings = boot::settings(&line).map_err(to_message)?;
-    let services = ServicesPlan::for_playground_cluster(&settings)?;
+    // Declared before the nodes, so that the directory is deleted after they are killed.
+    let playground = Playground::new();
+    fs::create_dir_all(playground.dir()).map_err(to_message)?;
+    let services = ServicesPlan::for_playground_cluster(&settings, playground.dir())?;
     logging::start(logging::LogFormat::of(&settings)?)?;
     line.flags.retain(|(name, _)| !is_services_key(name));
     line.flags.push(("services", NO_SERVICES.to_owned()));
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM, SIGUSR1]).map_err(to_message)?;
-    // Declared before the nodes, so that the directory is deleted after they are killed.
-    let playground = Playground::new();
-    fs::create_dir_all(playground.dir()).map_err(to_message)?;
     let mut nodes = configure(line, count, &playground)?;
     for node in &mut nodes {
         node.start()?;
@@ -93,6 +93,7 @@ pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
     }
     produce_demo_data(nodes.iter().map(|node| node.clients).collect()).map_err(to_message)?;
     let service_urls = services.as_ref().map_or_else(Vec::new, ServicesPlan::urls);
+    Playground::start_index(&service_urls).map_err(to_message)?;
     let addresses: Vec<_> = nodes
         .iter()
         .map(|node| (node.clients, node.admin, node.cpu))

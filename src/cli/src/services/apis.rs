@@ -12,16 +12,26 @@ use tailwater_schema::RegistryClient;
 use tailwater_service::ServiceConfig;
 use tokio::net::TcpListener;
 
+use super::analytics::{self, ANALYTICS, AnalyticsSettings};
+
 /// The name of the schema registry.
 pub(super) const REGISTRY: &str = "registry";
 
 /// Each API's name, and the function that runs it.
-pub(super) const APIS: [(&str, Serve); 2] = [(REGISTRY, registry), ("http", http)];
+pub(super) const APIS: [(&str, Serve); 3] = [
+    (REGISTRY, registry),
+    ("http", http),
+    (ANALYTICS, analytics::serve),
+];
 
 type Serve = fn(ApiContext) -> BoxFuture<io::Result<()>>;
 pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// What an API is started with.
+#[cfg_attr(
+    not(feature = "analytics"),
+    expect(dead_code, reason = "two fields are for the analytics service")
+)]
 pub(super) struct ApiContext {
     pub(super) service: ServiceConfig,
     /// The client configuration with the service's own credentials, if it has any.
@@ -29,6 +39,8 @@ pub(super) struct ApiContext {
     pub(super) registry: Option<RegistryClient>,
     pub(super) listener: TcpListener,
     pub(super) shutdown: BoxFuture<()>,
+    pub(super) analytics: Option<AnalyticsSettings>,
+    pub(super) postgres_listener: Option<TcpListener>,
 }
 
 fn registry(api: ApiContext) -> BoxFuture<io::Result<()>> {

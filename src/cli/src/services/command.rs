@@ -36,7 +36,7 @@ pub(crate) fn command() -> Command {
         .action(ArgAction::SetTrue)
         .hide(true);
     Target::augment_args(Command::new("services"))
-        .about("Run the console, schema registry and HTTP API for a Tailwater or Apache Kafka cluster, without a broker")
+        .about("Run the console, schema registry, HTTP API and analytics service for a Tailwater or Apache Kafka cluster, without a broker")
         .args(keys().map(arguments::flag))
         .arg(supervised)
 }
@@ -75,7 +75,7 @@ impl ServicesCommand {
             is_exposed: kafka.tls.is_none()
                 && !kafka.bootstrap.iter().all(|one| is_local(&one.host)),
         };
-        let plan = ServicesPlan::new(&settings, &names, &security, false)?;
+        let plan = ServicesPlan::new(&settings, &names, &security, None, false)?;
         logging::start(plan.handoff.log_format)?;
         logging::log_warnings(&settings);
         let stop = Stop::on_signals(&[SIGINT, SIGTERM]).map_err(to_message)?;

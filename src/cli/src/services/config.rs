@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use tailwater_analytics_api::AnalyticsClient;
 use tailwater_client::Config;
 use tailwater_console::{AdminEndpoint, ConsoleConfig};
 use tailwater_schema::RegistryClient;
@@ -51,9 +52,9 @@ pub(super) struct ApiSettings {
     pub(super) client_config: Option<PathBuf>,
 }
 
-/// The schema registry that the console and the HTTP API use.
+/// A service that other services call, such as the schema registry.
 #[derive(Serialize, Deserialize)]
-pub(super) struct RegistryEndpoint {
+pub(super) struct ServiceUrl {
     pub(super) url: String,
     pub(super) trust: Trust,
 }
@@ -122,6 +123,7 @@ impl ConsoleSettings {
         endpoint: &Endpoint,
         kafka: Config,
         registry: Option<RegistryClient>,
+        analytics: Option<AnalyticsClient>,
     ) -> Result<ConsoleConfig, String> {
         let admin = self.admin.iter().map(AdminApi::load);
         Ok(ConsoleConfig {
@@ -129,6 +131,7 @@ impl ConsoleSettings {
             sasl_mechanisms: endpoint.sasl_mechanisms.clone(),
             admin: admin.collect::<Result<_, _>>()?,
             registry,
+            analytics,
             tls: endpoint.load_tls("console")?,
             host_names: endpoint.host_names.clone(),
             shows_messages: self.shows_messages,
@@ -148,9 +151,14 @@ impl ApiSettings {
     }
 }
 
-impl RegistryEndpoint {
-    /// Builds a client. The error is a message for the user.
-    pub(super) fn load(&self) -> Result<RegistryClient, String> {
+impl ServiceUrl {
+    /// Builds a client of the analytics service. The error is a message for the user.
+    pub(super) fn analytics_client(&self) -> Result<AnalyticsClient, String> {
+        AnalyticsClient::new(&self.url, self.trust.truststore().as_ref()).map_err(crate::to_message)
+    }
+
+    /// Builds a client of the registry. The error is a message for the user.
+    pub(super) fn registry_client(&self) -> Result<RegistryClient, String> {
         RegistryClient::new(&self.url, self.trust.truststore().as_ref()).map_err(crate::to_message)
     }
 }
@@ -176,7 +184,7 @@ impl KafkaEndpoint {
 }
 
 impl Trust {
-    fn truststore(&self) -> Option<Keystore> {
+    pub(super) fn truststore(&self) -> Option<Keystore> {
         match self.clone() {
             Self::System | Self::Parent => None,
             Self::File(path, password) => Some(Keystore::File(path, password.map(Secret))),

@@ -16,7 +16,8 @@ use rustix::net::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::config::{KafkaEndpoint, RegistryEndpoint, Service};
+use super::analytics::AnalyticsSettings;
+use super::config::{KafkaEndpoint, Service, ServiceUrl};
 use crate::logging::LogFormat;
 
 /// The most listening sockets that can be sent.
@@ -27,18 +28,29 @@ const LISTENERS_MAX: usize = 16;
 pub(super) struct Handoff {
     pub(super) kafka: KafkaEndpoint,
     pub(super) log_format: LogFormat,
-    pub(super) registry: Option<RegistryEndpoint>,
+    pub(super) registry: Option<ServiceUrl>,
+    /// The analytics service that the console uses.
+    pub(super) analytics_url: Option<ServiceUrl>,
+    pub(super) analytics: Option<AnalyticsSettings>,
     pub(super) audit_log: Option<PathBuf>,
     pub(super) services: Vec<Service>,
     /// The listening socket of each service, in the same order. The broker keeps them open across restarts.
     #[serde(skip)]
     pub(super) listeners: Vec<TcpListener>,
+    /// The analytics service's second socket, which is sent last.
+    #[serde(skip)]
+    pub(super) postgres_listener: Option<TcpListener>,
 }
 
 impl Handoff {
     /// Sends this to the child.
     pub(super) fn send(&self, mut socket: &UnixStream) -> io::Result<()> {
-        let listeners: Vec<BorrowedFd<'_>> = self.listeners.iter().map(|one| one.as_fd()).collect();
+        let listeners: Vec<BorrowedFd<'_>> = self
+            .listeners
+            .iter()
+            .chain(&self.postgres_listener)
+            .map(|one| one.as_fd())
+            .collect();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(LISTENERS_MAX))];
         let mut control = SendAncillaryBuffer::new(&mut space);
         let fits = control.push(SendAncillaryMessage::ScmRights(&listeners));
@@ -71,6 +83,9 @@ impl Handoff {
             if let RecvAncillaryMessage::ScmRights(sockets) = message {
                 handoff.listeners.extend(sockets.map(TcpListener::from));
             }
+        }
+        if handoff.listeners.len() > handoff.services.len() {
+            handoff.postgres_listener = handoff.listeners.pop();
         }
         if handoff.listeners.len() != handoff.services.len() {
             return Err(io::Error::other("a listening socket is missing"));

@@ -8,6 +8,7 @@
 //! To add a service, write a crate in `src/services/` on `tailwater-service`, and add a line to `apis`.
 #![allow(clippy::disallowed_types, reason = "services run outside the shards")]
 
+mod analytics;
 mod apis;
 mod command;
 mod config;

@@ -1,17 +1,20 @@
 //! Turns settings into validated services with bound ports, before the broker starts.
 
 use std::net::{SocketAddr, TcpListener};
+use std::path::Path;
 
 use tailwater_admin::AdminAuth;
 use tailwater_security::tls::{ClientAuth, Secret, ServerTls, check_handshake};
 use tailwater_security::{base64, random_bytes};
 use tailwater_server::{ListenerConfig, RunningServer, ServerConfig};
 
-use super::config::{AdminApi, KafkaEndpoint, Service, ServiceKind, Trust};
+use super::analytics::{ANALYTICS, AnalyticsSettings};
+use super::apis::REGISTRY;
+use super::config::{AdminApi, KafkaEndpoint, Service, ServiceKind, ServiceUrl, Trust};
 use super::handoff::Handoff;
 use super::settings::{
-    KafkaSecurity, audit_log, bind, connectable, enabled, is_loopback, registry_endpoint, service,
-    services_ca,
+    KafkaSecurity, audit_log, bind, bind_postgres, configured_url, connectable, enabled,
+    is_loopback, local_url, service, services_ca,
 };
 use super::supervisor::Supervisor;
 use crate::logging::LogFormat;
@@ -55,7 +58,13 @@ impl ServicesPlan {
         let tls = tls
             .map(|tls| broker_trust(settings, config, listener, tls))
             .transpose()?;
-        let mut plan = Self::new(settings, &names, &security, is_playground)?;
+        let mut plan = Self::new(
+            settings,
+            &names,
+            &security,
+            Some(&config.data_dir),
+            is_playground,
+        )?;
         plan.handoff.kafka.tls = tls;
         plan.listener_name.clone_from(&listener.name);
         if admin.is_mutual {
@@ -74,9 +83,12 @@ impl ServicesPlan {
     }
 
     /// Prepares the services of a playground cluster, unless they are disabled.
-    pub(crate) fn for_playground_cluster(settings: &Settings) -> Result<Option<Self>, String> {
+    pub(crate) fn for_playground_cluster(
+        settings: &Settings,
+        dir: &Path,
+    ) -> Result<Option<Self>, String> {
         let names = enabled(settings, true)?;
-        let plan = || Self::new(settings, &names, &KafkaSecurity::default(), true);
+        let plan = || Self::new(settings, &names, &KafkaSecurity::default(), Some(dir), true);
         (!names.is_empty()).then(plan).transpose()
     }
 
@@ -85,6 +97,7 @@ impl ServicesPlan {
         settings: &Settings,
         names: &[&'static str],
         security: &KafkaSecurity,
+        data_dir: Option<&Path>,
         is_playground: bool,
     ) -> Result<Self, String> {
         let (mut services, mut listeners) = (Vec::new(), Vec::new());
@@ -94,22 +107,54 @@ impl ServicesPlan {
                 listeners.push(bind(name, settings, is_playground)?);
             }
         }
+        let local = |name: &str| {
+            let found = services
+                .iter()
+                .zip(&listeners)
+                .find(|(service, _)| service.name == name);
+            found
+                .map(|(service, listener)| local_url(settings, service, listener))
+                .transpose()
+        };
+        let registry =
+            match configured_url(REGISTRY, settings, security, ServiceUrl::registry_client)? {
+                None if services.len() > 1 => local(REGISTRY)?,
+                configured => configured,
+            };
+        let local_analytics = local(ANALYTICS)?;
+        let (analytics, postgres_listener) = match &local_analytics {
+            Some(url) => (
+                Some(AnalyticsSettings::new(settings, url, data_dir)?),
+                bind_postgres(settings, security, is_playground)?,
+            ),
+            None => (None, None),
+        };
+        let mut hidden_variables = crate::encryption::key_variables(settings);
+        // Sinks may use the environment's cloud credentials, unless those also give access to tiered storage.
+        if analytics.is_none() || settings.is_set("remote-storage") {
+            hidden_variables.extend(crate::remote_storage::credential_variables());
+        }
         Ok(Self {
             handoff: Handoff {
                 kafka: KafkaEndpoint::default(),
                 log_format: LogFormat::of(settings)?,
-                registry: registry_endpoint(settings, security, &services, &listeners)?,
+                registry,
+                analytics_url: configured_url(
+                    ANALYTICS,
+                    settings,
+                    security,
+                    ServiceUrl::analytics_client,
+                )?
+                .or(local_analytics),
+                analytics,
+                postgres_listener,
                 audit_log: audit_log(settings, &services)?,
                 services,
                 listeners,
             },
             listener_name: String::new(),
             own_admin: None,
-            hidden_variables: [
-                crate::encryption::key_variables(settings),
-                crate::remote_storage::credential_variables(),
-            ]
-            .concat(),
+            hidden_variables,
         })
     }
 
@@ -121,7 +166,14 @@ impl ServicesPlan {
             let address = listener.local_addr().ok()?;
             Some((service.name.clone(), format!("{scheme}://{address}")))
         };
-        services.filter_map(url).collect()
+        let postgres = self
+            .handoff
+            .postgres_listener
+            .iter()
+            .flat_map(TcpListener::local_addr);
+        let postgres =
+            postgres.map(|address| ("sql".to_owned(), format!("postgresql://{address}")));
+        services.filter_map(url).chain(postgres).collect()
     }
 
     /// Starts the services of a running broker, whose admin API is bound to `admin`.

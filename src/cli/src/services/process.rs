@@ -11,14 +11,16 @@ use std::time::Duration;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
+use tailwater_analytics_api::AnalyticsClient;
 use tailwater_client::Config;
 use tailwater_schema::RegistryClient;
 use tailwater_service::{AuditLog, ServiceConfig};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::analytics::{ANALYTICS, AnalyticsSettings};
 use super::apis::{APIS, ApiContext, BoxFuture};
-use super::config::{RegistryEndpoint, Service, ServiceKind};
+use super::config::{Service, ServiceKind, ServiceUrl};
 use super::handoff::{Handoff, wait_until_closed};
 use super::settings::{key_prefix, open_audit_log};
 use crate::{logging, machine, secure, to_message};
@@ -120,13 +122,20 @@ pub(super) fn run(handoff: Handoff, kafka: &Config, stop: &Stop) -> Result<(), S
         tracing::error!(%panic, %backtrace, "panic in a service; this is a bug in Tailwater");
     }));
     raise_open_files_limit();
-    let shared = Shared {
+    let mut shared = Shared {
         kafka,
         registry: handoff
             .registry
             .as_ref()
-            .map(RegistryEndpoint::load)
+            .map(ServiceUrl::registry_client)
             .transpose()?,
+        analytics_client: handoff
+            .analytics_url
+            .as_ref()
+            .map(ServiceUrl::analytics_client)
+            .transpose()?,
+        analytics: handoff.analytics,
+        postgres_listener: handoff.postgres_listener,
         audit: handoff
             .audit_log
             .as_deref()
@@ -138,7 +147,7 @@ pub(super) fn run(handoff: Handoff, kafka: &Config, stop: &Stop) -> Result<(), S
     let services = services.map(|(service, listener)| {
         Ok((
             service.name.clone(),
-            start(service, listener, &shared, stop)?,
+            start(service, listener, &mut shared, stop)?,
         ))
     });
     run_all(services.collect::<Result<_, String>>()?)
@@ -157,6 +166,9 @@ fn raise_open_files_limit() {
 struct Shared<'a> {
     kafka: &'a Config,
     registry: Option<RegistryClient>,
+    analytics_client: Option<AnalyticsClient>,
+    analytics: Option<AnalyticsSettings>,
+    postgres_listener: Option<TcpListener>,
     audit: AuditLog,
 }
 
@@ -164,26 +176,29 @@ struct Shared<'a> {
 fn start(
     service: &Service,
     listener: TcpListener,
-    shared: &Shared<'_>,
+    shared: &mut Shared<'_>,
     stop: &Stop,
 ) -> Result<ServiceFuture, String> {
-    listener.set_nonblocking(true).map_err(to_message)?;
-    let listener = move || tokio::net::TcpListener::from_std(listener).map_err(to_message);
     let shutdown = Box::pin(stop.clone().requested());
     let (kafka, registry) = (shared.kafka.clone(), shared.registry.clone());
     let endpoint = &service.endpoint;
     let api = match &service.kind {
         ServiceKind::Api(api) => api,
         ServiceKind::Console(console) => {
-            let config = console.load(endpoint, kafka, registry)?;
+            let config =
+                console.load(endpoint, kafka, registry, shared.analytics_client.clone())?;
             return Ok(Box::pin(async move {
-                let serving = tailwater_console::serve(config, listener()?, shutdown);
+                let serving = tailwater_console::serve(config, register(listener)?, shutdown);
                 serving.await.map_err(to_message)
             }));
         }
     };
     let found = APIS.into_iter().find(|(name, _)| *name == service.name);
     let (_, serve) = found.ok_or_else(|| format!("unknown service {}", service.name))?;
+    let analytics = shared.analytics.clone();
+    let postgres_listener = shared
+        .postgres_listener
+        .take_if(|_| service.name == ANALYTICS);
     let identity = api.load_identity(kafka.clone())?;
     let service = ServiceConfig {
         kafka,
@@ -198,11 +213,19 @@ fn start(
             service,
             identity,
             registry,
-            listener: listener()?,
+            listener: register(listener)?,
+            analytics,
+            postgres_listener: postgres_listener.map(register).transpose()?,
             shutdown,
         };
         serve(context).await.map_err(to_message)
     }))
+}
+
+/// Registers a socket with the current tokio runtime.
+fn register(listener: TcpListener) -> Result<tokio::net::TcpListener, String> {
+    listener.set_nonblocking(true).map_err(to_message)?;
+    tokio::net::TcpListener::from_std(listener).map_err(to_message)
 }
 
 /// Runs the named services until all have finished, or one fails or panics outside a request.

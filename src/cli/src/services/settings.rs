@@ -11,9 +11,10 @@ use tailwater_security::Scram;
 use tailwater_security::tls::{Keystore, check_handshake};
 use tailwater_service::AuditLog;
 
+use super::analytics::{ANALYTICS, NOT_BUILT, POSTGRES};
 use super::apis::{APIS, REGISTRY};
 use super::config::{
-    AdminApi, ApiSettings, ConsoleSettings, Endpoint, RegistryEndpoint, Service, ServiceKind, Trust,
+    AdminApi, ApiSettings, ConsoleSettings, Endpoint, Service, ServiceKind, ServiceUrl, Trust,
 };
 use super::plan::NO_SERVICES;
 use crate::settings::{Settings, Source, parse_listen_address, words};
@@ -38,6 +39,10 @@ fn names() -> impl Iterator<Item = &'static str> {
     [CONSOLE].into_iter().chain(APIS.map(|(name, _)| name))
 }
 
+fn is_built(name: &str) -> bool {
+    name != ANALYTICS || cfg!(feature = "analytics")
+}
+
 /// Returns whether a key of `serve` configures the services.
 pub(crate) fn is_services_key(key: &str) -> bool {
     let prefix = key.split('-').next().unwrap_or_default();
@@ -56,10 +61,15 @@ pub(super) fn enabled(settings: &Settings, has_default: bool) -> Result<Vec<&'st
                 "unknown service `{name}`; the services are: {}",
                 names().collect::<Vec<_>>().join(", ")
             )),
+            None if !given.iter().copied().all(is_built) => Err(NOT_BUILT.to_owned()),
             None => Ok(names().filter(|name| given.contains(name)).collect()),
         }
     });
-    let default = || names().filter(|_| has_default).collect();
+    let default = || {
+        names()
+            .filter(|name| has_default && is_built(name))
+            .collect()
+    };
     let enabled: Vec<&'static str> = named.map_err(to_message)?.unwrap_or_else(default);
     for name in names().filter(|name| !enabled.contains(name) && !is_default(settings, name)) {
         settings.warn(name, &format!("has no effect without --services {name}"));
@@ -74,7 +84,16 @@ pub(super) fn service(
     security: &KafkaSecurity,
     is_playground: bool,
 ) -> Result<Option<Service>, String> {
-    let client_config = file(settings, "registry-client-config").filter(|_| name == REGISTRY);
+    let client_config = [REGISTRY, ANALYTICS]
+        .contains(&name)
+        .then(|| file(settings, &format!("{name}-client-config")))
+        .flatten();
+    if name == ANALYTICS && client_config.is_none() && !security.sasl_mechanisms.is_empty() {
+        settings.warn(
+            ANALYTICS,
+            "sinks and indexes are disabled without --analytics-client-config",
+        );
+    }
     if name == REGISTRY && client_config.is_none() && !security.sasl_mechanisms.is_empty() {
         let reason = "the registry needs Kafka credentials of its own for the topic _schemas: name a client \
                       properties file with --registry-client-config";
@@ -93,7 +112,7 @@ pub(super) fn service(
                 || (is_playground && is_default(settings, "console-messages")),
             admin: admin_apis(settings)?,
         };
-        console.load(&endpoint, Config::new(Vec::new()), None)?;
+        console.load(&endpoint, Config::new(Vec::new()), None, None)?;
         ServiceKind::Console(console)
     } else {
         let api = ApiSettings {
@@ -175,6 +194,19 @@ pub(super) fn bind(
     })
 }
 
+/// Binds the analytics service's PostgreSQL port, unless it is disabled. The rules for remote access apply to it too.
+pub(super) fn bind_postgres(
+    settings: &Settings,
+    security: &KafkaSecurity,
+    is_playground: bool,
+) -> Result<Option<TcpListener>, String> {
+    if matches!(settings.value(POSTGRES), Some(("none", _))) {
+        return Ok(None);
+    }
+    endpoint(POSTGRES, settings, security)?;
+    bind(POSTGRES, settings, is_playground).map(Some)
+}
+
 /// Returns why a service must not be reachable from other hosts, and the proper fix.
 fn remote_access_risk(security: &KafkaSecurity, has_tls: bool, prefix: &str) -> Option<String> {
     match security.sasl_mechanisms.is_empty() {
@@ -209,51 +241,46 @@ fn offered_mechanisms(
     Ok(offered)
 }
 
-/// Returns the registry that the other services use: the one in `services-registry-url`, or else the local one.
-pub(super) fn registry_endpoint(
+/// Returns the URL in `services-NAME-url`, if `client` accepts it.
+pub(super) fn configured_url<T>(
+    name: &str,
     settings: &Settings,
     security: &KafkaSecurity,
-    services: &[Service],
-    listeners: &[TcpListener],
-) -> Result<Option<RegistryEndpoint>, String> {
-    const KEY: &str = "services-registry-url";
-    if let Some((url, _)) = settings.value(KEY) {
-        let endpoint = RegistryEndpoint {
-            url: url.to_owned(),
-            trust: services_ca(settings).unwrap_or(Trust::System),
-        };
-        endpoint
-            .load()
-            .map_err(|reason| format!("{KEY}: {reason}"))?;
-        if !security.sasl_mechanisms.is_empty()
-            && !tailwater_schema::is_confidential(url)
-            && !switch(settings, "services-allow-insecure")?
-        {
-            let reason = "users' passwords would reach the registry unencrypted: use https://, or accept the risk \
-                          with --services-allow-insecure";
-            return Err(settings.reject(KEY, reason.to_owned()).to_string());
-        }
-        return Ok(Some(endpoint));
+    client: fn(&ServiceUrl) -> Result<T, String>,
+) -> Result<Option<ServiceUrl>, String> {
+    let key = format!("services-{name}-url");
+    let Some((url, _)) = settings.value(&key) else {
+        return Ok(None);
+    };
+    let service = ServiceUrl {
+        url: url.to_owned(),
+        trust: services_ca(settings).unwrap_or(Trust::System),
+    };
+    client(&service).map_err(|reason| format!("{key}: {reason}"))?;
+    if !security.sasl_mechanisms.is_empty()
+        && !tailwater_schema::is_confidential(url)
+        && !switch(settings, "services-allow-insecure")?
+    {
+        let reason = format!(
+            "users' passwords would reach the {name} service unencrypted: use https://, or accept the risk with \
+             --services-allow-insecure"
+        );
+        return Err(settings.reject(&key, reason).to_string());
     }
-    let mut all = services.iter().zip(listeners);
-    match all.find(|(service, _)| service.name == REGISTRY) {
-        Some((registry, listener)) if services.len() > 1 => {
-            let address = connectable(listener.local_addr().map_err(to_message)?);
-            local_registry(settings, &registry.endpoint, address).map(Some)
-        }
-        _ => Ok(None),
-    }
+    Ok(Some(service))
 }
 
-/// Returns the URL of the registry in this process, with a host name and a truststore that accept its certificate.
-fn local_registry(
+/// Returns the URL of a service in this process, with a host name and a truststore that accept its certificate.
+pub(super) fn local_url(
     settings: &Settings,
-    endpoint: &Endpoint,
-    address: SocketAddr,
-) -> Result<RegistryEndpoint, String> {
+    service: &Service,
+    listener: &TcpListener,
+) -> Result<ServiceUrl, String> {
+    let (name, endpoint) = (&service.name, &service.endpoint);
+    let address = connectable(listener.local_addr().map_err(to_message)?);
     let (Some(server), Some((chain, _))) = (endpoint.load_tls("services")?, &endpoint.certificate)
     else {
-        return Ok(RegistryEndpoint {
+        return Ok(ServiceUrl {
             url: format!("http://{address}"),
             trust: Trust::System,
         });
@@ -271,11 +298,11 @@ fn local_registry(
                 Ok(ip) => format!("https://{}", SocketAddr::new(ip, address.port())),
                 Err(_) => format!("https://{host}:{}", address.port()),
             };
-            return Ok(RegistryEndpoint { url, trust });
+            return Ok(ServiceUrl { url, trust });
         }
     }
     Err(format!(
-        "the other services cannot verify the registry's certificate for any of the hosts {}: set --services-ca to the \
+        "the other services cannot verify the {name} service's certificate for any of the hosts {}: set --services-ca to the \
          CA that issued it, and name its host in --services-hosts",
         hosts.join(", ")
     ))
@@ -353,7 +380,7 @@ fn list(
     Ok(items.map_err(to_message)?.unwrap_or_default())
 }
 
-fn file(settings: &Settings, key: &str) -> Option<PathBuf> {
+pub(super) fn file(settings: &Settings, key: &str) -> Option<PathBuf> {
     settings.value(key).map(|(path, _)| PathBuf::from(path))
 }
 
@@ -390,7 +417,7 @@ pub(super) fn services_ca(settings: &Settings) -> Option<Trust> {
         .map(|(file, _)| Keystore::file(file).into())
 }
 
-fn switch(settings: &Settings, name: &str) -> Result<bool, String> {
+pub(super) fn switch(settings: &Settings, name: &str) -> Result<bool, String> {
     let value = settings.parse(name, |text| {
         words(text, &[("true", true), ("false", false)])
     });

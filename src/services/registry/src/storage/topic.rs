@@ -1,8 +1,6 @@
-//! Creation and validation of the registry's topic.
+//! Validation of the registry's topic.
 
-use tailwater_client::{Client, Error, ErrorCode, NewTopic, Tokio, Topic};
-
-const REPLICAS: usize = 3;
+use tailwater_client::{Client, Error, ErrorCode, Tokio, Topic};
 
 /// A failure to read or write the topic.
 #[derive(Debug, thiserror::Error)]
@@ -57,40 +55,5 @@ pub(super) async fn check_compaction(
         policy => Err(StorageError::Unusable(format!(
             "topic {topic} has cleanup.policy={policy}, which would lose schemas; set it to compact"
         ))),
-    }
-}
-
-/// Creates the topic unless it exists.
-///
-/// With fewer than three running brokers, the cluster may be small, or still forming, or have brokers down. Its default
-/// replication factor tells these apart: Tailwater's is three if it has three voters, and creation then fails until
-/// enough brokers have registered.
-pub(super) async fn create(client: &mut Client<Tokio>, name: &str) -> Result<(), StorageError> {
-    let brokers = client.describe(Some(&[])).await?.brokers.len();
-    let mut topic = NewTopic {
-        name: name.to_owned(),
-        partitions: Some(1),
-        replicas: Some(REPLICAS as i16),
-        configs: vec![("cleanup.policy".to_owned(), "compact".to_owned())],
-    };
-    let is_too_few = |result: &Result<(), Error>| {
-        let code = result.as_ref().err().and_then(Error::error_code);
-        code == Some(ErrorCode::InvalidReplicationFactor)
-    };
-    // Brokers that are registered but down count for this attempt.
-    let mut created = client.create_topic(&topic, false).await;
-    if is_too_few(&created) && brokers < REPLICAS {
-        topic.replicas = None;
-        created = client.create_topic(&topic, true).await;
-        if created.is_ok() {
-            topic.replicas = Some(brokers.max(1) as i16);
-            created = client.create_topic(&topic, false).await;
-        }
-    }
-    match created {
-        Err(error) if error.error_code() != Some(ErrorCode::TopicAlreadyExists) => {
-            Err(error.into())
-        }
-        _ => Ok(()),
     }
 }

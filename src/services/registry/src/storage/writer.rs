@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use super::topic::{self, StorageError};
+use super::topic::StorageError;
 use super::{Progress, Store};
 use crate::error::ApiError;
 use crate::planner::{Batch, Command, Decision};
@@ -196,7 +196,7 @@ impl Writer {
         let mut client = store.connect().await?;
         let has_topic = store.progress.borrow().has_topic;
         if !has_topic {
-            topic::create(&mut client, &store.topic).await?;
+            tailwater_service::create_state_topic(&mut client, &store.topic, &[]).await?;
         }
         let mut config = TransactionConfig::new(format!("tailwater-registry-{}", store.topic));
         config.timeout = TRANSACTION_TIMEOUT;

@@ -1,0 +1,223 @@
+//! Jobs: what sinks and indexes have in common.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{IndexSpec, SinkSpec};
+
+/// The kind of a job. Each kind has its own names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JobKind {
+    /// A job that writes a topic to a table.
+    Sink,
+    /// A job that maintains a search index of a topic.
+    Index,
+}
+
+impl JobKind {
+    /// Returns the plural, as in `/v1/sinks` and `tailwater sinks`.
+    #[must_use]
+    pub fn plural(self) -> &'static str {
+        match self {
+            Self::Sink => "sinks",
+            Self::Index => "indexes",
+        }
+    }
+}
+
+impl fmt::Display for JobKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The settings of a job. They contain the names of secrets, never their values.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct JobSpec {
+    /// The name: up to 100 letters, digits, `.`, `_` and `-`.
+    pub name: String,
+    /// The topic that the job reads.
+    pub topic: String,
+    /// Where the job starts to read.
+    #[serde(default)]
+    pub start: StartPosition,
+    /// What happens to a record that cannot be processed.
+    #[serde(default)]
+    pub on_error: ErrorPolicy,
+    /// The topic for [`ErrorPolicy::DeadLetter`], which requires it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dead_letter_topic: Option<String>,
+    /// The secret with the client properties that the job logs in with. By default it uses a delegation token of its owner.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials_secret: Option<String>,
+    /// What the job writes, under the key `sink` or `index`.
+    #[serde(flatten)]
+    pub output: JobOutput,
+}
+
+/// The settings that depend on the kind of job.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JobOutput {
+    /// A table.
+    Sink(Box<SinkSpec>),
+    /// A search index.
+    Index(Box<IndexSpec>),
+}
+
+impl JobSpec {
+    /// Returns the kind of job.
+    #[must_use]
+    pub fn kind(&self) -> JobKind {
+        match self.output {
+            JobOutput::Sink(_) => JobKind::Sink,
+            JobOutput::Index(_) => JobKind::Index,
+        }
+    }
+
+    /// Returns whether the job uses the service's files, network access or secrets, which requires `Alter` on the cluster.
+    #[must_use]
+    pub fn is_privileged(&self) -> bool {
+        self.credentials_secret.is_some()
+            || match &self.output {
+                JobOutput::Sink(_) => true,
+                JobOutput::Index(index) => index.is_privileged(),
+            }
+    }
+
+    /// Returns the name of a setting that differs in `new` and cannot be changed in an existing job.
+    #[must_use]
+    pub fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
+        match (&self.output, &new.output) {
+            _ if self.name != new.name => Some("name"),
+            _ if self.topic != new.topic => Some("topic"),
+            _ if self.start != new.start => Some("start"),
+            (JobOutput::Sink(old), JobOutput::Sink(new)) => old.immutable_difference(new),
+            // An index is rebuilt when its settings change.
+            (JobOutput::Index(_), JobOutput::Index(_)) => None,
+            _ => Some("kind"),
+        }
+    }
+}
+
+/// The offsets at which a new job starts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StartPosition {
+    /// The start of the log.
+    #[default]
+    Earliest,
+    /// The end of the log when the job is created.
+    Latest,
+}
+
+/// The handling of a record that cannot be processed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ErrorPolicy {
+    /// The job commits the records before it, and fails.
+    #[default]
+    Stop,
+    /// The record is counted and left out.
+    Skip,
+    /// The record is counted and copied to the dead-letter topic.
+    DeadLetter,
+}
+
+/// The state of a job.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum JobState {
+    /// No instance has opened the output yet.
+    #[default]
+    Starting,
+    /// The job is processing records, or waiting for more.
+    Running,
+    /// Something that the job needs is unavailable. It continues by itself when that is back.
+    Retrying,
+    /// The job has been paused.
+    Paused,
+    /// The job has stopped, and continues only when it is resumed or changed.
+    Failed,
+}
+
+impl fmt::Display for JobState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// A job with its status.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    /// A UUID. A job that is deleted and created again gets a new one.
+    pub id: String,
+    /// The principal that created the job, such as `User:alice`.
+    pub owner: String,
+    /// The settings.
+    pub spec: JobSpec,
+    /// The URL of the service instance to which the job is assigned.
+    pub instance: Option<String>,
+    /// The last reported status, which is up to a few seconds old.
+    pub status: JobStatus,
+}
+
+/// The progress of a job. After a crash, the record counts can miss the last commits; the offsets are exact.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobStatus {
+    /// The state.
+    pub state: JobState,
+    /// Why the job is retrying or has failed.
+    pub error: Option<String>,
+    /// The last rejected record, or the last range of deleted records that was skipped.
+    pub warning: Option<String>,
+    /// Records committed to the output.
+    pub records_written: u64,
+    /// Records skipped or sent to the dead-letter topic.
+    pub records_rejected: u64,
+    /// The time of the last commit, in Unix milliseconds.
+    pub last_commit_ms: Option<i64>,
+    /// The progress in each partition.
+    pub partitions: Vec<PartitionProgress>,
+}
+
+impl JobStatus {
+    /// Returns the number of offsets that are not committed yet, over all partitions.
+    #[must_use]
+    pub fn lag(&self) -> i64 {
+        self.partitions
+            .iter()
+            .map(PartitionProgress::lag)
+            .fold(0, i64::saturating_add)
+    }
+}
+
+/// The progress of a job in one partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionProgress {
+    /// The partition.
+    pub partition: i32,
+    /// The first offset that is not committed to the output.
+    pub committed_offset: i64,
+    /// The partition's last stable offset.
+    pub end_offset: i64,
+}
+
+impl PartitionProgress {
+    /// Returns the number of offsets that are not committed yet.
+    #[must_use]
+    pub fn lag(&self) -> i64 {
+        self.end_offset.saturating_sub(self.committed_offset).max(0)
+    }
+}
+
+/// The optional body of `POST /v1/{sinks,indexes}/NAME/resume`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ResumeRequest {
+    /// Whether to accept the loss of the records that have been deleted from the topic before the job read them.
+    pub skip_deleted: bool,
+}

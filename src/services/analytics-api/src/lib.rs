@@ -1,0 +1,28 @@
+//! Requests and responses of the analytics service (SQL, sinks and search), and a blocking client for it.
+//!
+//! The command line and the console use this crate, so it depends on none of the service's engines.
+//!
+//! ```
+//! use tailwater_analytics_api::{JobKind, JobSpec};
+//!
+//! let spec: JobSpec = serde_json::from_str(r#"{"name": "orders-index", "topic": "orders", "index": {}}"#)?;
+//! assert_eq!(spec.kind(), JobKind::Index);
+//! # Ok::<(), serde_json::Error>(())
+//! ```
+
+mod client;
+pub mod dead_letter;
+mod index;
+mod job;
+mod query;
+mod search;
+mod settings;
+mod sink;
+
+pub use client::{AnalyticsClient, AnalyticsError, QueryEvents};
+pub use index::*;
+pub use job::*;
+pub use query::*;
+pub use search::*;
+pub use settings::{JobSettings, setting_text};
+pub use sink::*;

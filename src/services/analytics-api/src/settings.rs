@@ -1,0 +1,115 @@
+//! A job's settings as one flat map, which is how flags, files and forms give them.
+
+use std::collections::BTreeMap;
+
+use serde::de::Error as _;
+use serde_json::{Value, json};
+
+use crate::{JobKind, JobOutput, JobSpec};
+
+/// The values of a [`JobSpec`] except its name, by keys such as `topic`, `partition_by` and `vectors.model`.
+pub type JobSettings = BTreeMap<String, Value>;
+
+/// The keys that all kinds of job have.
+const COMMON_KEYS: [&str; 5] = [
+    "topic",
+    "start",
+    "on_error",
+    "dead_letter_topic",
+    "credentials_secret",
+];
+
+impl JobSpec {
+    /// Creates a spec from flat settings. Absent ones have their defaults.
+    ///
+    /// # Errors
+    /// A key is unknown or missing, or a value has the wrong type.
+    pub fn from_settings(
+        kind: JobKind,
+        name: &str,
+        settings: JobSettings,
+    ) -> serde_json::Result<Self> {
+        let (mut spec, mut output) = (json!({ "name": name }), json!({}));
+        for (key, value) in settings {
+            match key.split_once('.') {
+                Some((parent, _)) if output.get(parent).is_some_and(|value| !value.is_object()) => {
+                    return Err(serde_json::Error::custom(format!(
+                        "`{key}` conflicts with `{parent}`"
+                    )));
+                }
+                Some((parent, child)) => output[parent][child] = value,
+                None if COMMON_KEYS.contains(&key.as_str()) => spec[key] = value,
+                None => output[key] = value,
+            }
+        }
+        spec[kind.to_string()] = output;
+        serde_json::from_value(spec)
+    }
+
+    /// Returns the settings that have a value.
+    #[must_use]
+    pub fn settings(&self) -> JobSettings {
+        let spec = json!(self);
+        let common = COMMON_KEYS
+            .iter()
+            .filter_map(|key| Some(((*key).to_owned(), spec.get(key)?.clone())));
+        let mut settings: JobSettings = common.collect();
+        for (key, value) in spec[self.kind().to_string()]
+            .as_object()
+            .into_iter()
+            .flatten()
+        {
+            match value.as_object() {
+                Some(children) => settings.extend(
+                    children
+                        .iter()
+                        .map(|(child, value)| (format!("{key}.{child}"), value.clone())),
+                ),
+                None => _ = settings.insert(key.clone(), value.clone()),
+            }
+        }
+        settings
+    }
+
+    /// Returns a short description of what the job writes, such as `iceberg shop.orders`.
+    #[must_use]
+    pub fn output_summary(&self) -> String {
+        match &self.output {
+            JobOutput::Sink(sink) => sink.destination(),
+            JobOutput::Index(index) if index.vectors.is_some() => "text and vectors".to_owned(),
+            JobOutput::Index(_) => "text".to_owned(),
+        }
+    }
+}
+
+/// Formats the value of a setting, with no quotes around a string.
+#[must_use]
+pub fn setting_text(value: &Value) -> String {
+    value
+        .as_str()
+        .map_or_else(|| value.to_string(), str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn index(settings: Value) -> serde_json::Result<JobSpec> {
+        JobSpec::from_settings(JobKind::Index, "i", serde_json::from_value(settings)?)
+    }
+
+    #[test]
+    fn all_settings_round_trip() {
+        let settings = json!({
+            "topic": "t", "start": "latest", "on_error": "dead-letter", "dead_letter_topic": "d",
+            "credentials_secret": "c", "fields": ["a"], "vectors.model": "m",
+        });
+        assert_eq!(json!(index(settings.clone()).unwrap().settings()), settings);
+    }
+
+    #[test]
+    fn rejects_unknown_and_conflicting_keys() {
+        assert!(index(json!({"topic": "t", "delta": "/d"})).is_err());
+        assert!(index(json!({"topic": "t", "vectors": 1, "vectors.model": "m"})).is_err());
+    }
+}

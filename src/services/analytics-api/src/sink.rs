@@ -1,0 +1,132 @@
+//! The settings of a sink.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The table that a sink writes, and how. Exactly one of `iceberg`, `delta` and `parquet` must be set.
+///
+/// A location is an absolute path on the service's host, or a `file://`, `s3://`, `gs://` or `az://` URL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SinkSpec {
+    /// The URL of an Iceberg REST catalog, without `/v1`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub iceberg: Option<String>,
+    /// The location of a Delta Lake table.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delta: Option<String>,
+    /// The location of plain Parquet files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parquet: Option<String>,
+    /// The Iceberg table, as `NAMESPACE.NAME`. Required with `iceberg`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub table: Option<String>,
+    /// The warehouse to request from the Iceberg catalog.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warehouse: Option<String>,
+    /// The secret with the Iceberg catalog's credentials: a line `token=TOKEN` or `credential=CLIENT_ID:CLIENT_SECRET`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub catalog_secret: Option<String>,
+    /// The secret with the bucket's settings, in lines such as `AWS_ACCESS_KEY_ID=...`. By default they come from the
+    /// service's environment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub storage_secret: Option<String>,
+    /// `hour`, `day` or `month` of the record's timestamp; `day(COLUMN)` and so on for another column; or a column's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partition_by: Option<String>,
+    /// The compression of the Parquet files.
+    pub compression: SinkCompression,
+    /// The time between commits, from 100 ms to a day. The default is a minute.
+    pub commit_interval_ms: u64,
+    /// What happens to a record with a field for which the table has no column.
+    pub schema_mode: SchemaMode,
+}
+
+impl Default for SinkSpec {
+    fn default() -> Self {
+        Self {
+            iceberg: None,
+            delta: None,
+            parquet: None,
+            table: None,
+            warehouse: None,
+            catalog_secret: None,
+            storage_secret: None,
+            partition_by: None,
+            compression: SinkCompression::default(),
+            commit_interval_ms: 60_000,
+            schema_mode: SchemaMode::default(),
+        }
+    }
+}
+
+impl SinkSpec {
+    /// Returns the format and the table's name or location, such as `iceberg shop.orders`.
+    #[must_use]
+    pub fn destination(&self) -> String {
+        let formats = [
+            ("iceberg", &self.table),
+            ("delta", &self.delta),
+            ("parquet", &self.parquet),
+        ];
+        formats
+            .iter()
+            .find_map(|(format, name)| Some(format!("{format} {}", name.as_ref()?)))
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
+        let settings = [
+            ("iceberg", &self.iceberg, &new.iceberg),
+            ("delta", &self.delta, &new.delta),
+            ("parquet", &self.parquet, &new.parquet),
+            ("table", &self.table, &new.table),
+            ("warehouse", &self.warehouse, &new.warehouse),
+            ("partition_by", &self.partition_by, &new.partition_by),
+        ];
+        settings
+            .into_iter()
+            .find_map(|(name, old, new)| (old != new).then_some(name))
+    }
+}
+
+/// The compression codec of Parquet files.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SinkCompression {
+    /// Zstandard.
+    #[default]
+    Zstd,
+    /// Snappy.
+    Snappy,
+    /// Gzip.
+    Gzip,
+    /// LZ4, as Parquet's `LZ4_RAW`.
+    Lz4,
+    /// No compression.
+    None,
+}
+
+impl fmt::Display for SinkCompression {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The handling of a field for which the table has no column. A column's type never changes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SchemaMode {
+    /// The table gets a nullable column.
+    #[default]
+    AddColumns,
+    /// The record is rejected, and the job's error policy applies.
+    Strict,
+}
+
+impl fmt::Display for SchemaMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}

@@ -1,0 +1,135 @@
+//! The analytics service: SQL, lakehouse sinks and search behind one address (docs/analytics.md).
+//!
+//! This crate only connects the parts. `tailwater-sql` answers queries, and `tailwater-jobs` runs the job types of
+//! `tailwater-lake` and `tailwater-search`. All of them read topics through `tailwater-source`.
+//!
+//! ```no_run
+//! # async fn run(config: tailwater_analytics::AnalyticsConfig) -> std::io::Result<()> {
+//! let http = tokio::net::TcpListener::bind("127.0.0.1:8084").await?;
+//! let postgres = tokio::net::TcpListener::bind("127.0.0.1:5433").await?;
+//! tailwater_analytics::serve(config, http, Some(postgres), std::future::pending()).await
+//! # }
+//! ```
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use tailwater_client::SaslCredentials;
+use tailwater_jobs::{CredentialsLoader, JobDirectory, JobRuntime, JobsConfig, Secrets};
+use tailwater_lake::Sinks;
+use tailwater_schema::RegistryClient;
+use tailwater_search::{SearchConfig, SearchService};
+use tailwater_security::tls::Keystore;
+use tailwater_service::{ServerOptions, ServiceConfig, ServiceContext, error_response};
+use tailwater_sql::{SqlConfig, SqlService};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+
+const SERVER_OPTIONS: ServerOptions = ServerOptions {
+    connections_max: 1_024,
+    connections_per_address_max: 512,
+    body_bytes_max: 1 << 20,
+    public_paths: &[],
+};
+
+/// Configuration of the analytics service.
+pub struct AnalyticsConfig {
+    /// The settings that all services have.
+    pub service: ServiceConfig,
+    /// The service's own credentials, which sinks and indexes need if the broker requires SASL.
+    pub credentials: Option<SaslCredentials>,
+    /// The schema registry, without authorization.
+    pub registry: Option<RegistryClient>,
+    /// The directory for indexes and downloaded models. Each instance needs its own.
+    pub directory: PathBuf,
+    /// The directory with the secrets that jobs can name.
+    pub secrets_directory: Option<PathBuf>,
+    /// The reader of the secrets that hold Kafka credentials.
+    pub load_credentials: CredentialsLoader,
+    /// The URL at which the other instances reach this one.
+    pub url: String,
+    /// The CAs of the other instances' certificates, or `None` for the system's.
+    pub trust: Option<Keystore>,
+    /// Whether callers' credentials may be forwarded to another host without TLS.
+    pub allows_insecure: bool,
+    /// Whether topics that are encrypted at rest may be indexed. Indexes are not encrypted.
+    pub indexes_encrypted_topics: bool,
+    /// The memory limit of one query.
+    pub query_memory_bytes: usize,
+    /// The time limit of one query.
+    pub query_timeout: Duration,
+}
+
+/// Serves HTTP and the PostgreSQL protocol, and runs jobs, until `shutdown` completes.
+///
+/// # Errors
+/// Fails if the configuration is invalid, or a part of the service panics outside a request.
+pub async fn serve(
+    config: AnalyticsConfig,
+    http: TcpListener,
+    postgres: Option<TcpListener>,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<()> {
+    let context = ServiceContext::new("analytics", config.service.clone(), http.local_addr()?)?;
+    let (secrets, jobs) = (
+        Secrets::new(config.secrets_directory),
+        JobDirectory::default(),
+    );
+    let search = SearchService::new(SearchConfig {
+        directory: config.directory.join("indexes"),
+        models_directory: config.directory.join("models"),
+        registry: config.registry.clone(),
+        secrets: secrets.clone(),
+        jobs: jobs.clone(),
+        trust: config.trust,
+        allows_insecure: config.allows_insecure,
+        indexes_encrypted_topics: config.indexes_encrypted_topics,
+    });
+    let sql_config = SqlConfig {
+        registry: config.registry.clone(),
+        search: Some(search.clone()),
+        query_memory_bytes: config.query_memory_bytes,
+        query_timeout: config.query_timeout,
+    };
+    let sql = SqlService::new(sql_config, &context)?;
+    let jobs_config = JobsConfig {
+        credentials: config.credentials,
+        sasl_mechanisms: config.service.sasl_mechanisms,
+        registry: config.registry,
+        directory: config.directory,
+        url: config.url,
+        load_credentials: config.load_credentials,
+        types: vec![Arc::new(Sinks::new(secrets.clone())), search.clone()],
+        secrets,
+        jobs,
+    };
+    let runtime = JobRuntime::new(jobs_config, &context);
+    let router = Arc::clone(&sql)
+        .router()
+        .merge(search.router())
+        .merge(runtime.router());
+
+    let mut parts = JoinSet::new();
+    parts.spawn(context.serve(
+        http,
+        router.fallback(unknown_path),
+        SERVER_OPTIONS,
+        shutdown,
+    ));
+    parts.spawn(runtime.run());
+    if let Some(listener) = postgres {
+        parts.spawn(sql.serve_postgres(listener, config.service.tls));
+    }
+    // Only the HTTP server ends by itself.
+    parts.join_next().await.transpose()?;
+    Ok(())
+}
+
+async fn unknown_path() -> Response {
+    let message = "unknown path; the analytics service has /v1/query, /v1/tables, /v1/search, /v1/sinks and /v1/indexes";
+    error_response(StatusCode::NOT_FOUND, 40400, message)
+}

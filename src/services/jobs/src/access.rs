@@ -1,0 +1,114 @@
+//! What a caller may do with jobs.
+
+use tailwater_analytics_api::JobSpec;
+use tailwater_security::Operation;
+use tailwater_service::{Caller, ServiceError};
+use tokio::sync::OnceCell;
+
+use crate::state::StoredJob;
+use crate::{JobError, JobRuntime};
+
+/// The user name that the broker knows a login by.
+#[derive(Default)]
+struct Principal(OnceCell<String>);
+
+/// Returns the user name that the broker knows the caller by.
+///
+/// No Kafka request asks for that, but a new delegation token names its owner. Creating one, which expires at once, also
+/// proves that the broker lets this login delegate its permissions.
+pub(crate) async fn principal(runtime: &JobRuntime, caller: &Caller) -> Result<String, JobError> {
+    if !runtime.authenticates() {
+        return Ok(caller.name().to_owned());
+    }
+    let request = || async {
+        match Box::pin(caller.client().await?.create_token(&[], Some(1))).await {
+            Ok(token) => Ok(token.owner),
+            Err(error) if error.error_code().is_none() || error.is_retriable() => {
+                Err(JobError::from(ServiceError::from(error)))
+            }
+            Err(error) => Err(JobError::Forbidden(format!(
+                "a job runs with a delegation token of its owner, which the broker refused ({error}): set \
+                 delegation.token.secret.key on the brokers and log in with a password, or use --credentials-secret"
+            ))),
+        }
+    };
+    caller
+        .state(Principal::default)
+        .0
+        .get_or_try_init(request)
+        .await
+        .cloned()
+}
+
+pub(crate) async fn is_administrator(caller: &Caller) -> Result<bool, JobError> {
+    Ok(caller
+        .cluster_operations()
+        .await?
+        .contains(&Operation::Alter))
+}
+
+pub(crate) async fn may_read(caller: &Caller, topic: &str) -> Result<bool, JobError> {
+    Ok(caller
+        .topic_operations(&[topic])
+        .await?
+        .concat()
+        .contains(&Operation::Read))
+}
+
+/// Checks that the caller may give a job these settings.
+pub(crate) async fn check_settings(
+    caller: &Caller,
+    operation: &str,
+    spec: &JobSpec,
+) -> Result<(), JobError> {
+    if !may_read(caller, &spec.topic).await? {
+        return Err(deny(
+            caller,
+            operation,
+            spec,
+            &format!("Read on topic {}", spec.topic),
+        ));
+    }
+    if spec.is_privileged() && !is_administrator(caller).await? {
+        return Err(deny(
+            caller,
+            operation,
+            spec,
+            "Alter on the cluster, because it uses the service's files, network or secrets",
+        ));
+    }
+    Ok(())
+}
+
+/// Checks that the caller may change or delete a job.
+pub(crate) async fn check_control(
+    runtime: &JobRuntime,
+    caller: &Caller,
+    operation: &str,
+    job: &StoredJob,
+) -> Result<(), JobError> {
+    let spec = &job.settings.spec;
+    if is_administrator(caller).await? {
+        Ok(())
+    } else if spec.is_privileged() {
+        Err(deny(caller, operation, spec, "Alter on the cluster"))
+    } else if principal(runtime, caller).await? != job.definition.owner {
+        Err(deny(
+            caller,
+            operation,
+            spec,
+            "to be its owner, or Alter on the cluster",
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+fn deny(caller: &Caller, operation: &str, spec: &JobSpec, requirement: &str) -> JobError {
+    caller.audit_denial(operation, &spec.kind().to_string(), &spec.name);
+    JobError::Forbidden(format!(
+        "to {operation} {} {}, you need {requirement}",
+        spec.kind(),
+        spec.name
+    ))
+}

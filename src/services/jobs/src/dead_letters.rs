@@ -1,0 +1,180 @@
+//! Writing rejected records to a dead-letter topic, each once.
+//!
+//! Dead letters are written before the output's commit, so a restarted job rejects some records again. It therefore fences
+//! earlier writers with its transactional ID, and then reads which of the records ahead of it they have sent.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_analytics_api::dead_letter as header;
+use tailwater_client::{Config, Header, Record, TransactionConfig, TransactionalProducer};
+use tailwater_source::{Offsets, RecordChunk, TopicReader, TopicSnapshot};
+use uuid::Uuid;
+
+use crate::job_type::connect;
+use crate::{JobContext, JobError, Rejection, now_ms, shorten};
+
+/// Maximum remembered records. Only the rebuild of an index can have more ahead of it.
+const SENT_MAX: usize = 4_000_000;
+/// Time allowed for a transaction's requests. The first one in a cluster waits until the coordinator's topic is created.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) struct DeadLetters {
+    topic: Arc<str>,
+    producer: TransactionalProducer,
+    /// The source partitions and offsets that earlier sessions have sent.
+    sent: BTreeSet<(i32, i64)>,
+}
+
+impl DeadLetters {
+    /// Prepares to send the rejected records at or after `positions`.
+    pub(crate) async fn open(
+        context: &JobContext,
+        topic: &str,
+        positions: &Offsets,
+    ) -> Result<Self, JobError> {
+        let producer = start_producer(&context.kafka, topic, context.id).await?;
+        let sent = read_sent(context, topic, positions)
+            .await
+            .map_err(|error| unusable(topic, error))?;
+        Ok(Self {
+            topic: topic.into(),
+            producer,
+            sent,
+        })
+    }
+
+    pub(crate) async fn send(
+        &mut self,
+        context: &JobContext,
+        chunk: &RecordChunk,
+        rejections: &[Rejection],
+    ) -> Result<(), JobError> {
+        let transaction = async {
+            self.producer.begin()?;
+            for rejection in rejections {
+                if !self
+                    .sent
+                    .remove(&(chunk.partition, chunk.records[rejection.index].offset))
+                {
+                    // The commit reports failed deliveries.
+                    let _delivery = self
+                        .producer
+                        .send(&self.topic, None, dead_letter(context, chunk, rejection))
+                        .await?;
+                }
+            }
+            self.producer.commit().await
+        };
+        let committed = transaction.await;
+        committed.map_err(|error| unusable(&self.topic, error))
+    }
+}
+
+fn unusable(topic: &str, error: impl std::fmt::Display) -> JobError {
+    JobError::Unavailable(format!("cannot use dead-letter topic {topic}: {error}"))
+}
+
+/// Starts the producer of a job's dead letters, which fences all earlier ones.
+pub(crate) async fn start_producer(
+    kafka: &Config,
+    topic: &str,
+    job: Uuid,
+) -> Result<TransactionalProducer, JobError> {
+    let client = connect(&Config {
+        timeout: TRANSACTION_TIMEOUT,
+        ..kafka.clone()
+    })
+    .await?;
+    let prefix = format!("tailwater-dlq-{topic}-");
+    let started = Box::pin(TransactionalProducer::init(
+        client,
+        TransactionConfig::new(format!("{prefix}{job}")),
+    ))
+    .await;
+    started.map_err(|error| match error.is_unauthorized() {
+        true => JobError::Forbidden(format!(
+            "the job's user needs Write on the transactional IDs with the prefix {prefix}"
+        )),
+        false => unusable(topic, error),
+    })
+}
+
+async fn read_sent(
+    context: &JobContext,
+    topic: &str,
+    positions: &Offsets,
+) -> Result<BTreeSet<(i32, i64)>, JobError> {
+    // Up to the high watermark: another producer's open transaction can precede this job's committed ones.
+    let mut client = connect(&Config {
+        reads_uncommitted: true,
+        ..context.kafka.clone()
+    })
+    .await?;
+    let topic = TopicSnapshot::load(&mut client, topic).await?;
+    let mut reader = TopicReader::new(context.connect().await?, &topic);
+    for (partition, offsets) in topic.partitions {
+        reader.assign(partition, offsets);
+    }
+    let origin = |record: &Record| {
+        let ids = (
+            parse_header(record, header::JOB_ID)?,
+            parse_header(record, header::TOPIC_ID)?,
+        );
+        let (partition, offset): (i32, i64) = (
+            parse_header(record, header::PARTITION)?,
+            parse_header(record, header::OFFSET)?,
+        );
+        (ids == (context.id, context.topic.id)
+            && offset >= *positions.get(&partition).unwrap_or(&0))
+        .then_some((partition, offset))
+    };
+    let mut sent = BTreeSet::new();
+    while let Some(chunk) = reader
+        .next()
+        .await
+        .map_err(|error| JobError::Unavailable(error.to_string()))?
+    {
+        sent.extend(chunk.records.iter().filter_map(origin));
+        if sent.len() > SENT_MAX {
+            return Err(JobError::Unavailable(format!(
+                "it already has more than {SENT_MAX} of the records ahead of this job; name another topic"
+            )));
+        }
+    }
+    Ok(sent)
+}
+
+fn parse_header<T: FromStr>(record: &Record, name: &str) -> Option<T> {
+    let header = record.headers.iter().rfind(|header| header.key == name)?;
+    str::from_utf8(header.value.as_ref()?).ok()?.parse().ok()
+}
+
+/// Returns a copy of a record with its origin and error. It has the current time, so that retention does not remove it early.
+fn dead_letter(context: &JobContext, chunk: &RecordChunk, rejection: &Rejection) -> Record {
+    let mut record = chunk.records[rejection.index].clone();
+    let added = [
+        (header::JOB, context.spec.name.clone()),
+        (header::JOB_ID, context.id.to_string()),
+        (header::TOPIC, context.spec.topic.clone()),
+        (header::TOPIC_ID, context.topic.id.to_string()),
+        (header::PARTITION, chunk.partition.to_string()),
+        (header::OFFSET, record.offset.to_string()),
+        (header::TIMESTAMP, record.timestamp.to_string()),
+        (header::ERROR, shorten(&rejection.reason)),
+    ];
+    // A producer must not be able to forge the origin.
+    record
+        .headers
+        .retain(|one| !one.key.starts_with(header::PREFIX.as_bytes()));
+    record.headers.extend(added.map(|(key, value)| Header {
+        key: key.into(),
+        value: Some(value.into()),
+    }));
+    Record {
+        timestamp: now_ms(),
+        ..record
+    }
+}

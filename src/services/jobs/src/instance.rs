@@ -1,0 +1,56 @@
+//! The identity of an instance.
+#![allow(clippy::disallowed_methods, reason = "services run outside the shards")]
+
+use std::fs::{DirBuilder, File, TryLockError};
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::Path;
+
+use uuid::Uuid;
+
+use crate::JobError;
+
+/// The locked file with the instance's ID. The ID survives a restart, so that the instance keeps its jobs and their data.
+pub(crate) struct InstanceFile {
+    pub(crate) id: Uuid,
+    _lock: File,
+}
+
+impl InstanceFile {
+    pub(crate) fn open(directory: &Path) -> Result<Self, JobError> {
+        Self::try_open(directory).map_err(|error| {
+            let directory = directory.display();
+            JobError::Unavailable(format!(
+                "cannot use directory {directory}: {error}; name another with --analytics-dir"
+            ))
+        })
+    }
+
+    fn try_open(directory: &Path) -> io::Result<Self> {
+        // Indexes in this directory reveal the contents of topics.
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(directory)?;
+        let path = directory.join("instance-id");
+        let file = File::options().append(true).create(true).open(&path)?;
+        file.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => io::Error::other("another instance is using it"),
+            TryLockError::Error(error) => error,
+        })?;
+        let id = match Uuid::try_parse_ascii(&std::fs::read(&path)?) {
+            Ok(id) => id,
+            Err(_) => {
+                let id = random_id();
+                std::fs::write(&path, id.to_string())?;
+                id
+            }
+        };
+        Ok(Self { id, _lock: file })
+    }
+}
+
+/// Returns a new ID for an instance or a job.
+pub(crate) fn random_id() -> Uuid {
+    uuid::Builder::from_random_bytes(tailwater_security::random_bytes()).into_uuid()
+}

@@ -1,0 +1,111 @@
+//! What a kind of job implements, and what the runtime gives it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tailwater_analytics_api::{ErrorPolicy, JobKind, JobSpec};
+use tailwater_client::{Client, Config, Tokio};
+use tailwater_service::Caller;
+use tailwater_source::{Offsets, RecordChunk, RegistryClient, TopicSnapshot};
+use uuid::Uuid;
+
+use crate::{JobError, Secrets};
+
+/// A kind of job, such as sinks.
+#[async_trait]
+pub trait JobType: Send + Sync {
+    /// Returns the kind of the jobs that this type runs.
+    fn kind(&self) -> JobKind;
+
+    /// Returns whether the output holds only what the topic currently holds. If so, deleted records and a recreated
+    /// topic do not fail the job, and [`JobType::open`] must discard an output that has another topic ID or is ahead of
+    /// the log.
+    fn mirrors_topic(&self) -> bool;
+
+    /// Checks the settings of a job that an authorized `caller` creates or changes.
+    async fn validate(&self, spec: &JobSpec, caller: &Caller) -> Result<(), JobError>;
+
+    /// Opens or creates the job's output. The job's previous writer in this process has been dropped.
+    async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>, JobError>;
+
+    /// Deletes the local data of all jobs but those assigned to this instance, which include paused and failed ones.
+    async fn retain(&self, _assigned: &BTreeSet<Uuid>) {}
+}
+
+/// The open output of one job.
+///
+/// The runtime drops a writer after any error, and may cancel any call. Whatever was not committed must then stay
+/// invisible. Another instance can have a writer for the same job at the same time.
+#[async_trait]
+pub trait JobWriter: Send {
+    /// Returns the offsets that the output had when it was opened. They are empty for a new output.
+    fn committed(&self) -> Offsets;
+
+    /// Returns the time between commits.
+    fn commit_interval(&self) -> Duration;
+
+    /// Returns whether the writer needs a commit before it gets more records.
+    fn is_full(&self) -> bool;
+
+    /// Adds records to the next commit, and returns those that it cannot process, in order. If
+    /// [`JobContext::stops_at_rejection`], it must not add any record after the first of them.
+    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>, JobError>;
+
+    /// Makes the added records, possibly none, durable and visible, atomically with the `offsets` of all partitions. It
+    /// must fail with [`JobError::Unavailable`] if another writer has moved the offsets.
+    async fn commit(&mut self, offsets: &Offsets) -> Result<(), JobError>;
+
+    /// Reports the topic's log start offsets. It is called every few seconds, also while the job is idle, and may be
+    /// called while records are uncommitted.
+    async fn trim(&mut self, _log_start: &Offsets) -> Result<(), JobError> {
+        Ok(())
+    }
+}
+
+/// A record that a writer cannot process.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rejection {
+    /// The position in [`RecordChunk::records`].
+    pub index: usize,
+    /// Why, as a message for the job's owner.
+    pub reason: String,
+}
+
+/// What a job's output is opened with.
+#[derive(Debug, Clone)]
+pub struct JobContext {
+    /// The job's ID.
+    pub id: Uuid,
+    /// The job's settings.
+    pub spec: JobSpec,
+    /// The source topic.
+    pub topic: TopicSnapshot,
+    /// The client configuration, with the owner's credentials.
+    pub kafka: Config,
+    /// The schema registry, with the owner's credentials.
+    pub registry: Option<RegistryClient>,
+    /// The secrets that the settings can name.
+    pub secrets: Secrets,
+}
+
+impl JobContext {
+    /// Connects to Kafka as the job's owner.
+    ///
+    /// # Errors
+    /// Fails if no broker is reachable or the credentials are rejected.
+    pub async fn connect(&self) -> Result<Client<Tokio>, JobError> {
+        connect(&self.kafka).await
+    }
+
+    /// Returns whether the first rejected record stops the job.
+    #[must_use]
+    pub fn stops_at_rejection(&self) -> bool {
+        self.spec.on_error == ErrorPolicy::Stop
+    }
+}
+
+pub(crate) async fn connect(config: &Config) -> Result<Client<Tokio>, JobError> {
+    Ok(Box::pin(Client::connect(Tokio, config.clone())).await?)
+}

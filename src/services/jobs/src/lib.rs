@@ -1,0 +1,51 @@
+//! The runtime of everything that runs continuously: sinks and indexes (docs/jobs.md).
+//!
+//! Definitions, assignments, heartbeats and statuses are records in one compacted topic (`log`), from which every instance
+//! builds the same `state`. `routes` changes the definitions. The `scheduler` claims jobs and starts a `runner` for each,
+//! which logs in as the owner (`login`) and passes the source topic to a [`JobWriter`] (`session`).
+//!
+//! Assignment only prevents wasted work. Exactly-once delivery rests on [`JobWriter::commit`] alone, so it holds even if two
+//! instances run the same job. To add a kind of job, implement [`JobType`].
+//!
+//! ```no_run
+//! # async fn run(config: tailwater_jobs::JobsConfig, context: &tailwater_service::ServiceContext) {
+//! let runtime = tailwater_jobs::JobRuntime::new(config, context);
+//! let router: axum::Router = runtime.router();
+//! runtime.run().await;
+//! # }
+//! ```
+
+mod access;
+mod dead_letters;
+mod directory;
+mod error;
+mod instance;
+mod job_type;
+mod log;
+mod login;
+mod metrics;
+mod routes;
+mod runner;
+mod runtime;
+mod scheduler;
+mod secrets;
+mod session;
+mod state;
+mod validation;
+
+pub use directory::{JobDirectory, PlacedJob};
+pub use error::JobError;
+pub use job_type::{JobContext, JobType, JobWriter, Rejection};
+pub use runtime::{CredentialsLoader, JobRuntime, JobsConfig};
+pub use secrets::Secrets;
+
+/// Returns the Unix time in milliseconds, as Kafka represents it.
+fn now_ms() -> i64 {
+    i64::try_from(tailwater_service::now_ms()).unwrap_or(i64::MAX)
+}
+
+/// Shortens a message, which may quote a record or another server, to a size that fits a status or a header.
+fn shorten(message: &str) -> String {
+    const CHARS_MAX: usize = 1_000;
+    message.chars().take(CHARS_MAX).collect()
+}

@@ -1,0 +1,147 @@
+//! Reading and writing the jobs topic, with the service's own credentials.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_client::{Config, Producer, ProducerConfig, Record, Tokio};
+use tailwater_service::{KnownBrokers, create_state_topic, lock};
+use tailwater_source::{SourceError, TopicReader, TopicSnapshot};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use crate::job_type::connect;
+use crate::{JobDirectory, JobError};
+
+/// The name of the jobs topic.
+pub(crate) const TOPIC: &str = "_tailwater_jobs";
+/// Small segments, so that heartbeats and statuses are compacted soon and a new instance has little to read.
+const TOPIC_CONFIGS: [(&str, &str); 1] = [("segment.bytes", "16777216")];
+/// Time allowed for one call, including the wait for earlier ones.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The jobs topic, and the state that has been read from it.
+pub(crate) struct JobLog {
+    kafka: Config,
+    known_brokers: KnownBrokers,
+    jobs: JobDirectory,
+    /// Taken out during a call, so that a failed or cancelled call leaves no half-used client behind.
+    clients: Mutex<Option<LogClients>>,
+}
+
+struct LogClients {
+    producer: Producer<Tokio>,
+    /// `None` while the topic does not exist.
+    reader: Option<TopicReader>,
+}
+
+impl JobLog {
+    pub(crate) fn new(kafka: Config, known_brokers: KnownBrokers, jobs: JobDirectory) -> Self {
+        Self {
+            kafka,
+            known_brokers,
+            jobs,
+            clients: Mutex::default(),
+        }
+    }
+
+    /// Brings the state up to the end of the topic.
+    pub(crate) async fn sync(&self) -> Result<(), JobError> {
+        self.append(&[]).await
+    }
+
+    /// Writes records, creating the topic if necessary, and brings the state up to its end.
+    pub(crate) async fn append(&self, records: &[Record]) -> Result<(), JobError> {
+        let reason = match timeout(CALL_TIMEOUT, Box::pin(self.try_append(records))).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "timed out".to_owned(),
+        };
+        Err(JobError::Unavailable(format!(
+            "the analytics service cannot use its topic {TOPIC}: {reason}"
+        )))
+    }
+
+    async fn try_append(&self, records: &[Record]) -> Result<(), JobError> {
+        let mut slot = self.clients.lock().await;
+        let mut clients = match slot.take() {
+            Some(clients) => clients,
+            None => LogClients {
+                producer: Producer::new(connect(&self.config()).await?, ProducerConfig::default()),
+                reader: None,
+            },
+        };
+        if !records.is_empty() {
+            // A produce request could otherwise create the topic with the broker's defaults.
+            self.read(&mut clients).await?;
+            if clients.reader.is_none() {
+                create_state_topic(clients.producer.client(), TOPIC, &TOPIC_CONFIGS).await?;
+            }
+            let topic = Arc::from(TOPIC);
+            for record in records {
+                clients.producer.send(&topic, Some(0), record).await?;
+            }
+            clients.producer.flush().await?;
+        }
+        self.read(&mut clients).await?;
+        *slot = Some(clients);
+        Ok(())
+    }
+
+    fn config(&self) -> Config {
+        self.known_brokers.append_to(self.kafka.clone())
+    }
+
+    async fn read(&self, clients: &mut LogClients) -> Result<(), JobError> {
+        let topic = match TopicSnapshot::load(clients.producer.client(), TOPIC).await {
+            Err(SourceError::UnknownTopic(_)) => {
+                clients.reader = None;
+                lock(&self.jobs.state).reset(Uuid::nil());
+                return Ok(());
+            }
+            loaded => loaded?,
+        };
+        let available = topic.partitions.get(&0).cloned().unwrap_or_default();
+        let start = {
+            let mut state = lock(&self.jobs.state);
+            if state.topic_id != topic.id || state.next_offset > available.end {
+                clients.reader = None;
+                state.reset(topic.id);
+            }
+            state.next_offset.max(available.start)
+        };
+        let reader = match &mut clients.reader {
+            Some(reader) => reader,
+            none => none.insert(self.open_reader(&topic).await?),
+        };
+        reader.assign(0, start..available.end);
+        while let Some(chunk) = reader.next().await? {
+            let mut state = lock(&self.jobs.state);
+            chunk.records.iter().for_each(|record| state.apply(record));
+            state.next_offset = chunk.next_offset;
+        }
+        Ok(())
+    }
+
+    async fn open_reader(&self, topic: &TopicSnapshot) -> Result<TopicReader, JobError> {
+        let mut client = connect(&self.config()).await?;
+        let brokers = client.describe(Some(&[])).await?.brokers;
+        self.known_brokers
+            .update(brokers.into_values().map(|broker| broker.addr));
+        let policy = client
+            .configs(TOPIC)
+            .await?
+            .into_iter()
+            .find(|entry| entry.name == "cleanup.policy");
+        match policy
+            .and_then(|entry| entry.value)
+            .unwrap_or_default()
+            .trim()
+        {
+            "compact" => Ok(TopicReader::new(client, topic)),
+            policy => Err(JobError::Unavailable(format!(
+                "cleanup.policy={policy} would lose jobs; set it to compact"
+            ))),
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! The metrics of the jobs that are assigned to this instance.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use std::sync::atomic::Ordering;
+use tailwater_analytics_api::{JobSpec, JobState, JobStatus};
+use tailwater_service::ServiceContext;
+
+type Labels = [(&'static str, String); 2];
+
+#[derive(Default)]
+pub(crate) struct JobMetrics {
+    lag: Family<Labels, Gauge>,
+    failing: Family<Labels, Gauge>,
+    written: Family<Labels, Counter>,
+    rejected: Family<Labels, Counter>,
+}
+
+fn labels(spec: &JobSpec) -> Labels {
+    [
+        ("kind", spec.kind().to_string()),
+        ("name", spec.name.clone()),
+    ]
+}
+
+impl JobMetrics {
+    pub(crate) fn new(context: &ServiceContext) -> Self {
+        let metrics = Self::default();
+        context.register_metric(
+            "job_lag",
+            "Offsets that a job has not committed yet",
+            metrics.lag.clone(),
+        );
+        context.register_metric(
+            "job_failing",
+            "1 if a job is retrying or has failed",
+            metrics.failing.clone(),
+        );
+        context.register_metric(
+            "job_records_written",
+            "Records committed to a job's output",
+            metrics.written.clone(),
+        );
+        context.register_metric(
+            "job_records_rejected",
+            "Records skipped or sent to a dead-letter topic",
+            metrics.rejected.clone(),
+        );
+        metrics
+    }
+
+    pub(crate) fn update(&self, spec: &JobSpec, status: &JobStatus) {
+        let labels = labels(spec);
+        self.lag.get_or_create(&labels).set(status.lag());
+        self.failing
+            .get_or_create(&labels)
+            .set(matches!(status.state, JobState::Retrying | JobState::Failed).into());
+        self.written
+            .get_or_create(&labels)
+            .inner()
+            .store(status.records_written, Ordering::Relaxed);
+        self.rejected
+            .get_or_create(&labels)
+            .inner()
+            .store(status.records_rejected, Ordering::Relaxed);
+    }
+
+    pub(crate) fn remove(&self, spec: &JobSpec) {
+        let labels = labels(spec);
+        self.lag.remove(&labels);
+        self.failing.remove(&labels);
+        self.written.remove(&labels);
+        self.rejected.remove(&labels);
+    }
+}

@@ -1,0 +1,129 @@
+//! The configuration and shared state of one instance.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, MutexGuard};
+
+use axum::Router;
+use tailwater_analytics_api::JobKind;
+use tailwater_client::{Config, SaslCredentials};
+use tailwater_service::{KnownBrokers, ServiceContext, lock};
+use tailwater_source::RegistryClient;
+use tokio::sync::{Mutex, Notify, OnceCell};
+use uuid::Uuid;
+
+use crate::instance::InstanceFile;
+use crate::log::JobLog;
+use crate::metrics::JobMetrics;
+use crate::scheduler::Scheduler;
+use crate::state::ClusterState;
+use crate::{JobDirectory, JobError, JobType, Secrets, routes};
+
+/// A function that reads the SASL credentials in a client properties file. Its error is a message for the operator.
+pub type CredentialsLoader = fn(&Path) -> Result<SaslCredentials, String>;
+
+/// The settings of a [`JobRuntime`].
+pub struct JobsConfig {
+    /// The service's own credentials. If the broker requires SASL and there are none, jobs are disabled.
+    pub credentials: Option<SaslCredentials>,
+    /// The SASL mechanisms of the broker's listener. If there are none, jobs run as `ANONYMOUS`.
+    pub sasl_mechanisms: Vec<String>,
+    /// The schema registry, without authorization.
+    pub registry: Option<RegistryClient>,
+    /// The directory for the instance's ID. It is created when the cluster gets its first job.
+    pub directory: PathBuf,
+    /// The URL at which the other instances reach this one.
+    pub url: String,
+    /// The secrets that jobs can name.
+    pub secrets: Secrets,
+    /// The reader of the secrets that hold Kafka credentials.
+    pub load_credentials: CredentialsLoader,
+    /// One implementation for each [`JobKind`].
+    pub types: Vec<Arc<dyn JobType>>,
+    /// The list of jobs that the runtime keeps current.
+    pub jobs: JobDirectory,
+}
+
+/// One instance of the job runtime.
+pub struct JobRuntime {
+    pub(crate) config: JobsConfig,
+    pub(crate) log: JobLog,
+    pub(crate) metrics: JobMetrics,
+    /// Makes the scheduler run before its next tick.
+    pub(crate) changed: Notify,
+    /// Held while a request checks the state and writes a change that depends on it.
+    pub(crate) changing: Mutex<()>,
+    kafka: Config,
+    known_brokers: KnownBrokers,
+    instance: OnceCell<InstanceFile>,
+}
+
+impl JobRuntime {
+    /// Creates a runtime without connecting, and registers its metrics.
+    #[must_use]
+    pub fn new(config: JobsConfig, context: &ServiceContext) -> Arc<Self> {
+        let (kafka, known_brokers) = (context.kafka().clone(), context.known_brokers().clone());
+        let own = Config {
+            sasl: config.credentials.clone(),
+            ..kafka.clone()
+        };
+        let runtime = Arc::new(Self {
+            log: JobLog::new(own, known_brokers.clone(), config.jobs.clone()),
+            metrics: JobMetrics::new(context),
+            changed: Notify::new(),
+            changing: Mutex::default(),
+            instance: OnceCell::new(),
+            config,
+            kafka,
+            known_brokers,
+        });
+        let jobs = &runtime.config.jobs;
+        jobs.runtime.get_or_init(|| Arc::downgrade(&runtime));
+        runtime
+    }
+
+    /// Returns the routes under `/v1/sinks` and `/v1/indexes`.
+    pub fn router(self: &Arc<Self>) -> Router {
+        routes::router(self)
+    }
+
+    /// Runs this instance's share of the jobs until the future is dropped, which cancels them.
+    pub async fn run(self: Arc<Self>) {
+        match self.is_enabled() {
+            true => Box::pin(Scheduler::new(self).run()).await,
+            false => std::future::pending().await,
+        }
+    }
+
+    pub(crate) fn authenticates(&self) -> bool {
+        !self.config.sasl_mechanisms.is_empty()
+    }
+
+    pub(crate) fn is_enabled(&self) -> bool {
+        !self.authenticates() || self.config.credentials.is_some()
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, ClusterState> {
+        lock(&self.config.jobs.state)
+    }
+
+    pub(crate) fn job_type(&self, kind: JobKind) -> &dyn JobType {
+        let found = self.config.types.iter().find(|one| one.kind() == kind);
+        found.expect("every kind of job has a type").as_ref()
+    }
+
+    /// Returns the client configuration with these credentials.
+    pub(crate) fn kafka(&self, sasl: Option<SaslCredentials>) -> Config {
+        self.known_brokers.append_to(Config {
+            sasl,
+            ..self.kafka.clone()
+        })
+    }
+
+    /// Returns this instance's ID, and creates it at first use.
+    pub(crate) async fn instance_id(&self) -> Result<Uuid, JobError> {
+        let open = || async { InstanceFile::open(&self.config.directory) };
+        let id = self.instance.get_or_try_init(open).await?.id;
+        self.state().local_instance = Some(id);
+        Ok(id)
+    }
+}

@@ -1,0 +1,60 @@
+//! Secrets that jobs refer to by name.
+#![allow(clippy::disallowed_methods, reason = "services run outside the shards")]
+
+use std::path::PathBuf;
+
+use tailwater_security::tls::Secret;
+
+use crate::JobError;
+use crate::validation::check_name;
+
+/// A directory with one file for each secret, as Docker and Kubernetes mount them. Jobs can read no other file.
+#[derive(Debug, Clone, Default)]
+pub struct Secrets {
+    directory: Option<PathBuf>,
+}
+
+impl Secrets {
+    /// Uses the files in `directory`. Without one there are no secrets.
+    #[must_use]
+    pub fn new(directory: Option<PathBuf>) -> Self {
+        Self { directory }
+    }
+
+    /// Reads a secret, without trailing line breaks.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid or the file cannot be read.
+    pub fn read(&self, name: &str) -> Result<Secret, JobError> {
+        match std::fs::read_to_string(self.path(name)?) {
+            Ok(text) => Ok(Secret(text.trim_end_matches(['\r', '\n']).to_owned())),
+            Err(error) => Err(JobError::Unavailable(format!(
+                "cannot read secret {name} in --analytics-secrets-dir: {error}"
+            ))),
+        }
+    }
+
+    pub(crate) fn path(&self, name: &str) -> Result<PathBuf, JobError> {
+        check_name("secret", name)?;
+        let missing = || {
+            JobError::Invalid(format!(
+                "cannot read secret {name}: the service has no --analytics-secrets-dir"
+            ))
+        };
+        Ok(self.directory.as_ref().ok_or_else(missing)?.join(name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_cannot_leave_the_directory() {
+        let secrets = Secrets::new(Some("/run/secrets".into()));
+        assert!(secrets.path("catalog-token").is_ok());
+        for name in ["", ".", "..", "../key", "/etc/passwd", "a/b"] {
+            assert!(secrets.path(name).is_err(), "{name}");
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! One attempt to run a job: from opening its output until an error or a stop.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tailwater_analytics_api::{JobState, JobStatus, PartitionProgress};
+use tailwater_service::lock;
+use tailwater_source::{Offsets, RecordChunk, SourceError, TopicReader, TopicSnapshot};
+use tokio::time::Instant;
+
+use crate::dead_letters::DeadLetters;
+use crate::login::OwnerLogin;
+use crate::runner::Runner;
+use crate::{JobContext, JobError, JobWriter, Rejection, now_ms, shorten};
+
+const POLL_WAIT: Duration = Duration::from_millis(200);
+/// The time between requests for the topic's partitions and offsets.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A job's open reader and writer.
+///
+/// Every record between `committed` and `positions` has been given to the writer, and the rejected ones among them are
+/// already in the dead-letter topic.
+pub(crate) struct Session<'a> {
+    runner: &'a Runner,
+    context: JobContext,
+    mirrors_topic: bool,
+    reader: TopicReader,
+    writer: Box<dyn JobWriter>,
+    dead_letters: Option<DeadLetters>,
+    committed: Offsets,
+    positions: Offsets,
+    /// The counts since the last commit.
+    records_written: u64,
+    records_rejected: u64,
+    commit_due: Instant,
+    refresh_due: Instant,
+    login_due_ms: i64,
+}
+
+impl<'a> Session<'a> {
+    pub(crate) async fn open(runner: &'a Runner) -> Result<Self, JobError> {
+        let (runtime, job, spec) = (&runner.runtime, &runner.job, &runner.job.settings.spec);
+        let job_type = runtime.job_type(spec.kind());
+        let mut login = Box::pin(OwnerLogin::open(runtime, &job.definition.owner, spec)).await?;
+        let topic = TopicSnapshot::load(&mut login.client, &spec.topic).await;
+        runner.is_topic_deleted.store(
+            matches!(topic, Err(SourceError::UnknownTopic(_))),
+            Ordering::Relaxed,
+        );
+        let topic = topic?;
+        if topic.id != job.definition.topic_id && !job_type.mirrors_topic() {
+            let error = SourceError::Recreated(topic.name);
+            return Err(JobError::Fatal(format!(
+                "{error}; delete this {} and create a new one",
+                spec.kind()
+            )));
+        }
+        set_end_offsets(
+            &mut lock(&runner.status),
+            &topic,
+            &job.definition.start_offsets,
+        );
+        let registry = runtime.config.registry.as_ref();
+        let context = JobContext {
+            id: job.id,
+            spec: spec.clone(),
+            topic,
+            registry: registry.map(|registry| registry.with_credentials(login.kafka.sasl.as_ref())),
+            kafka: login.kafka,
+            secrets: runtime.config.secrets.clone(),
+        };
+        let writer = job_type.open(context.clone()).await?;
+        let committed = writer.committed();
+        if committed.is_empty() {
+            let mut status = lock(&runner.status);
+            (status.records_written, status.records_rejected) = (0, 0);
+        }
+        Ok(Self {
+            runner,
+            mirrors_topic: job_type.mirrors_topic(),
+            reader: TopicReader::new(login.client, &context.topic),
+            context,
+            dead_letters: None,
+            committed,
+            positions: Offsets::new(),
+            records_written: 0,
+            records_rejected: 0,
+            commit_due: Instant::now() + writer.commit_interval(),
+            refresh_due: Instant::now(),
+            login_due_ms: login.renew_at_ms,
+            writer,
+        })
+    }
+
+    /// Processes records until the job is stopped or needs a new token.
+    pub(crate) async fn run(mut self) -> Result<(), JobError> {
+        // The backlog is committed as soon as it has been read, without waiting for the commit interval.
+        let mut backlog = Some(self.context.topic.end_offsets());
+        // A job that was retrying keeps that state until it has made progress.
+        if lock(&self.runner.status).state == JobState::Starting {
+            self.runner.set_state(JobState::Running, None);
+        }
+        while !self.runner.is_stopping() && now_ms() < self.login_due_ms {
+            if Instant::now() >= self.refresh_due {
+                match self.reader.refresh().await {
+                    Ok(topic) => self.follow(&topic).await?,
+                    Err(error) => return self.commit_and_fail(error.into()).await,
+                }
+            }
+            match self.reader.poll(POLL_WAIT).await {
+                // A record that was produced after the job was paused must not be written.
+                Ok(Some(chunk)) if !self.runner.is_stopping() => {
+                    self.write(Arc::new(chunk)).await?
+                }
+                Ok(_) => {}
+                // The next session finds the output ahead of the log, and rebuilds it.
+                Err(error @ SourceError::Truncated { .. }) if self.mirrors_topic => {
+                    return self
+                        .commit_and_fail(JobError::Unavailable(error.to_string()))
+                        .await;
+                }
+                Err(SourceError::Deleted { .. }) if self.mirrors_topic => {
+                    self.refresh_due = Instant::now()
+                }
+                Err(error) => return self.commit_and_fail(error.into()).await,
+            }
+            let is_read = |ends: &mut Offsets| {
+                ends.iter()
+                    .all(|(partition, end)| self.positions.get(partition) >= Some(end))
+            };
+            if backlog.take_if(is_read).is_some()
+                || self.writer.is_full()
+                || Instant::now() >= self.commit_due
+            {
+                self.commit().await?;
+                self.runner.set_state(JobState::Running, None);
+            }
+        }
+        self.commit().await
+    }
+
+    /// Starts to read new partitions, and moves past deleted records where that is allowed.
+    async fn follow(&mut self, topic: &TopicSnapshot) -> Result<(), JobError> {
+        let job = &self.runner.job;
+        let is_original = topic.id == job.definition.topic_id;
+        for (&partition, available) in &topic.partitions {
+            let start = job
+                .definition
+                .start_offsets
+                .get(&partition)
+                .filter(|_| is_original);
+            let committed = *self
+                .committed
+                .entry(partition)
+                .or_insert(start.copied().unwrap_or(0));
+            let current = self.positions.get(&partition).copied();
+            let mut position = current.unwrap_or(committed);
+            let is_loss_accepted = job
+                .settings
+                .skip_to
+                .get(&partition)
+                .is_some_and(|limit| position < *limit);
+            if position < available.start && (self.mirrors_topic || is_loss_accepted) {
+                if !self.mirrors_topic {
+                    let topic = Arc::clone(&topic.name);
+                    let loss = SourceError::Deleted {
+                        topic,
+                        partition,
+                        offset: position,
+                        log_start: available.start,
+                    };
+                    tracing::warn!(name = self.context.spec.name, %loss, "job skipped deleted records");
+                    lock(&self.runner.status).warning = Some(loss.to_string());
+                }
+                position = available.start;
+            }
+            if current != Some(position) {
+                self.positions.insert(partition, position);
+                self.reader.assign(partition, position..i64::MAX);
+            }
+        }
+        set_end_offsets(&mut lock(&self.runner.status), topic, &self.committed);
+        self.report_committed();
+        self.refresh_due = Instant::now() + REFRESH_INTERVAL;
+        self.writer.trim(&topic.start_offsets()).await
+    }
+
+    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<(), JobError> {
+        let rejections = match chunk.records.is_empty() {
+            true => Vec::new(),
+            false => self.writer.write(Arc::clone(&chunk)).await?,
+        };
+        if let Some(first) = rejections
+            .first()
+            .filter(|_| self.context.stops_at_rejection())
+        {
+            self.positions
+                .insert(chunk.partition, chunk.records[first.index].offset);
+            self.records_written += first.index as u64;
+            let rejection = self.describe(&chunk, first);
+            let error = JobError::Fatal(format!(
+                "{rejection}; to get past it, set --on-error to skip or dead-letter"
+            ));
+            return self.commit_and_fail(error).await;
+        }
+        if let Some(last) = rejections.last() {
+            if let Some(topic) = &self.context.spec.dead_letter_topic {
+                let dead_letters = match &mut self.dead_letters {
+                    Some(open) => open,
+                    none => none.insert(
+                        Box::pin(DeadLetters::open(&self.context, topic, &self.positions)).await?,
+                    ),
+                };
+                Box::pin(dead_letters.send(&self.context, &chunk, &rejections)).await?;
+            }
+            lock(&self.runner.status).warning = Some(shorten(&self.describe(&chunk, last)));
+        }
+        self.positions.insert(chunk.partition, chunk.next_offset);
+        self.records_written += (chunk.records.len() - rejections.len()) as u64;
+        self.records_rejected += rejections.len() as u64;
+        Ok(())
+    }
+
+    fn describe(&self, chunk: &RecordChunk, rejection: &Rejection) -> String {
+        let (topic, offset) = (
+            &self.context.topic.name,
+            chunk.records[rejection.index].offset,
+        );
+        format!(
+            "cannot process {topic}-{} at offset {offset}: {}",
+            chunk.partition, rejection.reason
+        )
+    }
+
+    /// Saves what has been read, which may no longer be in the topic, before the session ends.
+    async fn commit_and_fail(&mut self, error: JobError) -> Result<(), JobError> {
+        self.commit().await.and(Err(error))
+    }
+
+    async fn commit(&mut self) -> Result<(), JobError> {
+        let mut offsets = self.committed.clone();
+        offsets.extend(&self.positions);
+        if offsets == self.committed {
+            return Ok(());
+        }
+        self.writer.commit(&offsets).await?;
+        self.committed = offsets;
+        self.commit_due = Instant::now() + self.writer.commit_interval();
+        {
+            let mut status = lock(&self.runner.status);
+            status.records_written += std::mem::take(&mut self.records_written);
+            status.records_rejected += std::mem::take(&mut self.records_rejected);
+            status.last_commit_ms = Some(now_ms());
+        }
+        self.report_committed();
+        self.runner.runtime.changed.notify_one();
+        Ok(())
+    }
+
+    fn report_committed(&self) {
+        for progress in &mut lock(&self.runner.status).partitions {
+            progress.committed_offset = self
+                .committed
+                .get(&progress.partition)
+                .copied()
+                .unwrap_or(0);
+            progress.end_offset = progress.end_offset.max(progress.committed_offset);
+        }
+    }
+}
+
+/// Sets a status's partitions and end offsets to the topic's. A partition without progress is at its offset in `start`.
+pub(crate) fn set_end_offsets(status: &mut JobStatus, topic: &TopicSnapshot, start: &Offsets) {
+    let mut committed = start.clone();
+    committed.extend(
+        status
+            .partitions
+            .iter()
+            .map(|progress| (progress.partition, progress.committed_offset)),
+    );
+    let progress = |(partition, end_offset)| PartitionProgress {
+        partition,
+        committed_offset: committed.get(&partition).copied().unwrap_or(0),
+        end_offset,
+    };
+    status.partitions = topic.end_offsets().into_iter().map(progress).collect();
+}

@@ -1,0 +1,139 @@
+//! The checks of a new or changed job, so that its creator sees mistakes at once.
+
+use tailwater_analytics_api::{ErrorPolicy, JobSpec};
+use tailwater_client::{Client, ErrorCode, NewTopic, Tokio};
+use tailwater_security::Operation;
+use tailwater_service::{Caller, ServiceError};
+use tailwater_source::{SourceError, TopicSnapshot};
+use uuid::Uuid;
+
+use crate::dead_letters::start_producer;
+use crate::login::OwnerLogin;
+use crate::{JobError, JobRuntime, log};
+
+const NAME_BYTES_MAX: usize = 100;
+/// The room for the headers that a dead letter has in addition to the original's.
+const HEADER_BYTES: i32 = 16 << 10;
+
+/// Checks the name of a job or a secret, which is used in URLs and file names.
+pub(crate) fn check_name(what: &str, name: &str) -> Result<(), JobError> {
+    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    match (1..=NAME_BYTES_MAX).contains(&name.len())
+        && !name.starts_with('.')
+        && name.bytes().all(is_legal)
+    {
+        true => Ok(()),
+        false => Err(JobError::Invalid(format!(
+            "invalid {what} name {name:?}: use 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' and '-', without a leading '.'"
+        ))),
+    }
+}
+
+/// Checks the settings that need no request.
+pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), JobError> {
+    check_name(&spec.kind().to_string(), &spec.name)?;
+    let reason = match (
+        spec.on_error == ErrorPolicy::DeadLetter,
+        &spec.dead_letter_topic,
+    ) {
+        (true, None) => "the error policy dead-letter needs a dead-letter topic",
+        (false, Some(_)) => "a dead-letter topic needs the error policy dead-letter",
+        (_, Some(topic)) if *topic == spec.topic => {
+            "the dead-letter topic must differ from the job's topic"
+        }
+        (_, Some(topic))
+            if topic == log::TOPIC || topic == "_schemas" || topic.starts_with("__") =>
+        {
+            "the dead-letter topic must not be an internal topic"
+        }
+        _ if spec.credentials_secret.is_some() && !runtime.authenticates() => {
+            "the job cannot use credentials, because the service's Kafka listener has no SASL"
+        }
+        _ => return Ok(()),
+    };
+    Err(JobError::Invalid(reason.to_owned()))
+}
+
+/// Checks that a job can run as its user, and creates its dead-letter topic. Returns the source topic.
+pub(crate) async fn prepare(
+    runtime: &JobRuntime,
+    caller: &Caller,
+    id: Uuid,
+    owner: &str,
+    spec: &JobSpec,
+) -> Result<TopicSnapshot, JobError> {
+    let topic = TopicSnapshot::load(&mut *caller.client().await?, &spec.topic).await?;
+    runtime.job_type(spec.kind()).validate(spec, caller).await?;
+    let mut login = Box::pin(OwnerLogin::open(runtime, owner, spec)).await?;
+    require(&mut login.client, &spec.topic, &[Operation::Read]).await?;
+    if let Some(dead_letter_topic) = &spec.dead_letter_topic {
+        require(
+            &mut login.client,
+            dead_letter_topic,
+            &[Operation::Read, Operation::Write],
+        )
+        .await?;
+        start_producer(&login.kafka, dead_letter_topic, id).await?;
+        Box::pin(create_dead_letter_topic(
+            &mut *caller.client().await?,
+            dead_letter_topic,
+            &spec.topic,
+        ))
+        .await?;
+    }
+    Ok(topic)
+}
+
+async fn require(
+    client: &mut Client<Tokio>,
+    topic: &str,
+    needed: &[Operation],
+) -> Result<(), JobError> {
+    let allowed = Box::pin(client.topic_operations(&[topic]))
+        .await?
+        .remove(topic)
+        .unwrap_or_default();
+    match needed.iter().find(|operation| !allowed.contains(operation)) {
+        Some(missing) => Err(JobError::Forbidden(format!(
+            "the job's user needs {missing:?} on topic {topic}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Creates the topic unless it exists, with room for the largest record of `source`.
+async fn create_dead_letter_topic(
+    client: &mut Client<Tokio>,
+    name: &str,
+    source: &str,
+) -> Result<(), JobError> {
+    const SIZE: &str = "max.message.bytes";
+    match TopicSnapshot::load(client, name).await {
+        Err(SourceError::UnknownTopic(_)) => {}
+        loaded => return Ok(loaded.map(drop)?),
+    }
+    let mut configs = vec![("cleanup.policy".to_owned(), "delete".to_owned())];
+    // Without DescribeConfigs on the source, the broker's default applies.
+    let sizes = client
+        .topic_config_values(&[source], SIZE)
+        .await
+        .unwrap_or_default();
+    if let Some(Ok(bytes)) = sizes.get(source).map(|bytes| bytes.parse::<i32>()) {
+        configs.push((
+            SIZE.to_owned(),
+            bytes.saturating_add(HEADER_BYTES).to_string(),
+        ));
+    }
+    let topic = NewTopic {
+        name: name.to_owned(),
+        partitions: Some(1),
+        replicas: None,
+        configs,
+    };
+    match client.create_topic(&topic, false).await {
+        Err(error) if error.error_code() != Some(ErrorCode::TopicAlreadyExists) => {
+            Err(ServiceError::from(error).into())
+        }
+        _ => Ok(()),
+    }
+}

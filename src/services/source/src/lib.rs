@@ -1,0 +1,31 @@
+//! Reads committed records from topics and decodes their values, for queries and jobs.
+//!
+//! A [`TopicReader`] returns every committed record of the assigned ranges or fails: it never skips deleted records, and
+//! never mixes two topics that had the same name.
+//!
+//! ```no_run
+//! use tailwater_source::{SourceError, TopicReader, TopicSnapshot};
+//!
+//! # async fn run(mut client: tailwater_client::Client<tailwater_client::Tokio>) -> Result<(), SourceError> {
+//! let topic = TopicSnapshot::load(&mut client, "orders").await?;
+//! let mut reader = TopicReader::new(client, &topic);
+//! reader.assign(0, topic.partitions[&0].clone());
+//! while let Some(chunk) = reader.next().await? {
+//!     println!("{} records", chunk.records.len());
+//! }
+//! # Ok(()) }
+//! ```
+
+mod decoder;
+mod error;
+mod reader;
+mod search;
+mod snapshot;
+
+pub use decoder::{DecodedValue, ValueDecoder, caller_registry};
+pub use error::SourceError;
+pub use reader::{RecordChunk, TopicReader};
+pub use search::{ScoredRecord, TopicSearch};
+pub use snapshot::{Offsets, TopicSnapshot};
+pub use tailwater_client::Record;
+pub use tailwater_schema::RegistryClient;

@@ -1,0 +1,247 @@
+//! Reading of offset ranges.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_client::{Client, Consumer, Error, ErrorCode, Record, Tokio};
+use tokio::time::Instant;
+
+use crate::snapshot::describe;
+use crate::{Offsets, SourceError, TopicSnapshot};
+
+/// The memory for the records of one fetch.
+const POLL_BYTES_MAX: usize = 32 << 20;
+/// A job can commit only between chunks, and a sink may need a file for each record.
+const CHUNK_RECORDS_MAX: usize = 8192;
+const FETCH_WAIT: Duration = Duration::from_millis(200);
+
+/// A sample has up to this many records from each end of this many partitions.
+const SAMPLE_RECORDS: i64 = 100;
+const SAMPLE_PARTITIONS: usize = 8;
+const SAMPLE_BYTES_MAX: usize = 8 << 20;
+/// Time after which a sample is no longer extended, which matters if nearly all records are aborted.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Consecutive committed records of one partition.
+#[derive(Debug, Clone)]
+pub struct RecordChunk {
+    /// The partition.
+    pub partition: i32,
+    /// The records in offset order. There may be none, and their offsets may have gaps.
+    pub records: Vec<Record>,
+    /// The offset after the chunk, past any aborted records and transaction markers.
+    pub next_offset: i64,
+}
+
+/// A reader of offset ranges in one topic, with isolation level `read_committed`.
+///
+/// After an error or a cancelled call, the partitions must be assigned again.
+pub struct TopicReader {
+    consumer: Consumer<Tokio>,
+    topic: TopicSnapshot,
+    ends: Offsets,
+    ready: VecDeque<RecordChunk>,
+}
+
+impl TopicReader {
+    /// Creates a reader without assigned partitions. `client` must not be configured to read uncommitted records.
+    #[must_use]
+    pub fn new(client: Client<Tokio>, topic: &TopicSnapshot) -> Self {
+        let mut consumer = Consumer::new(client);
+        consumer.poll_bytes_max = POLL_BYTES_MAX;
+        Self {
+            consumer,
+            topic: topic.clone(),
+            ends: Offsets::new(),
+            ready: VecDeque::new(),
+        }
+    }
+
+    /// Returns the underlying client.
+    pub fn client(&mut self) -> &mut Client<Tokio> {
+        self.consumer.client()
+    }
+
+    /// Sets the offsets to read in a partition. An empty range unassigns it, and one up to `i64::MAX` follows the log.
+    pub fn assign(&mut self, partition: i32, offsets: Range<i64>) {
+        self.ready.retain(|chunk| chunk.partition != partition);
+        self.ends.insert(partition, offsets.end);
+        match offsets.is_empty() {
+            true => self.consumer.drop_partition(&self.topic.name, partition),
+            false => self
+                .consumer
+                .assign(&self.topic.name, partition, offsets.start),
+        }
+    }
+
+    /// Returns the next chunk, or `None` when all ranges have been read.
+    ///
+    /// # Errors
+    /// Fails if records of a range are gone, the topic is deleted or replaced, or a fetch fails.
+    pub async fn next(&mut self) -> Result<Option<RecordChunk>, SourceError> {
+        while self.ready.is_empty() && !self.consumer.positions().is_empty() {
+            Box::pin(self.fetch(FETCH_WAIT)).await?;
+        }
+        Ok(self.ready.pop_front())
+    }
+
+    /// Returns the next chunk, or `None` if there is none within `wait`.
+    ///
+    /// # Errors
+    /// Fails like [`TopicReader::next`].
+    pub async fn poll(&mut self, wait: Duration) -> Result<Option<RecordChunk>, SourceError> {
+        if self.ready.is_empty() {
+            Box::pin(self.fetch(wait)).await?;
+        }
+        Ok(self.ready.pop_front())
+    }
+
+    /// Requests the topic's current offsets.
+    ///
+    /// # Errors
+    /// Fails if the topic has been deleted or replaced, or is unavailable.
+    pub async fn refresh(&mut self) -> Result<TopicSnapshot, SourceError> {
+        let current = TopicSnapshot::load(self.consumer.client(), &self.topic.name).await?;
+        match current.id == self.topic.id {
+            true => Ok(current),
+            false => Err(SourceError::Recreated(current.name)),
+        }
+    }
+
+    /// Returns some of the oldest and then some of the newest records, to infer columns from. No partition may be assigned.
+    ///
+    /// # Errors
+    /// Fails like [`TopicReader::next`], but not because of retention.
+    pub async fn sample(&mut self) -> Result<Vec<Record>, SourceError> {
+        let filled = self
+            .topic
+            .partitions
+            .clone()
+            .into_iter()
+            .filter(|(_, range)| !range.is_empty());
+        let (mut oldest, mut newest) = (Vec::new(), Vec::new());
+        let deadline = Instant::now() + SAMPLE_TIMEOUT;
+        for (partition, range) in filled.take(SAMPLE_PARTITIONS).collect::<Vec<_>>() {
+            let split = range.start.max(range.end - SAMPLE_RECORDS);
+            newest.extend(
+                self.first_records(partition, split..range.end, deadline)
+                    .await?,
+            );
+            oldest.extend(
+                self.first_records(partition, range.start..split, deadline)
+                    .await?,
+            );
+        }
+        oldest.append(&mut newest);
+        Ok(oldest)
+    }
+
+    async fn first_records(
+        &mut self,
+        partition: i32,
+        offsets: Range<i64>,
+        deadline: Instant,
+    ) -> Result<Vec<Record>, SourceError> {
+        let mut bytes_left = SAMPLE_BYTES_MAX / SAMPLE_PARTITIONS / 2;
+        let mut records = Vec::new();
+        self.assign(partition, offsets);
+        // Without this, a whole fetch would be decoded for a few records.
+        self.consumer.poll_bytes_max = bytes_left;
+        let outcome = loop {
+            match self.next().await {
+                Ok(Some(chunk)) => {
+                    let sizes = chunk
+                        .records
+                        .iter()
+                        .flat_map(|record| [&record.key, &record.value])
+                        .flatten();
+                    bytes_left = bytes_left.saturating_sub(sizes.map(|bytes| bytes.len()).sum());
+                    records.extend(chunk.records);
+                }
+                Ok(None) | Err(SourceError::Deleted { .. }) => break Ok(()),
+                Err(error) => break Err(error),
+            }
+            if records.len() >= SAMPLE_RECORDS as usize
+                || bytes_left == 0
+                || Instant::now() >= deadline
+            {
+                break Ok(());
+            }
+        };
+        self.consumer.poll_bytes_max = POLL_BYTES_MAX;
+        self.assign(partition, 0..0);
+        records.truncate(SAMPLE_RECORDS as usize);
+        outcome.map(|()| records)
+    }
+
+    async fn fetch(&mut self, wait: Duration) -> Result<(), SourceError> {
+        let all = match self.consumer.poll(wait).await {
+            Ok(all) if all.is_empty() => return Ok(()),
+            Ok(all) => all,
+            Err(error) => return Err(self.explain(error).await),
+        };
+        // The fetch was by name. If the ID is the same after it, the records are from the expected topic.
+        if describe(self.consumer.client(), &self.topic.name).await?.id != self.topic.id {
+            return Err(SourceError::Recreated(Arc::clone(&self.topic.name)));
+        }
+        for mut fetched in all {
+            let end = self.ends[&fetched.partition];
+            if fetched.next_offset >= end {
+                fetched.records.retain(|record| record.offset < end);
+                self.consumer
+                    .drop_partition(&self.topic.name, fetched.partition);
+            }
+            let mut rest = fetched.records.into_iter();
+            while let Some(next) = rest.as_slice().get(CHUNK_RECORDS_MAX) {
+                self.ready.push_back(RecordChunk {
+                    partition: fetched.partition,
+                    next_offset: next.offset,
+                    records: rest.by_ref().take(CHUNK_RECORDS_MAX).collect(),
+                });
+            }
+            self.ready.push_back(RecordChunk {
+                partition: fetched.partition,
+                records: rest.collect(),
+                next_offset: fetched.next_offset.min(end),
+            });
+        }
+        Ok(())
+    }
+
+    /// Finds out whether a fetch failed because the topic or its records are gone.
+    async fn explain(&mut self, error: Error) -> SourceError {
+        let is_out_of_range = error.error_code() == Some(ErrorCode::OffsetOutOfRange);
+        if !is_out_of_range && error.error_code() != Some(ErrorCode::UnknownTopicOrPartition) {
+            return error.into();
+        }
+        let current = match self.refresh().await {
+            Ok(current) => current,
+            Err(error) => return error,
+        };
+        let mut positions = self.consumer.positions().iter().filter(|_| is_out_of_range);
+        let cause = positions.find_map(|((topic, partition), &offset)| {
+            let (topic, partition) = (Arc::clone(topic), *partition);
+            let Range {
+                start: log_start,
+                end,
+            } = *current.partitions.get(&partition)?;
+            match offset < log_start {
+                true => Some(SourceError::Deleted {
+                    topic,
+                    partition,
+                    offset,
+                    log_start,
+                }),
+                false => (offset > end).then_some(SourceError::Truncated {
+                    topic,
+                    partition,
+                    offset,
+                    end,
+                }),
+            }
+        });
+        cause.unwrap_or_else(|| error.into())
+    }
+}
