@@ -55,6 +55,8 @@ pub(crate) struct Shard {
     pub(crate) security: Rc<ShardSecurity>,
     /// The mirroring of another cluster's topics, if configured.
     pub(crate) shadow: Option<Arc<Shadow>>,
+    /// Whether this node encrypts its data at rest.
+    pub(crate) is_encrypted: bool,
     pub(crate) regex_queue: Rc<RegexQueue>,
     pub(crate) registry: Rc<ConnectionRegistry>,
     pub(crate) errors: Rc<RequestErrors>,
@@ -76,6 +78,7 @@ impl Shard {
         endpoint: ShardListener,
         security: ShardSecurity,
         shadow: Option<Arc<Shadow>>,
+        is_encrypted: bool,
         memory: MemoryPlan,
         limits: ConnectionLimits,
     ) -> Rc<Self> {
@@ -87,6 +90,7 @@ impl Shard {
             serves_peers: false,
             security: Rc::new(security),
             shadow,
+            is_encrypted,
             regex_queue: Rc::new(RegexQueue::new()),
             registry: Rc::new(ConnectionRegistry::default()),
             errors: Rc::default(),

@@ -25,6 +25,10 @@ const LONG_VALUES_FROM: i16 = 4;
 /// The work of selecting the requested keys of one resource, in units of a [`YieldBudget`].
 const KEYS_PER_RESOURCE: usize = 8;
 
+/// A read-only topic config that says whether this node encrypts at rest. It is returned only if it is requested alone,
+/// so that tools which copy a topic's configs never see it.
+const ENCRYPTED_CONFIG: &str = "encrypted.at.rest";
+
 pub(crate) async fn handle(
     shard: &Shard,
     context: &RequestContext,
@@ -47,8 +51,14 @@ pub(crate) async fn handle(
         let outcomes =
             match authorize_config(&authorizer, Operation::DescribeConfigs, &query.resource) {
                 Some(error) => vec![(query.resource, Err(error))],
-                None if is_status_query(&query) && context.header.version >= LONG_VALUES_FROM => {
+                None if requests_only(&query, ResourceKind::Broker, STATUS_CONFIG)
+                    && context.header.version >= LONG_VALUES_FROM =>
+                {
                     vec![(query.resource, Ok(vec![shadow_status(shard)]))]
+                }
+                None if requests_only(&query, ResourceKind::Topic, ENCRYPTED_CONFIG) => {
+                    let entry = read_only(ENCRYPTED_CONFIG, shard.is_encrypted.to_string());
+                    vec![(query.resource, Ok(vec![entry]))]
                 }
                 None => shard
                     .broker
@@ -66,21 +76,26 @@ pub(crate) async fn handle(
     Response::DescribeConfigs(DescribeConfigsResponse::default().with_results(results))
 }
 
-fn is_status_query(query: &ConfigQuery) -> bool {
-    query.resource.kind == ResourceKind::Broker
+fn requests_only(query: &ConfigQuery, kind: ResourceKind, name: &str) -> bool {
+    query.resource.kind == kind
         && query
             .names
             .as_ref()
-            .is_some_and(|names| names.iter().eq([STATUS_CONFIG]))
+            .is_some_and(|names| names.iter().eq([name]))
 }
 
 /// Returns the status of shadow topics (those mirrored from another cluster) as a config entry, so that reading the
 /// status needs no separate port or permission.
 fn shadow_status(shard: &Shard) -> ConfigEntry {
     let status = Status::of(&shard.broker.image(), shard.shadow.as_deref());
+    let json = serde_json::to_string(&status).expect("it is plain data");
+    read_only(STATUS_CONFIG, json)
+}
+
+fn read_only(name: &str, value: String) -> ConfigEntry {
     ConfigEntry {
-        name: STATUS_CONFIG.to_owned(),
-        value: Some(serde_json::to_string(&status).expect("it is plain data")),
+        name: name.to_owned(),
+        value: Some(value),
         read_only: true,
         source: ConfigSource::Default,
         sensitive: false,

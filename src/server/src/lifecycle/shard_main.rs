@@ -446,6 +446,7 @@ impl ShardMain {
             first,
             security,
             shadow,
+            config.encryption.is_some(),
             config.memory_plan(),
             limits,
         );
