@@ -247,6 +247,7 @@ impl<R: Runtime> Consumer<R> {
         let mut reading = PartitionReader {
             records: Vec::new(),
             next_offset: *offset,
+            selected: None,
             bytes_left: *bytes_left,
             aborted: Aborted::new(response.aborted_transactions.unwrap_or_default()),
         };
@@ -415,8 +416,28 @@ async fn group_by_leader<R: Runtime>(
     Ok((requested, without))
 }
 
+/// Decodes the records at the ascending `offsets`. Also returns the offsets that were not reached.
+pub(crate) fn select_records<'a>(
+    bytes: &Bytes,
+    offsets: &'a [i64],
+    bytes_max: usize,
+) -> Result<(Vec<Record>, &'a [i64]), RecordError> {
+    let mut reader = PartitionReader {
+        records: Vec::new(),
+        next_offset: offsets.first().copied().unwrap_or(i64::MAX),
+        selected: Some(offsets),
+        bytes_left: bytes_max.max(1),
+        aborted: Aborted::new(Vec::new()),
+    };
+    reader.take_all(bytes, &mut Workspace::new())?;
+    let reached = offsets.partition_point(|offset| *offset < reader.next_offset);
+    Ok((reader.records, &offsets[reached..]))
+}
+
 /// The records decoded so far for one partition.
-struct PartitionReader {
+struct PartitionReader<'a> {
+    /// The ascending offsets to decode, or `None` for all.
+    selected: Option<&'a [i64]>,
     records: Vec<Record>,
     next_offset: i64,
     /// The number of bytes of [`Consumer::poll_bytes_max`] that this poll has not used yet.
@@ -424,7 +445,7 @@ struct PartitionReader {
     aborted: Aborted,
 }
 
-impl PartitionReader {
+impl PartitionReader<'_> {
     fn take_all(&mut self, bytes: &Bytes, workspace: &mut Workspace) -> Result<(), RecordError> {
         for batch in batches(bytes) {
             let BatchRange { header, range } = match batch {
@@ -474,7 +495,8 @@ impl PartitionReader {
             let offset = header
                 .base_offset
                 .saturating_add(i64::from(record.offset_delta));
-            if offset < self.next_offset {
+            let is_excluded = |selected: &[i64]| selected.binary_search(&offset).is_err();
+            if offset < self.next_offset || self.selected.is_some_and(is_excluded) {
                 continue;
             }
             if self.bytes_left == 0 {

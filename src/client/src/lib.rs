@@ -67,6 +67,7 @@ mod error;
 #[cfg(feature = "tokio")]
 mod group_consumer;
 mod groups;
+mod lookup;
 mod member;
 mod membership;
 mod partitioner;
