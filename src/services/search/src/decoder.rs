@@ -1,0 +1,78 @@
+//! Decoding of keys and values, for documents and for hits.
+
+use std::borrow::Cow;
+use std::fmt::Write as _;
+
+use tailwater_schema::{RegistryError, schema_id_header, subject_name};
+use tailwater_source::{Record, RegistryClient, SourceError, ValueDecoder};
+
+/// A converter of one topic's keys and values to JSON, if they have a schema ID. It blocks while it requests a schema.
+pub(crate) struct RecordDecoder {
+    registry: Option<RegistryClient>,
+    key_subject: String,
+    /// Created at the first key that may have a schema ID.
+    keys: Option<ValueDecoder>,
+    values: ValueDecoder,
+}
+
+impl RecordDecoder {
+    pub(crate) fn new(topic: &str, registry: Option<RegistryClient>) -> Self {
+        Self {
+            key_subject: subject_name(topic, true),
+            keys: None,
+            values: ValueDecoder::new(registry.clone()),
+            registry,
+        }
+    }
+
+    pub(crate) fn value<'a>(
+        &mut self,
+        record: &'a Record,
+    ) -> Result<Option<Cow<'a, [u8]>>, SourceError> {
+        Ok(self.values.value(record)?.map(|value| value.bytes))
+    }
+
+    /// Decodes the key only if the topic has a key subject, because a big-endian integer looks like a schema ID.
+    pub(crate) fn key<'a>(
+        &mut self,
+        record: &'a Record,
+    ) -> Result<Option<Cow<'a, [u8]>>, SourceError> {
+        let raw = record.key.as_deref().map(Cow::Borrowed);
+        let has_header = record
+            .headers
+            .iter()
+            .any(|header| header.key == schema_id_header(true));
+        let may_have_id = raw
+            .as_ref()
+            .is_some_and(|key| has_header || key.starts_with(&[0]));
+        let Some(registry) = self.registry.as_ref().filter(|_| may_have_id) else {
+            return Ok(raw);
+        };
+        let keys = match &mut self.keys {
+            Some(keys) => keys,
+            none => none.insert(match registry.versions(&self.key_subject) {
+                Ok(_) => ValueDecoder::new(Some(registry.clone())),
+                Err(RegistryError::Rejected {
+                    error_code: 40401, ..
+                }) => ValueDecoder::new(None),
+                Err(error) => return Err(SourceError::Registry(error)),
+            }),
+        };
+        match keys.key(record) {
+            Err(SourceError::Undecodable(_)) => Ok(raw),
+            decoded => Ok(decoded?.map(|key| key.bytes)),
+        }
+    }
+}
+
+/// Returns text unchanged, and binary data as `\x` followed by hexadecimal digits.
+pub(crate) fn display(bytes: &[u8]) -> Cow<'_, str> {
+    let is_binary = bytes.iter().any(|byte| *byte < b'\t');
+    match str::from_utf8(bytes) {
+        Ok(text) if !is_binary => Cow::Borrowed(text),
+        _ => Cow::Owned(bytes.iter().fold(String::from("\\x"), |mut text, byte| {
+            let _ = write!(text, "{byte:02x}");
+            text
+        })),
+    }
+}

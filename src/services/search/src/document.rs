@@ -1,0 +1,228 @@
+//! Conversion of a record to a Tantivy document.
+
+use jiter::{Jiter, Peek};
+use tailwater_analytics_api::IndexSpec;
+use tailwater_embeddings::{TEXT_BYTES_MAX, normalize};
+use tailwater_source::Record;
+use tantivy::TantivyDocument;
+
+use crate::decoder::display;
+use crate::schema::{
+    FIELDS, HEADERS, KEY, ValueKind, encode_date, encode_number, is_selected, key_term, value_term,
+};
+use crate::tokenizer::PATH_END;
+
+/// JSON that is nested deeper is indexed as plain text.
+const DEPTH_MAX: usize = 64;
+/// A field with a longer path is found only by words without a field name.
+const PATH_BYTES_MAX: usize = 200;
+/// The limit of [`RecordDocument::size_bytes`].
+const DOCUMENT_BYTES_MAX: usize = 32 << 20;
+pub(crate) const DIMENSIONS_MAX: usize = 4096;
+
+/// The indexable content of a record.
+#[derive(Default)]
+pub(crate) struct RecordDocument {
+    pub(crate) document: TantivyDocument,
+    /// An estimate of the memory that indexing takes. Each word repeats its path, so this can far exceed the record.
+    pub(crate) size_bytes: usize,
+    /// The input of the embedding model, if any.
+    pub(crate) text: String,
+    /// The normalized vector, or empty.
+    pub(crate) vector: Vec<f32>,
+}
+
+impl RecordDocument {
+    /// Converts a record with its decoded key and value. The error is the reason to reject the record.
+    pub(crate) fn new(
+        spec: &IndexSpec,
+        partition: i32,
+        record: &Record,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+    ) -> Result<Self, String> {
+        let mut builder = Builder {
+            spec: Some(spec),
+            path: String::new(),
+            buffer: String::new(),
+            output: Self::default(),
+        };
+        if let Some(value) = value
+            && builder.add_json(value).is_none()
+        {
+            builder.output = Self::default();
+            builder.path.clear();
+            builder.add_string(&String::from_utf8_lossy(value));
+        }
+        builder.spec = None;
+        if let Some(key) = key {
+            builder.add_key(key);
+        }
+        for header in &record.headers {
+            builder.path = format!("{HEADERS}.{}", String::from_utf8_lossy(&header.key));
+            builder.add_string(&display(header.value.as_deref().unwrap_or_default()));
+        }
+        let mut output = builder.output;
+        if output.size_bytes > DOCUMENT_BYTES_MAX {
+            return Err("the record is too large to index; select fewer fields".to_owned());
+        }
+        if !output.vector.is_empty() {
+            let invalid = || {
+                format!(
+                    "the vector must be an array of at most {DIMENSIONS_MAX} finite numbers that are not all zero"
+                )
+            };
+            output.vector = normalize(&output.vector)
+                .filter(|vector| vector.len() <= DIMENSIONS_MAX)
+                .ok_or_else(invalid)?;
+        }
+        output.document.add_i64(FIELDS.partition, partition.into());
+        output.document.add_i64(FIELDS.offset, record.offset);
+        output.document.add_i64(FIELDS.timestamp, record.timestamp);
+        Ok(output)
+    }
+}
+
+struct Builder<'a> {
+    /// `None` for the key and the headers, which are always indexed and never embedded.
+    spec: Option<&'a IndexSpec>,
+    /// The current field's names, joined with dots. Array elements have the path of their array.
+    path: String,
+    buffer: String,
+    output: RecordDocument,
+}
+
+impl Builder<'_> {
+    fn add_key(&mut self, key: &[u8]) {
+        KEY.clone_into(&mut self.path);
+        // A key with a string schema is decoded to a JSON string.
+        let unquoted = key
+            .starts_with(b"\"")
+            .then(|| serde_json::from_slice::<String>(key).ok())
+            .flatten();
+        let text = unquoted.map_or_else(|| display(key), Into::into);
+        self.output
+            .document
+            .add_bytes(FIELDS.values, &key_term(text.as_bytes()));
+        if !key.starts_with(b"{") || self.add_json(key).is_none() {
+            self.path.clear();
+            self.add_string(&text);
+        }
+    }
+
+    /// Returns `None` if `json` is invalid, possibly after adding a part of it.
+    fn add_json(&mut self, json: &[u8]) -> Option<()> {
+        let mut parser = Jiter::new(json);
+        let first = parser.peek().ok()?;
+        self.add_json_value(&mut parser, first, DEPTH_MAX)?;
+        parser.finish().ok()
+    }
+
+    fn add_json_value(&mut self, parser: &mut Jiter, peek: Peek, depth_left: usize) -> Option<()> {
+        let depth_left = depth_left.checked_sub(1)?;
+        let is_vector = self
+            .spec
+            .and_then(|spec| spec.vectors.as_ref()?.field.as_ref())
+            == Some(&self.path);
+        match peek {
+            Peek::Null => parser.known_null().ok()?,
+            _ if is_vector => {
+                let start = parser.current_index();
+                parser.known_skip(peek).ok()?;
+                // NaN makes the vector invalid, while the value remains JSON.
+                self.output.vector = serde_json::from_slice(parser.slice_to_current(start))
+                    .unwrap_or_else(|_| vec![f32::NAN]);
+            }
+            Peek::String => self.add_string(parser.known_str().ok()?),
+            Peek::True | Peek::False => {
+                self.add_scalar(&parser.known_bool(peek).ok()?.to_string(), false)
+            }
+            Peek::Array => {
+                let mut next = parser.known_array().ok()?;
+                while let Some(element) = next {
+                    self.add_json_value(parser, element, depth_left)?;
+                    next = parser.array_step().ok()?;
+                }
+            }
+            Peek::Object => {
+                let parent_bytes = self.path.len();
+                let mut next = parser.known_object().ok()?;
+                while let Some(name) = next {
+                    self.path
+                        .extend([if parent_bytes == 0 { "" } else { "." }, name]);
+                    let value = parser.peek().ok()?;
+                    self.add_json_value(parser, value, depth_left)?;
+                    self.path.truncate(parent_bytes);
+                    next = parser.next_key().ok()?;
+                }
+            }
+            _ => self.add_scalar(
+                str::from_utf8(parser.known_number_bytes(peek).ok()?).ok()?,
+                true,
+            ),
+        }
+        Some(())
+    }
+
+    fn add_string(&mut self, text: &str) {
+        self.add_scalar(text, false);
+        let Some(IndexSpec {
+            fields,
+            vectors: Some(vectors),
+        }) = self.spec
+        else {
+            return;
+        };
+        let fields = if vectors.text_fields.is_empty() {
+            fields
+        } else {
+            &vectors.text_fields
+        };
+        let (text, embedded) = (text.trim(), &mut self.output.text);
+        if vectors.field.is_none()
+            && !text.is_empty()
+            && embedded.len() < TEXT_BYTES_MAX
+            && is_selected(&self.path, fields)
+        {
+            let separator = if embedded.is_empty() { "" } else { "\n" };
+            embedded.extend([separator, &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]]);
+        }
+    }
+
+    fn add_scalar(&mut self, text: &str, is_number: bool) {
+        if self
+            .spec
+            .is_some_and(|spec| !is_selected(&self.path, &spec.fields))
+        {
+            return;
+        }
+        let has_path =
+            (1..=PATH_BYTES_MAX).contains(&self.path.len()) && !self.path.contains(PATH_END);
+        let path = if has_path { self.path.as_str() } else { "" };
+        self.output.size_bytes += 2 * text.len() + (path.len() + 16) * (1 + text.len() / 8);
+        if self.output.size_bytes > DOCUMENT_BYTES_MAX {
+            return;
+        }
+        let document = &mut self.output.document;
+        path.clone_into(&mut self.buffer);
+        self.buffer.push(PATH_END);
+        self.buffer.push_str(text);
+        document.add_text(FIELDS.text, &self.buffer[path.len()..]);
+        if !has_path {
+            return;
+        }
+        if !is_number {
+            document.add_text(FIELDS.words, &self.buffer);
+        }
+        let kind = if is_number {
+            ValueKind::Number
+        } else {
+            ValueKind::QuotedNumber
+        };
+        let number = encode_number(text).map(|number| (kind, number));
+        if let Some((kind, value)) = number.or_else(|| Some((ValueKind::Date, encode_date(text)?)))
+        {
+            document.add_bytes(FIELDS.values, &value_term(path, kind, &value));
+        }
+    }
+}

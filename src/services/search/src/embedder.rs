@@ -1,0 +1,170 @@
+//! The embedding models of indexes.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use tailwater_analytics_api::{IndexSpec, VectorSpec};
+use tailwater_embeddings::{EmbeddingEndpoint, EmbeddingError, LocalModel, ModelHub};
+use tailwater_jobs::Secrets;
+use tokio::sync::Mutex;
+
+use crate::error::{Result, SearchError, invalid};
+use crate::{SearchConfig, blocking};
+
+/// The most local models in memory. The jobs of further ones retry.
+const MODELS_MAX: usize = 4;
+
+/// An embedding model. Its methods block.
+pub(crate) enum Embedder {
+    Local(Arc<LocalModel>),
+    Remote {
+        endpoint: EmbeddingEndpoint,
+        secrets: Secrets,
+        api_key_secret: Option<String>,
+    },
+}
+
+impl Embedder {
+    pub(crate) fn digest(&self) -> Option<String> {
+        match self {
+            Self::Local(model) => Some(model.digest().to_owned()),
+            Self::Remote { .. } => None,
+        }
+    }
+
+    /// Returns a normalized vector for each text.
+    pub(crate) fn embed(&self, texts: &[&str]) -> Result<Vec<Vec<f32>>> {
+        match self {
+            _ if texts.is_empty() => Ok(Vec::new()),
+            Self::Local(model) => Ok(model.embed(texts)?),
+            Self::Remote {
+                endpoint,
+                secrets,
+                api_key_secret,
+            } => {
+                // Read for each request, so that the key can be rotated.
+                let key = api_key_secret
+                    .as_ref()
+                    .map(|name| secrets.read(name))
+                    .transpose()?;
+                Ok(endpoint.embed(texts, key.as_ref())?)
+            }
+        }
+    }
+
+    /// Returns for each text its vector, or the reason why the endpoint rejects that text.
+    pub(crate) fn embed_each(&self, texts: &[&str]) -> Result<Vec<Result<Vec<f32>, String>>> {
+        match self.embed(texts) {
+            Err(SearchError::Embedding(EmbeddingError::Rejected(reason))) if texts.len() == 1 => {
+                // An endpoint that rejects everything must stop the job, whatever its error policy.
+                self.embed(&["test"])?;
+                Ok(vec![Err(reason)])
+            }
+            Err(SearchError::Embedding(EmbeddingError::Rejected(_))) => {
+                let (first, second) = texts.split_at(texts.len() / 2);
+                Ok([self.embed_each(first)?, self.embed_each(second)?].concat())
+            }
+            vectors => Ok(vectors?.into_iter().map(Ok).collect()),
+        }
+    }
+}
+
+/// A loader of models. Indexes with the same local model share it.
+pub(crate) struct EmbedderLoader {
+    hub: ModelHub,
+    secrets: Secrets,
+    allows_insecure: bool,
+    /// Locked during a download or load, so that only one runs at a time.
+    loaded: Arc<Mutex<BTreeMap<String, Weak<LocalModel>>>>,
+}
+
+impl EmbedderLoader {
+    pub(crate) fn new(config: &SearchConfig) -> Self {
+        Self {
+            hub: ModelHub::from_environment(config.models_directory.clone()),
+            secrets: config.secrets.clone(),
+            allows_insecure: config.allows_insecure,
+            loaded: Arc::default(),
+        }
+    }
+
+    /// Checks the settings without loading the model.
+    pub(crate) fn validate(&self, spec: &VectorSpec) -> Result<()> {
+        if spec.field.is_some() && !spec.text_fields.is_empty() {
+            return invalid("vectors come either from a vector field or from text fields");
+        }
+        match (&spec.model, &spec.endpoint) {
+            (_, None) if spec.api_key_secret.is_some() => invalid("an API key needs an endpoint"),
+            (None, Some(_)) => invalid("an endpoint needs the name of a model"),
+            (None, None) if spec.field.is_none() => {
+                invalid("vectors need a vector field or a model")
+            }
+            (None, None) => Ok(()),
+            (Some(model), None) if Path::new(model).is_absolute() => Ok(()),
+            (Some(model), None) => Ok(ModelHub::check_id(model)?),
+            (Some(model), Some(url)) => {
+                EmbeddingEndpoint::new(url, model)?;
+                match &spec.api_key_secret {
+                    Some(_) if !self.allows_insecure && !tailwater_schema::is_confidential(url) => {
+                        invalid(
+                            "the API key would be sent unencrypted: use https://, or accept the risk with --services-allow-insecure",
+                        )
+                    }
+                    Some(name) => self
+                        .secrets
+                        .read(name)
+                        .map(drop)
+                        .or_else(|error| invalid(error.to_string())),
+                    None => Ok(()),
+                }
+            }
+        }
+    }
+
+    /// Returns an index's model, if it has one.
+    pub(crate) async fn load(&self, spec: &IndexSpec) -> Result<Option<Arc<Embedder>>> {
+        let Some(VectorSpec {
+            model: Some(model),
+            endpoint,
+            api_key_secret,
+            ..
+        }) = spec.vectors.clone()
+        else {
+            return Ok(None);
+        };
+        Ok(Some(Arc::new(match endpoint {
+            Some(url) => Embedder::Remote {
+                endpoint: EmbeddingEndpoint::new(&url, &model)?,
+                secrets: self.secrets.clone(),
+                api_key_secret,
+            },
+            None => Embedder::Local(self.load_local(model).await?),
+        })))
+    }
+
+    async fn load_local(&self, name: String) -> Result<Arc<LocalModel>> {
+        let mut loaded = Arc::clone(&self.loaded).lock_owned().await;
+        if let Some(model) = loaded.get(&name).and_then(Weak::upgrade) {
+            return Ok(model);
+        }
+        loaded.retain(|_, model| model.strong_count() > 0);
+        if loaded.len() >= MODELS_MAX {
+            return Err(SearchError::Unavailable(format!(
+                "this instance is at its limit of {MODELS_MAX} local models"
+            )));
+        }
+        let hub = self.hub.clone();
+        blocking(move || {
+            let folder = if Path::new(&name).is_absolute() {
+                PathBuf::from(&name)
+            } else {
+                hub.download(&name)?
+            };
+            let model = Arc::new(LocalModel::load(&folder)?);
+            loaded.insert(name, Arc::downgrade(&model));
+            Ok(model)
+        })
+        .await
+    }
+}

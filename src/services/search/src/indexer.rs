@@ -1,0 +1,245 @@
+//! Writing of records to an index.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tailwater_jobs::Rejection;
+use tailwater_source::{Offsets, Record, RecordChunk, SourceError};
+use tantivy::{IndexWriter, Term};
+
+use crate::decoder::RecordDecoder;
+use crate::document::{DIMENSIONS_MAX, RecordDocument};
+use crate::embedder::Embedder;
+use crate::error::{Result, invalid};
+use crate::index::{CommitPayload, TopicIndex};
+use crate::retention::BelowLogStart;
+use crate::schema::{FIELDS, compaction_term};
+
+/// The limits of a batch. A job can be cancelled only between batches.
+const BATCH_RECORDS_MAX: usize = 2048;
+const BATCH_TEXTS_MAX: usize = 32;
+const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Tantivy limits its queue by the number of documents, so it is drained after this many bytes.
+const QUEUED_BYTES_MAX: usize = 48 << 20;
+/// The time between commits within a chunk, which can take minutes with a model.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A record's document, or the reason why the record is rejected.
+type Converted = Result<RecordDocument, String>;
+
+/// How far a chunk has been written.
+#[derive(Default)]
+pub(crate) struct ChunkProgress {
+    next_record: usize,
+    pub(crate) rejections: Vec<Rejection>,
+    pub(crate) is_done: bool,
+}
+
+/// The writer of an index. Its methods and its drop block.
+pub(crate) struct Indexer {
+    index: Arc<TopicIndex>,
+    writer: IndexWriter,
+    decoder: RecordDecoder,
+    embedder: Option<Arc<Embedder>>,
+    stops_at_rejection: bool,
+    /// The state that corresponds to what `writer` has been given.
+    payload: CommitPayload,
+    queued_bytes: usize,
+    checkpoint_due: Instant,
+}
+
+impl Indexer {
+    pub(crate) fn new(
+        index: Arc<TopicIndex>,
+        decoder: RecordDecoder,
+        stops_at_rejection: bool,
+    ) -> Result<Self> {
+        index.reload()?;
+        Ok(Self {
+            writer: index.writer()?,
+            decoder,
+            embedder: index.embedder.get().cloned().flatten(),
+            stops_at_rejection,
+            payload: CommitPayload::clone(&index.last_commit()),
+            queued_bytes: 0,
+            checkpoint_due: Instant::now(),
+            index,
+        })
+    }
+
+    /// Writes the next records of a chunk.
+    pub(crate) fn write_batch(
+        &mut self,
+        chunk: &RecordChunk,
+        progress: &mut ChunkProgress,
+    ) -> Result<()> {
+        if progress.next_record == 0 {
+            self.checkpoint_due = Instant::now() + CHECKPOINT_INTERVAL;
+        } else if progress.rejections.is_empty() && Instant::now() >= self.checkpoint_due {
+            // Not after a rejection, which is not in the dead-letter topic until the chunk is done.
+            self.commit(&Offsets::new())?;
+        }
+        let records = &chunk.records[progress.next_record..];
+        let mut batch = self.convert(chunk.partition, records)?;
+        self.embed(&mut batch)?;
+        for (record, converted) in records.iter().zip(batch) {
+            let converted = converted
+                .and_then(|document| self.check_dimensions(&document.vector).map(|()| document));
+            if let Err(reason) = &converted {
+                progress.rejections.push(Rejection {
+                    index: progress.next_record,
+                    reason: reason.clone(),
+                });
+                if self.stops_at_rejection {
+                    progress.is_done = true;
+                    return Ok(());
+                }
+            }
+            self.add(chunk.partition, record, converted.ok())?;
+            self.payload
+                .offsets
+                .insert(chunk.partition, record.offset.saturating_add(1));
+            progress.next_record += 1;
+        }
+        if self.queued_bytes >= QUEUED_BYTES_MAX {
+            // Flushes a segment, which stays invisible until the next commit.
+            self.writer.prepare_commit()?;
+            self.queued_bytes = 0;
+        }
+        progress.is_done = progress.next_record == chunk.records.len();
+        Ok(())
+    }
+
+    /// Converts as many of the records as fit in a batch.
+    fn convert(&mut self, partition: i32, records: &[Record]) -> Result<Vec<Converted>> {
+        let (mut batch, mut bytes, mut texts) = (Vec::new(), 0, 0);
+        for record in records.iter().take(BATCH_RECORDS_MAX) {
+            let converted = match self.decoder.value(record) {
+                Ok(value) => RecordDocument::new(
+                    &self.payload.identity.spec,
+                    partition,
+                    record,
+                    self.decoder.key(record)?.as_deref(),
+                    value.as_deref(),
+                ),
+                Err(SourceError::Undecodable(reason)) => Err(reason),
+                Err(error) => return Err(error.into()),
+            };
+            if let Ok(document) = &converted {
+                bytes += document.size_bytes + size_of_val(&*document.vector);
+                texts += usize::from(!document.text.is_empty());
+            }
+            let stops = converted.is_err() && self.stops_at_rejection;
+            batch.push(converted);
+            if stops || bytes >= BATCH_BYTES_MAX || texts >= BATCH_TEXTS_MAX {
+                break;
+            }
+        }
+        Ok(batch)
+    }
+
+    fn embed(&mut self, batch: &mut [Converted]) -> Result<()> {
+        let Some(embedder) = &self.embedder else {
+            return Ok(());
+        };
+        let texts = batch
+            .iter()
+            .enumerate()
+            .filter_map(|(position, converted)| {
+                Some((position, converted.as_ref().ok()?.text.as_str()))
+            });
+        let (positions, texts): (Vec<_>, Vec<_>) =
+            texts.filter(|(_, text)| !text.is_empty()).unzip();
+        for (position, embedding) in positions.into_iter().zip(embedder.embed_each(&texts)?) {
+            match (embedding, &mut batch[position]) {
+                (Ok(vector), Ok(document)) => {
+                    self.check_dimensions(&vector).or_else(|reason| {
+                        invalid(format!("the model does not fit the index: {reason}"))
+                    })?;
+                    document.vector = vector;
+                }
+                (Err(reason), converted) => *converted = Err(reason),
+                (Ok(_), Err(_)) => unreachable!("a rejected record has no text"),
+            }
+        }
+        Ok(())
+    }
+
+    fn check_dimensions(&mut self, vector: &[f32]) -> Result<(), String> {
+        if vector.is_empty() {
+            return Ok(());
+        }
+        match *self
+            .payload
+            .dimensions
+            .get_or_insert(vector.len().min(DIMENSIONS_MAX))
+        {
+            expected if expected == vector.len() => Ok(()),
+            expected => Err(format!(
+                "the vector has {} dimensions instead of {expected}",
+                vector.len()
+            )),
+        }
+    }
+
+    /// Adds a record's document. In a compacted topic, even a rejected record replaces the previous one of its key.
+    fn add(
+        &mut self,
+        partition: i32,
+        record: &Record,
+        mut converted: Option<RecordDocument>,
+    ) -> Result<()> {
+        if let Some(key) = record
+            .key
+            .as_ref()
+            .filter(|_| self.payload.identity.is_compacted)
+        {
+            let term = compaction_term(partition, key);
+            self.writer
+                .delete_term(Term::from_field_bytes(FIELDS.compaction_key, &term));
+            match &mut converted {
+                Some(converted) if record.value.is_some() => {
+                    converted.document.add_bytes(FIELDS.compaction_key, &term)
+                }
+                _ => return Ok(()),
+            }
+        }
+        if let Some(RecordDocument {
+            mut document,
+            size_bytes,
+            vector,
+            ..
+        }) = converted
+        {
+            if !vector.is_empty() {
+                document.add_bytes(
+                    FIELDS.vector,
+                    &Vec::from_iter(vector.iter().flat_map(|x| x.to_le_bytes())),
+                );
+            }
+            self.queued_bytes += size_bytes + size_of_val(&*vector);
+            self.writer.add_document(document)?;
+        }
+        Ok(())
+    }
+
+    /// Commits all written records. `offsets` can be past them, because of aborted records and transaction markers.
+    pub(crate) fn commit(&mut self, offsets: &Offsets) -> Result<()> {
+        self.payload.offsets.extend(offsets);
+        self.index.commit(&mut self.writer, &self.payload)?;
+        self.queued_bytes = 0;
+        self.checkpoint_due = Instant::now() + CHECKPOINT_INTERVAL;
+        Ok(())
+    }
+
+    /// Checks the index's files, and deletes the documents below the log start offsets.
+    pub(crate) fn trim(&mut self, log_start: Offsets) -> Result<()> {
+        self.index.verify()?;
+        let Some(deleted) = BelowLogStart::since(&self.payload.log_start, &log_start) else {
+            return Ok(());
+        };
+        self.payload.log_start.extend(&deleted.0);
+        self.writer.delete_query(Box::new(deleted))?;
+        self.commit(&Offsets::new())
+    }
+}

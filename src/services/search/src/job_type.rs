@@ -1,0 +1,237 @@
+//! Indexes as jobs.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tailwater_analytics_api::{IndexSpec, JobKind, JobOutput, JobSpec};
+use tailwater_client::{Client, ErrorCode, Tokio};
+use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Rejection};
+use tailwater_service::Caller;
+use tailwater_source::{Offsets, RecordChunk};
+use tokio::sync::{OwnedMutexGuard, Semaphore, SemaphorePermit};
+use uuid::Uuid;
+
+use crate::decoder::RecordDecoder;
+use crate::error::{Result, SearchError};
+use crate::index::{IndexIdentity, TopicIndex};
+use crate::indexer::{ChunkProgress, Indexer};
+use crate::{SearchService, blocking};
+
+const COMMIT_INTERVAL: Duration = Duration::from_millis(750);
+const FIELDS_MAX: usize = 100;
+/// The topic config with which Tailwater's broker reports encryption at rest. Other brokers do not have it.
+const ENCRYPTED_CONFIG: &str = "encrypted.at.rest";
+
+/// The most running indexes in this process. Further ones retry.
+const WRITERS_MAX: usize = 32;
+static WRITERS: Semaphore = Semaphore::const_new(WRITERS_MAX);
+
+pub(crate) fn index_spec(spec: &JobSpec) -> &IndexSpec {
+    match &spec.output {
+        JobOutput::Index(index) => index,
+        JobOutput::Sink(_) => unreachable!("jobs are selected by their kind"),
+    }
+}
+
+#[async_trait]
+impl JobType for SearchService {
+    fn kind(&self) -> JobKind {
+        JobKind::Index
+    }
+
+    fn mirrors_topic(&self) -> bool {
+        true
+    }
+
+    async fn validate(&self, spec: &JobSpec, caller: &Caller) -> Result<(), JobError> {
+        let IndexSpec { fields, vectors } = index_spec(spec);
+        let mut fields = Vec::from_iter(fields);
+        if let Some(vectors) = vectors {
+            self.embedders.validate(vectors)?;
+            fields.extend(vectors.field.iter().chain(&vectors.text_fields));
+        }
+        if fields.len() > FIELDS_MAX || fields.iter().any(|field| field.is_empty()) {
+            return Err(JobError::Invalid(format!(
+                "an index can name at most {FIELDS_MAX} fields, and no name can be empty"
+            )));
+        }
+        let mut client = caller.client().await?;
+        is_compacted(&mut client, &spec.topic).await?;
+        check_encryption(self, &mut client, &spec.topic).await
+    }
+
+    async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>, JobError> {
+        let at_limit = |_| {
+            JobError::Unavailable(format!(
+                "this instance is at its limit of {WRITERS_MAX} running indexes"
+            ))
+        };
+        let permit = WRITERS.try_acquire().map_err(at_limit)?;
+        let (spec, topic) = (index_spec(&context.spec), context.spec.topic.clone());
+        let mut client = context.connect().await?;
+        let is_compacted = is_compacted(&mut client, &topic).await?;
+        check_encryption(self, &mut client, &topic).await?;
+        let embedder = self.embedders.load(spec).await?;
+        let identity = IndexIdentity {
+            topic_id: context.topic.id,
+            spec: spec.clone(),
+            is_compacted,
+            model_digest: embedder.as_ref().and_then(|embedder| embedder.digest()),
+        };
+        let (store, id, log_end) = (
+            Arc::clone(&self.store),
+            context.id,
+            context.topic.end_offsets(),
+        );
+        let index = blocking(move || store.get_or_create(id, identity, &log_end)).await?;
+        index.embedder.get_or_init(|| async { embedder }).await;
+        let guards = (Arc::clone(&index.writer_lock).lock_owned().await, permit);
+        let job = blocking(move || {
+            let decoder = RecordDecoder::new(&topic, context.registry.clone());
+            let indexer = Indexer::new(Arc::clone(&index), decoder, context.stops_at_rejection())?;
+            Ok(IndexJob {
+                index,
+                writer: Some(Box::new(LockedIndexer {
+                    indexer,
+                    _guards: guards,
+                })),
+                client,
+                topic,
+            })
+        });
+        Ok(Box::new(job.await?))
+    }
+
+    async fn retain(&self, assigned: &BTreeSet<Uuid>) {
+        let (store, assigned) = (Arc::clone(&self.store), assigned.clone());
+        if let Err(error) = blocking(move || store.retain(&assigned)).await {
+            tracing::warn!(%error, "cannot delete unused indexes");
+        }
+    }
+}
+
+async fn is_compacted(client: &mut Client<Tokio>, topic: &str) -> Result<bool, JobError> {
+    let configs = Box::pin(client.configs(topic)).await.map_err(|error| {
+        match error.error_code() {
+            Some(ErrorCode::TopicAuthorizationFailed) => JobError::Forbidden(format!(
+                "an index needs DescribeConfigs on topic {topic}, to see whether it is compacted"
+            )),
+            _ => error.into(),
+        }
+    })?;
+    let policy = configs
+        .into_iter()
+        .find(|config| config.name == "cleanup.policy")
+        .and_then(|config| config.value);
+    Ok(policy.is_some_and(|policy| policy.contains("compact")))
+}
+
+/// Checks that the topic may be indexed. The client is known to have `DescribeConfigs` on it.
+async fn check_encryption(
+    service: &SearchService,
+    client: &mut Client<Tokio>,
+    topic: &str,
+) -> Result<(), JobError> {
+    let values = Box::pin(client.topic_config_values(&[topic], ENCRYPTED_CONFIG)).await?;
+    if values.get(topic).is_some_and(|value| value == "true")
+        && !service.config.indexes_encrypted_topics
+    {
+        return Err(JobError::Invalid(format!(
+            "topic {topic} is encrypted at rest, but its index would not be; the operator can allow that with --analytics-index-encrypted"
+        )));
+    }
+    Ok(())
+}
+
+struct LockedIndexer {
+    indexer: Indexer,
+    _guards: (OwnedMutexGuard<()>, SemaphorePermit<'static>),
+}
+
+/// An [`Indexer`] behind the runtime's asynchronous interface. Each instance has its own files, so a stale writer
+/// elsewhere cannot affect it.
+struct IndexJob {
+    index: Arc<TopicIndex>,
+    /// `None` during a call, and after one that failed or was cancelled.
+    writer: Option<Box<LockedIndexer>>,
+    client: Client<Tokio>,
+    topic: String,
+}
+
+impl IndexJob {
+    async fn run<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&mut Indexer) -> Result<T> + Send + 'static,
+    ) -> Result<T, JobError> {
+        let mut writer = self
+            .writer
+            .take()
+            .ok_or_else(|| JobError::Unavailable("the index is closed".to_owned()))?;
+        let result = blocking(move || Ok((work(&mut writer.indexer)?, writer))).await;
+        if let Err(SearchError::Index(_) | SearchError::Panicked) = result {
+            self.index.mark_suspect();
+        }
+        let (output, writer) = result?;
+        self.writer = Some(writer);
+        Ok(output)
+    }
+}
+
+#[async_trait]
+impl JobWriter for IndexJob {
+    fn committed(&self) -> Offsets {
+        self.index.last_commit().offsets.clone()
+    }
+
+    fn commit_interval(&self) -> Duration {
+        COMMIT_INTERVAL
+    }
+
+    fn is_full(&self) -> bool {
+        false
+    }
+
+    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>, JobError> {
+        let mut progress = ChunkProgress::default();
+        while !progress.is_done {
+            let chunk = Arc::clone(&chunk);
+            progress = self
+                .run(move |indexer| {
+                    indexer
+                        .write_batch(&chunk, &mut progress)
+                        .map(|()| progress)
+                })
+                .await?;
+        }
+        Ok(progress.rejections)
+    }
+
+    async fn commit(&mut self, offsets: &Offsets) -> Result<(), JobError> {
+        let offsets = offsets.clone();
+        self.run(move |indexer| indexer.commit(&offsets)).await
+    }
+
+    async fn trim(&mut self, log_start: &Offsets) -> Result<(), JobError> {
+        if is_compacted(&mut self.client, &self.topic).await?
+            != self.index.last_commit().identity.is_compacted
+        {
+            return Err(JobError::Unavailable(
+                "the topic's cleanup.policy has changed; rebuilding the index".to_owned(),
+            ));
+        }
+        let log_start = log_start.clone();
+        self.run(move |indexer| indexer.trim(log_start)).await
+    }
+}
+
+impl Drop for IndexJob {
+    fn drop(&mut self) {
+        if let (Some(writer), Ok(runtime)) =
+            (self.writer.take(), tokio::runtime::Handle::try_current())
+        {
+            runtime.spawn_blocking(move || drop(writer));
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Full-text, semantic and hybrid search over topics (docs/search.md).
+//!
+//! An index is a job (`job_type`). Its `indexer` turns each record into a `document` and commits the documents to a
+//! Tantivy `index`, together with their offsets. A search (`service`) compiles the `query`, finds the best offsets
+//! (`ranking`), and then has to `fetch` the records from the broker with the caller's login: the index stores none.
+//!
+//! ```no_run
+//! use tailwater_search::{SearchConfig, SearchService};
+//!
+//! let search = SearchService::new(SearchConfig {
+//!     directory: "analytics/indexes".into(),
+//!     models_directory: "analytics/models".into(),
+//!     registry: None,
+//!     secrets: Default::default(),
+//!     jobs: Default::default(),
+//!     trust: None,
+//!     allows_insecure: false,
+//!     indexes_encrypted_topics: false,
+//! });
+//! // Serve the router, and give `search` to the job runtime.
+//! let router = search.router();
+//! ```
+#![allow(clippy::disallowed_methods, reason = "services run outside the shards")]
+
+mod decoder;
+mod document;
+mod embedder;
+mod error;
+mod fetch;
+mod index;
+mod indexer;
+mod job_type;
+mod query;
+mod ranking;
+mod retention;
+mod schema;
+mod service;
+mod store;
+#[cfg(test)]
+mod tests;
+mod tokenizer;
+
+pub use service::{SearchConfig, SearchService};
+
+use error::{Result, SearchError};
+
+/// Runs `work` on a blocking thread. The limits on jobs and searches also limit these threads, and a slow model must
+/// not occupy those that the other services share.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    tokio::task::spawn_blocking(work)
+        .await
+        .map_err(|_| SearchError::Panicked)?
+}

@@ -1,0 +1,342 @@
+//! Compilation of queries. Tantivy parses the syntax, and this module maps it to the terms of `schema`.
+
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+
+use tantivy::Term;
+use tantivy::query::{
+    AllQuery, BooleanQuery, BoostQuery, ConstScoreQuery, EmptyQuery, Occur, PhraseQuery, Query,
+    RangeQuery, TermQuery,
+};
+use tantivy::query_grammar::{
+    self, Delimiter, UserInputAst, UserInputBound, UserInputLeaf, UserInputLiteral,
+};
+use tantivy::schema::{Field, IndexRecordOption};
+
+use crate::error::{Result, invalid};
+use crate::schema::{
+    FIELDS, HEADERS, KEY, OFFSET, PARTITION, TIMESTAMP, ValueKind, encode_date, encode_number,
+    is_selected, is_within, key_term, parse_date, value_term,
+};
+use crate::tokenizer::{PATH_END, tokenize};
+
+pub(crate) const QUERY_BYTES_MAX: usize = 4096;
+/// The parser recurses at each `(` and `NOT`. All occurrences count, so that the limit does not depend on quoting rules.
+const GROUPS_MAX: usize = 32;
+const TERMS_MAX: usize = 256;
+/// Ranges and prefixes can read all values of a field.
+const SCANS_MAX: usize = 8;
+const SLOP_MAX: u32 = 16;
+const BOOST_MAX: f64 = 1000.0;
+
+pub(crate) type BoxQuery = Box<dyn Query>;
+
+/// Compiles a query for an index of these fields. An empty query matches all records.
+pub(crate) fn compile(text: &str, indexed_fields: &[String]) -> Result<BoxQuery> {
+    if text.matches('(').count() + text.matches("NOT").count() > GROUPS_MAX {
+        return invalid(format!(
+            "the query has more than {GROUPS_MAX} parentheses and NOT operators"
+        ));
+    }
+    let text = text.replace(['\n', '\r', '\t'], " ");
+    let Ok(ast) = query_grammar::parse_query(&text) else {
+        return invalid(
+            r#"invalid query syntax: expected words, "phrases", field:value, field:>1 or field:[1 TO 5], with AND, OR, NOT and parentheses; put values that contain : ' ^ or brackets in double quotes"#,
+        );
+    };
+    Compiler {
+        indexed_fields,
+        has_or: text.contains("OR "),
+        terms: 0,
+        scans: 0,
+    }
+    .ast(ast, 1.0)
+}
+
+/// Returns a query for any of the words in a text without syntax.
+pub(crate) fn any_word(text: &str) -> BoxQuery {
+    let terms = tokenize("", text).into_iter().take(TERMS_MAX);
+    any_of(
+        terms
+            .map(|word| term_query(FIELDS.text, word.as_bytes()))
+            .collect(),
+    )
+}
+
+/// Restricts a query to the records that match all `filters`, without changing scores.
+pub(crate) fn filtered(query: BoxQuery, filters: &[BoxQuery]) -> BoxQuery {
+    if filters.is_empty() {
+        return query;
+    }
+    let filters = filters
+        .iter()
+        .map(|filter| Box::new(ConstScoreQuery::new(filter.box_clone(), 0.0)) as BoxQuery);
+    Box::new(BooleanQuery::intersection(filters.chain([query]).collect()))
+}
+
+/// Returns a query for a range of partitions, offsets or timestamps.
+pub(crate) fn column_range(field: Field, lower: Bound<i64>, upper: Bound<i64>) -> BoxQuery {
+    let term = |value| Term::from_field_i64(field, value);
+    match (lower, upper) {
+        (Unbounded, Unbounded) => Box::new(AllQuery),
+        (Excluded(i64::MAX), _) | (_, Excluded(i64::MIN)) => Box::new(EmptyQuery),
+        _ => Box::new(RangeQuery::new(lower.map(term), upper.map(term))),
+    }
+}
+
+struct Compiler<'a> {
+    indexed_fields: &'a [String],
+    /// The parser makes the halves of `a AND b c AND d` optional, as if there were an `OR` between them.
+    has_or: bool,
+    terms: usize,
+    scans: usize,
+}
+
+impl Compiler<'_> {
+    fn ast(&mut self, ast: UserInputAst, boost: f64) -> Result<BoxQuery> {
+        match ast {
+            UserInputAst::Leaf(leaf) if boost == 1.0 => self.leaf(*leaf),
+            UserInputAst::Leaf(leaf) => {
+                Ok(Box::new(BoostQuery::new(self.leaf(*leaf)?, boost as f32)))
+            }
+            UserInputAst::Boost(inner, factor) => {
+                self.ast(*inner, (boost * factor.0).min(BOOST_MAX))
+            }
+            UserInputAst::Clause(children) if children.is_empty() => Ok(Box::new(AllQuery)),
+            UserInputAst::Clause(children) => {
+                let (mut clauses, mut alternatives) = (Vec::new(), Vec::new());
+                for (occur, child) in children {
+                    let child = self.ast(child, boost)?;
+                    match occur {
+                        Some(Occur::Should) if self.has_or => alternatives.push(child),
+                        Some(Occur::MustNot) => clauses.push((Occur::MustNot, child)),
+                        _ => clauses.push((Occur::Must, child)),
+                    }
+                }
+                if !alternatives.is_empty() {
+                    clauses.push((Occur::Must, any_of(alternatives)));
+                } else if clauses.iter().all(|(occur, _)| *occur == Occur::MustNot) {
+                    clauses.push((Occur::Must, Box::new(AllQuery)));
+                }
+                Ok(Box::new(BooleanQuery::new(clauses)))
+            }
+        }
+    }
+
+    fn leaf(&mut self, leaf: UserInputLeaf) -> Result<BoxQuery> {
+        match leaf {
+            UserInputLeaf::All => Ok(Box::new(AllQuery)),
+            UserInputLeaf::Literal(literal) => self.literal(&literal),
+            UserInputLeaf::Set { field, elements } => {
+                let literal = |phrase| UserInputLiteral {
+                    field_name: field.clone(),
+                    phrase,
+                    delimiter: Delimiter::DoubleQuotes,
+                    slop: 0,
+                    prefix: false,
+                };
+                Ok(any_of(
+                    elements
+                        .into_iter()
+                        .map(|element| self.literal(&literal(element)))
+                        .collect::<Result<_>>()?,
+                ))
+            }
+            UserInputLeaf::Range {
+                field: Some(path),
+                lower,
+                upper,
+            } => self.range(&path, bound(&lower), bound(&upper)),
+            UserInputLeaf::Range { field: None, .. } => {
+                invalid("a range needs a field, as in price:>10")
+            }
+            UserInputLeaf::Exists { field } => self.range(&field, Unbounded, Unbounded),
+            UserInputLeaf::Regex { .. } => invalid(
+                "regular expressions are not supported; put a value with slashes in double quotes",
+            ),
+        }
+    }
+
+    fn literal(&mut self, literal: &UserInputLiteral) -> Result<BoxQuery> {
+        let path = literal.field_name.as_deref().unwrap_or_default();
+        let is_quoted = literal.delimiter != Delimiter::None;
+        let stem = literal.phrase.strip_suffix('*').filter(|_| !is_quoted);
+        let (text, is_prefix) = (
+            stem.unwrap_or(&literal.phrase),
+            stem.is_some() || literal.prefix,
+        );
+        if !is_quoted && text.contains('*') {
+            return invalid("a wildcard is supported only at the end of a word");
+        }
+        if literal.slop > SLOP_MAX {
+            return invalid(format!("the slop of a phrase can be at most {SLOP_MAX}"));
+        }
+        if column(path).is_some() {
+            return self.range(path, Included(&literal.phrase), Included(&literal.phrase));
+        }
+        let mut words = tokenize(path, text);
+        self.admit(path, words.len().max(1), is_prefix.into())?;
+        let field = if path.is_empty() {
+            FIELDS.text
+        } else {
+            FIELDS.words
+        };
+        if path == KEY {
+            let query = if is_prefix { prefix_query } else { term_query };
+            return Ok(query(FIELDS.values, &key_term(text.as_bytes())));
+        }
+        // Not `PhrasePrefixQuery`, which silently ignores all but the first completions.
+        if let Some(last) = words.pop_if(|_| is_prefix) {
+            let mut parts = vec![prefix_query(field, last.as_bytes())];
+            parts.extend((!words.is_empty()).then(|| phrase_query(field, &words, 0)));
+            return Ok(Box::new(BooleanQuery::intersection(parts)));
+        }
+        let phrase = phrase_query(field, &words, literal.slop);
+        Ok(match encode_number(text).filter(|_| !path.is_empty()) {
+            Some(number) => any_of(vec![
+                phrase,
+                term_query(FIELDS.values, &value_term(path, ValueKind::Number, &number)),
+            ]),
+            None => phrase,
+        })
+    }
+
+    fn range(&mut self, path: &str, lower: Bound<&str>, upper: Bound<&str>) -> Result<BoxQuery> {
+        self.admit(path, 1, 1)?;
+        if let Some(field) = column(path) {
+            let parse = |text: &str| {
+                text.parse().ok().or_else(|| {
+                    Some(
+                        parse_date(text)
+                            .filter(|_| path == TIMESTAMP)?
+                            .as_millisecond(),
+                    )
+                })
+            };
+            return match parse_bound(lower, parse).zip(parse_bound(upper, parse)) {
+                Some((lower, upper)) => Ok(column_range(field, lower, upper)),
+                None => invalid(format!(
+                    "invalid value for {path}: expected an integer, or an ISO 8601 time for {TIMESTAMP}"
+                )),
+            };
+        }
+        if (lower, upper) == (Unbounded, Unbounded) {
+            let prefixes = |field| {
+                [PATH_END, '.'].map(|end| prefix_query(field, format!("{path}{end}").as_bytes()))
+            };
+            return Ok(any_of(
+                [FIELDS.words, FIELDS.values]
+                    .into_iter()
+                    .flat_map(prefixes)
+                    .collect(),
+            ));
+        }
+        let of_kind = |kind, encode: fn(&str) -> Option<Vec<u8>>| {
+            let term = |value: &[u8]| {
+                Term::from_field_bytes(FIELDS.values, &value_term(path, kind, value))
+            };
+            let limit = |bound, extreme: &[u8]| match parse_bound(bound, encode)? {
+                Unbounded => Some(Included(term(extreme))),
+                bound => Some(bound.map(|value| term(&value))),
+            };
+            Some(Box::new(RangeQuery::new(
+                limit(lower, &[])?,
+                limit(upper, &[0xff; 16])?,
+            )) as BoxQuery)
+        };
+        let ranges = [
+            of_kind(ValueKind::Number, encode_number),
+            of_kind(ValueKind::QuotedNumber, encode_number),
+            of_kind(ValueKind::Date, encode_date),
+        ];
+        match ranges.into_iter().flatten().collect::<Vec<_>>() {
+            _ if path == KEY => invalid(format!(
+                "{KEY} supports exact values and prefixes, but no ranges"
+            )),
+            none if none.is_empty() => invalid(format!(
+                "the bounds for {path} must be both numbers or both ISO 8601 dates"
+            )),
+            ranges => Ok(any_of(ranges)),
+        }
+    }
+
+    /// Checks that a field is indexed, and counts a condition on it against the limits.
+    fn admit(&mut self, path: &str, terms: usize, scans: usize) -> Result<()> {
+        let is_metadata =
+            column(path).is_some() || is_within(path, KEY) || is_within(path, HEADERS);
+        if !path.is_empty() && !is_metadata && !is_selected(path, self.indexed_fields) {
+            return invalid(format!(
+                "field {path} is not indexed; the index has {}",
+                self.indexed_fields.join(", ")
+            ));
+        }
+        self.terms += terms;
+        self.scans += scans;
+        if self.terms > TERMS_MAX || self.scans > SCANS_MAX {
+            return invalid(format!(
+                "the query has more than {TERMS_MAX} words, or more than {SCANS_MAX} ranges and prefixes"
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn column(path: &str) -> Option<Field> {
+    match path {
+        PARTITION => Some(FIELDS.partition),
+        OFFSET => Some(FIELDS.offset),
+        TIMESTAMP => Some(FIELDS.timestamp),
+        _ => None,
+    }
+}
+
+fn bound(bound: &UserInputBound) -> Bound<&str> {
+    match bound {
+        UserInputBound::Inclusive(text) => Included(text),
+        UserInputBound::Exclusive(text) => Excluded(text),
+        UserInputBound::Unbounded => Unbounded,
+    }
+}
+
+fn parse_bound<T>(bound: Bound<&str>, parse: impl Fn(&str) -> Option<T>) -> Option<Bound<T>> {
+    match bound {
+        Included(text) => parse(text).map(Included),
+        Excluded(text) => parse(text).map(Excluded),
+        Unbounded => Some(Unbounded),
+    }
+}
+
+fn any_of(queries: Vec<BoxQuery>) -> BoxQuery {
+    Box::new(BooleanQuery::union(queries))
+}
+
+fn term_query(field: Field, term: &[u8]) -> BoxQuery {
+    let options = if field == FIELDS.values {
+        IndexRecordOption::Basic
+    } else {
+        IndexRecordOption::WithFreqs
+    };
+    Box::new(TermQuery::new(Term::from_field_bytes(field, term), options))
+}
+
+fn phrase_query(field: Field, words: &[String], slop: u32) -> BoxQuery {
+    match words {
+        [] => Box::new(EmptyQuery),
+        [word] => term_query(field, word.as_bytes()),
+        _ => {
+            let terms = words.iter().map(|word| Term::from_field_text(field, word));
+            Box::new(PhraseQuery::new_with_offset_and_slop(
+                terms.enumerate().collect(),
+                slop,
+            ))
+        }
+    }
+}
+
+fn prefix_query(field: Field, prefix: &[u8]) -> BoxQuery {
+    // Neither UTF-8 nor a `ValueKind` has the byte 0xff.
+    let end = Term::from_field_bytes(field, &[prefix, &[0xff]].concat());
+    Box::new(RangeQuery::new(
+        Included(Term::from_field_bytes(field, prefix)),
+        Excluded(end),
+    ))
+}

@@ -1,0 +1,257 @@
+//! Execution of a search in one index.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::time::Instant;
+
+use tailwater_analytics_api::{
+    SEARCH_LIMIT_DEFAULT, SearchHit, SearchMode, SearchRequest, SearchSort,
+};
+use tailwater_source::Offsets;
+use tantivy::collector::{Collector, Count, TopDocs};
+use tantivy::query::{AllQuery, BooleanQuery, EnableScoring, Occur, Query, TermQuery};
+use tantivy::schema::Value as _;
+use tantivy::{DocAddress, DocSet as _, Order, Searcher, TERMINATED, TantivyDocument};
+
+use crate::error::{Result, SearchError, invalid};
+use crate::index::CommitPayload;
+use crate::query::{BoxQuery, any_word, column_range, compile, filtered};
+use crate::retention::BelowLogStart;
+use crate::schema::{FIELDS, OFFSET, PARTITION, TIMESTAMP};
+
+/// The constant of reciprocal rank fusion (Cormack, Clarke and Büttcher, SIGIR 2009).
+const RRF_K: f32 = 60.0;
+/// The least length of the two rankings that a hybrid search fuses.
+const FUSION_CANDIDATES_MIN: usize = 100;
+
+/// Documents with their scores, best first.
+type Ranking = Vec<(f32, DocAddress)>;
+
+/// One search in a snapshot of an index.
+pub(crate) struct Ranker<'a> {
+    pub(crate) searcher: Searcher,
+    pub(crate) commit: &'a CommitPayload,
+    pub(crate) deadline: Instant,
+}
+
+impl Ranker<'_> {
+    /// Returns the best hits without their records, and in text mode the number of matches. In the other modes the
+    /// request must have a normalized vector.
+    pub(crate) fn search(
+        &self,
+        request: &SearchRequest,
+        log_start: &Offsets,
+    ) -> Result<(Vec<SearchHit>, Option<u64>)> {
+        let limit = request.limit.unwrap_or(SEARCH_LIMIT_DEFAULT);
+        let filters = self.filters(request, log_start)?;
+        let nearest = |limit| {
+            self.nearest(
+                request.vector.as_deref().unwrap_or_default(),
+                &*filtered(Box::new(AllQuery), &filters),
+                limit,
+            )
+        };
+        let (ranking, total) = match request.mode {
+            SearchMode::Text => {
+                let query = compile(&request.query, &self.commit.identity.spec.fields)?;
+                let sort = if query.is::<AllQuery>() {
+                    SearchSort::Newest
+                } else {
+                    request.sort
+                };
+                let (ranking, total) = self.matching(&*filtered(query, &filters), sort, limit)?;
+                (ranking, Some(total as u64))
+            }
+            SearchMode::Semantic => (nearest(limit)?, None),
+            SearchMode::Hybrid => {
+                let candidates = limit.max(FUSION_CANDIDATES_MIN);
+                let words = filtered(any_word(&request.query), &filters);
+                let by_words =
+                    self.collect(&*words, &TopDocs::with_limit(candidates).order_by_score())?;
+                (fuse([by_words, nearest(candidates)?], limit), None)
+            }
+        };
+        Ok((self.hits(ranking)?, total))
+    }
+
+    fn filters(&self, request: &SearchRequest, log_start: &Offsets) -> Result<Vec<BoxQuery>> {
+        let mut filters = Vec::new();
+        if let Some(filter) = &request.filter {
+            filters.push(compile(filter, &self.commit.identity.spec.fields)?);
+        }
+        if request.from_ms.or(request.to_ms).is_some() {
+            filters.push(column_range(
+                FIELDS.timestamp,
+                request.from_ms.map_or(Unbounded, Included),
+                request.to_ms.map_or(Unbounded, Excluded),
+            ));
+        }
+        // A running index deletes these documents within seconds, but a paused one does not.
+        if let Some(deleted) = BelowLogStart::since(&self.commit.log_start, log_start) {
+            filters.push(Box::new(BooleanQuery::new(vec![
+                (Occur::Must, Box::new(AllQuery)),
+                (Occur::MustNot, Box::new(deleted)),
+            ])));
+        }
+        Ok(filters)
+    }
+
+    fn matching(
+        &self,
+        query: &dyn Query,
+        sort: SearchSort,
+        limit: usize,
+    ) -> Result<(Ranking, usize)> {
+        let top = TopDocs::with_limit(limit);
+        match sort {
+            // The dictionary has a term's count, and without `Count` the collector can skip blocks of low scores.
+            SearchSort::Relevance if query.is::<TermQuery>() => Ok((
+                self.collect(query, &top.order_by_score())?,
+                query.count(&self.searcher)?,
+            )),
+            SearchSort::Relevance => self.collect(query, &(top.order_by_score(), Count)),
+            SearchSort::Newest => {
+                let (newest, total) = self.collect(
+                    query,
+                    &(
+                        top.order_by_fast_field::<i64>(TIMESTAMP, Order::Desc),
+                        Count,
+                    ),
+                )?;
+                Ok((
+                    newest
+                        .into_iter()
+                        .map(|(_, address)| (0.0, address))
+                        .collect(),
+                    total,
+                ))
+            }
+        }
+    }
+
+    /// Does what [`Searcher::search`] does, but checks the deadline before each segment.
+    fn collect<C: Collector>(&self, query: &dyn Query, collector: &C) -> Result<C::Fruit> {
+        let weight = query.weight(match collector.requires_scoring() {
+            true => EnableScoring::enabled_from_searcher(&self.searcher),
+            false => EnableScoring::disabled_from_searcher(&self.searcher),
+        })?;
+        let mut fruits = Vec::new();
+        for (ordinal, segment) in (0..).zip(self.searcher.segment_readers()) {
+            self.check_deadline()?;
+            fruits.push(collector.collect_segment(&*weight, ordinal, segment)?);
+        }
+        Ok(collector.merge_fruits(fruits)?)
+    }
+
+    /// Compares `vector` with that of every document that matches `filter`.
+    fn nearest(&self, vector: &[f32], filter: &dyn Query, limit: usize) -> Result<Ranking> {
+        if let Some(expected) = self
+            .commit
+            .dimensions
+            .filter(|expected| *expected != vector.len())
+        {
+            return invalid(format!(
+                "the query's vector has {} dimensions, but the index has {expected}",
+                vector.len()
+            ));
+        }
+        let weight = filter.weight(EnableScoring::disabled_from_searcher(&self.searcher))?;
+        let mut ranking = Ranking::new();
+        for (ordinal, segment) in (0..).zip(self.searcher.segment_readers()) {
+            self.check_deadline()?;
+            let (store, mut matches) = (segment.get_store_reader(1)?, weight.scorer(segment, 1.0)?);
+            let mut doc = matches.doc();
+            while doc != TERMINATED {
+                self.check_deadline()?;
+                if !segment.is_deleted(doc) {
+                    let document: TantivyDocument = store.get(doc)?;
+                    let stored = document
+                        .get_first(FIELDS.vector)
+                        .and_then(|value| value.as_bytes());
+                    ranking.extend(stored.map(|stored| {
+                        (dot_product(vector, stored), DocAddress::new(ordinal, doc))
+                    }));
+                }
+                if ranking.len() >= 4 * limit {
+                    keep_best(&mut ranking, limit);
+                }
+                doc = matches.advance();
+            }
+        }
+        keep_best(&mut ranking, limit);
+        Ok(ranking)
+    }
+
+    fn hits(&self, mut ranking: Ranking) -> Result<Vec<SearchHit>> {
+        let mut hits = Vec::new();
+        ranking.sort_by_key(|(_, address)| *address);
+        for in_segment in ranking.chunk_by(|a, b| a.1.segment_ord == b.1.segment_ord) {
+            let columns = self
+                .searcher
+                .segment_reader(in_segment[0].1.segment_ord)
+                .fast_fields();
+            let columns = [
+                columns.i64(PARTITION)?,
+                columns.i64(OFFSET)?,
+                columns.i64(TIMESTAMP)?,
+            ];
+            for &(score, address) in in_segment {
+                let [Some(partition), Some(offset), Some(timestamp_ms)] = columns
+                    .each_ref()
+                    .map(|column| column.first(address.doc_id))
+                else {
+                    return Err(SearchError::Corrupt("a document has no offset".to_owned()));
+                };
+                hits.push(SearchHit {
+                    partition: partition as i32,
+                    offset,
+                    timestamp_ms,
+                    score,
+                    ..SearchHit::default()
+                });
+            }
+        }
+        hits.sort_by(|a, b| {
+            b.score
+                .total_cmp(&a.score)
+                .then((b.timestamp_ms, b.offset).cmp(&(a.timestamp_ms, a.offset)))
+        });
+        Ok(hits)
+    }
+
+    fn check_deadline(&self) -> Result<()> {
+        (Instant::now() < self.deadline)
+            .then_some(())
+            .ok_or(SearchError::TimedOut)
+    }
+}
+
+fn dot_product(vector: &[f32], stored: &[u8]) -> f32 {
+    vector
+        .iter()
+        .zip(stored.as_chunks().0)
+        .map(|(x, bytes)| x * f32::from_le_bytes(*bytes))
+        .sum()
+}
+
+fn keep_best(ranking: &mut Ranking, limit: usize) {
+    ranking.sort_by(|a, b| b.0.total_cmp(&a.0));
+    ranking.truncate(limit);
+}
+
+/// Combines rankings by reciprocal rank fusion.
+fn fuse(rankings: [Ranking; 2], limit: usize) -> Ranking {
+    let mut scores = BTreeMap::new();
+    for (rank, (_, address)) in rankings
+        .into_iter()
+        .flat_map(|ranking| (1u16..).zip(ranking))
+    {
+        *scores.entry(address).or_default() += 1.0 / (RRF_K + f32::from(rank));
+    }
+    let mut fused = scores
+        .into_iter()
+        .map(|(address, score)| (score, address))
+        .collect();
+    keep_best(&mut fused, limit);
+    fused
+}

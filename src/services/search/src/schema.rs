@@ -1,0 +1,142 @@
+//! The Tantivy fields of every index, and the encoding of their terms.
+//!
+//! A record's own field names are prefixes of terms, so their number and types do not affect the schema.
+
+use std::sync::LazyLock;
+
+use ring::digest::{SHA256, digest};
+use tantivy::schema::{
+    BytesOptions, FAST, Field, IndexRecordOption, STORED, Schema, TextFieldIndexing, TextOptions,
+};
+
+use crate::tokenizer::PATH_END;
+
+/// The version of the schema, the tokenizer and the term encoding. An index of another version is rebuilt.
+pub(crate) const FORMAT_VERSION: u32 = 1;
+pub(crate) const TOKENIZER: &str = "path";
+
+pub(crate) const PARTITION: &str = "_partition";
+pub(crate) const OFFSET: &str = "_offset";
+pub(crate) const TIMESTAMP: &str = "_timestamp";
+pub(crate) const KEY: &str = "_key";
+pub(crate) const HEADERS: &str = "_headers";
+
+/// The part of a key beyond this length is indexed as a hash.
+const KEY_PREFIX_BYTES: usize = 256;
+
+pub(crate) struct Fields {
+    pub(crate) schema: Schema,
+    pub(crate) partition: Field,
+    pub(crate) offset: Field,
+    pub(crate) timestamp: Field,
+    /// All words, with an empty path.
+    pub(crate) text: Field,
+    /// All words, with their paths.
+    pub(crate) words: Field,
+    /// Terms from [`value_term`].
+    pub(crate) values: Field,
+    /// The term from [`compaction_term`], in a compacted topic.
+    pub(crate) compaction_key: Field,
+    /// A vector of length 1, as little-endian `f32`.
+    pub(crate) vector: Field,
+}
+
+pub(crate) static FIELDS: LazyLock<Fields> = LazyLock::new(|| {
+    let mut schema = Schema::builder();
+    let indexing = TextFieldIndexing::default()
+        .set_tokenizer(TOKENIZER)
+        .set_index_option(IndexRecordOption::WithFreqsAndPositions);
+    let text = TextOptions::default().set_indexing_options(indexing);
+    let bytes = BytesOptions::default().set_indexed();
+    Fields {
+        partition: schema.add_i64_field(PARTITION, FAST),
+        offset: schema.add_i64_field(OFFSET, FAST),
+        timestamp: schema.add_i64_field(TIMESTAMP, FAST),
+        text: schema.add_text_field("text", text.clone()),
+        words: schema.add_text_field("words", text),
+        values: schema.add_bytes_field("values", bytes.clone()),
+        compaction_key: schema.add_bytes_field("compaction_key", bytes),
+        vector: schema.add_bytes_field("vector", STORED),
+        schema: schema.build(),
+    }
+});
+
+/// The type of a term in [`Fields::values`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ValueKind {
+    Number,
+    /// A number in a string, as Protobuf's JSON has 64-bit integers. Only ranges use it: "1.10" is not "1.1".
+    QuotedNumber,
+    Date,
+    Key,
+}
+
+pub(crate) fn value_term(path: &str, kind: ValueKind, value: &[u8]) -> Vec<u8> {
+    [path.as_bytes(), &[PATH_END as u8, kind as u8], value].concat()
+}
+
+pub(crate) fn key_term(key: &[u8]) -> Vec<u8> {
+    let (prefix, rest) = key.split_at(key.len().min(KEY_PREFIX_BYTES));
+    let mut term = value_term(KEY, ValueKind::Key, prefix);
+    if !rest.is_empty() {
+        term.extend(digest(&SHA256, rest).as_ref());
+    }
+    term
+}
+
+/// Returns the term that the records which replace each other in a compacted topic have in common.
+pub(crate) fn compaction_term(partition: i32, key: &[u8]) -> Vec<u8> {
+    [&partition.to_be_bytes()[..], &key_term(key)].concat()
+}
+
+/// Encodes a number so that byte order is numeric order: the nearest `f64`, and then an integer's distance from it.
+/// So 5 equals 5.0, and 64-bit IDs stay distinct.
+pub(crate) fn encode_number(text: &str) -> Option<Vec<u8>> {
+    // Adding zero turns -0.0 into 0.0.
+    let nearest = text
+        .parse::<f64>()
+        .ok()
+        .filter(|number| number.is_finite())?
+        + 0.0;
+    let distance = text
+        .parse::<i128>()
+        .map_or(0, |exact| exact - nearest as i128);
+    let distance = (distance + 0x8000).clamp(0, 0xffff) as u16;
+    Some(
+        [
+            &tantivy::f64_to_u64(nearest).to_be_bytes()[..],
+            &distance.to_be_bytes(),
+        ]
+        .concat(),
+    )
+}
+
+/// Encodes an ISO 8601 date or time so that byte order is chronological order.
+pub(crate) fn encode_date(text: &str) -> Option<Vec<u8>> {
+    Some(
+        tantivy::i64_to_u64(parse_date(text)?.as_microsecond())
+            .to_be_bytes()
+            .to_vec(),
+    )
+}
+
+/// Parses an ISO 8601 date or time, which is in UTC unless it has an offset.
+pub(crate) fn parse_date(text: &str) -> Option<jiff::Timestamp> {
+    if text.len() > 40 || !matches!(text.as_bytes(), [_, _, _, _, b'-', _, _, b'-', ..]) {
+        return None;
+    }
+    text.parse()
+        .ok()
+        .or_else(|| jiff::tz::Offset::UTC.to_timestamp(text.parse().ok()?).ok())
+}
+
+/// Returns whether `path` is `parent` or a field inside it.
+pub(crate) fn is_within(path: &str, parent: &str) -> bool {
+    path.strip_prefix(parent)
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// Returns whether a list of fields includes `path`. An empty list includes all.
+pub(crate) fn is_selected(path: &str, fields: &[String]) -> bool {
+    fields.is_empty() || fields.iter().any(|field| is_within(path, field))
+}

@@ -1,0 +1,439 @@
+//! The handling of a search: authorization, choice of the index, and forwarding to the instance that has it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::routing::post;
+use axum::{Extension, Json, Router};
+use futures_util::future::BoxFuture;
+use tailwater_analytics_api::{
+    AnalyticsClient, Job, JobKind, JobState, SEARCH_LIMIT_MAX, SearchMode, SearchRequest,
+    SearchResponse, SearchSort,
+};
+use tailwater_embeddings::normalize;
+use tailwater_jobs::{JobDirectory, JobError, PlacedJob, Secrets};
+use tailwater_security::Operation;
+use tailwater_security::tls::Keystore;
+use tailwater_service::{Caller, Quota, QuotaPermit, ServiceError, lock};
+use tailwater_source::{RegistryClient, ScoredRecord, TopicSearch, TopicSnapshot, caller_registry};
+
+use crate::embedder::EmbedderLoader;
+use crate::error::{Result, SearchError, invalid};
+use crate::fetch::{fetch_records, render_hits};
+use crate::index::TopicIndex;
+use crate::job_type::index_spec;
+use crate::query::QUERY_BYTES_MAX;
+use crate::ranking::Ranker;
+use crate::store::IndexStore;
+
+/// The most concurrent searches. Further ones get status 503.
+const SEARCHES_MAX: usize = 32;
+const SEARCHES_PER_USER_MAX: usize = 16;
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
+const PEERS_MAX: usize = 64;
+/// The lag from which a running index causes a warning. An index of a busy topic always has some.
+const LAG_WARNING_MIN: i64 = 1000;
+
+/// Configuration of a [`SearchService`].
+pub struct SearchConfig {
+    /// The directory for indexes. It is created at first use.
+    pub directory: PathBuf,
+    /// The directory for downloaded models.
+    pub models_directory: PathBuf,
+    /// The schema registry, without authorization.
+    pub registry: Option<RegistryClient>,
+    /// The secrets that hold the API keys of embedding endpoints.
+    pub secrets: Secrets,
+    /// The jobs of all instances.
+    pub jobs: JobDirectory,
+    /// The CAs of the other instances' certificates, or `None` for the system's.
+    pub trust: Option<Keystore>,
+    /// Whether credentials may be sent to another host without TLS.
+    pub allows_insecure: bool,
+    /// Whether topics that are encrypted at rest may be indexed.
+    pub indexes_encrypted_topics: bool,
+}
+
+/// The job type that maintains indexes, and the search over them.
+pub struct SearchService {
+    pub(crate) config: SearchConfig,
+    pub(crate) store: Arc<IndexStore>,
+    pub(crate) embedders: EmbedderLoader,
+    searches: Quota<String>,
+    /// Clients of other instances by URL, without authorization.
+    peers: Mutex<BTreeMap<String, AnalyticsClient>>,
+}
+
+impl SearchService {
+    /// Creates the service, without any I/O.
+    #[must_use]
+    pub fn new(config: SearchConfig) -> Arc<Self> {
+        Arc::new(Self {
+            store: Arc::new(IndexStore::new(config.directory.clone())),
+            embedders: EmbedderLoader::new(&config),
+            searches: Quota::new(SEARCHES_MAX, SEARCHES_PER_USER_MAX),
+            peers: Mutex::default(),
+            config,
+        })
+    }
+
+    /// Returns the route `POST /v1/search`.
+    pub fn router(self: &Arc<Self>) -> Router {
+        Router::new()
+            .route("/v1/search", post(handle_search))
+            .with_state(Arc::clone(self))
+    }
+
+    fn admit(&self, caller: Caller, request: SearchRequest) -> Result<Search<'_>> {
+        check_request(&request)?;
+        let permit = self
+            .searches
+            .try_acquire(caller.name().to_owned())
+            .ok_or(ServiceError::Busy("concurrent searches"))?;
+        Ok(Search {
+            service: self,
+            caller,
+            request,
+            started: Instant::now(),
+            permit: Arc::new(permit),
+        })
+    }
+
+    fn peer(&self, url: &str) -> Result<AnalyticsClient> {
+        let mut peers = lock(&self.peers);
+        if let Some(client) = peers.get(url) {
+            return Ok(client.clone());
+        }
+        if peers.len() >= PEERS_MAX {
+            peers.clear();
+        }
+        let client = AnalyticsClient::new(url, self.config.trust.as_ref())?
+            .with_timeout(Some(SEARCH_TIMEOUT));
+        peers.insert(url.to_owned(), client.clone());
+        Ok(client)
+    }
+}
+
+impl TopicSearch for SearchService {
+    fn search(
+        &self,
+        caller: Caller,
+        request: SearchRequest,
+    ) -> BoxFuture<'_, Result<Vec<ScoredRecord>, String>> {
+        let search = async move { self.admit(caller, request)?.run().await };
+        Box::pin(async move {
+            search
+                .await
+                .map(|(_, records)| records)
+                .map_err(|error| error.to_string())
+        })
+    }
+}
+
+async fn handle_search(
+    State(service): State<Arc<SearchService>>,
+    Extension(caller): Extension<Caller>,
+    body: Bytes,
+) -> Result<Json<SearchResponse>> {
+    let request = serde_json::from_slice(&body)
+        .or_else(|error| invalid(format!("invalid search request: {error}")))?;
+    let search = service.admit(caller, request)?;
+    let (mut response, records) = search.run().await?;
+    if !search.request.forwarded {
+        let (topic, registry) = (
+            search.request.topic.clone(),
+            caller_registry(service.config.registry.as_ref(), &search.caller),
+        );
+        response = search
+            .blocking(move || {
+                render_hits(&mut response, records, &topic, registry).map(|()| response)
+            })
+            .await?;
+    }
+    response.elapsed_ms = search.started.elapsed().as_millis() as u64;
+    Ok(Json(response))
+}
+
+fn check_request(request: &SearchRequest) -> Result<()> {
+    let is_text = request.mode == SearchMode::Text;
+    if !(1..=249).contains(&request.topic.len()) {
+        invalid("a search needs the name of a topic")
+    } else if request
+        .query
+        .len()
+        .max(request.filter.as_ref().map_or(0, String::len))
+        > QUERY_BYTES_MAX
+    {
+        invalid(format!("the query is longer than {QUERY_BYTES_MAX} bytes"))
+    } else if request
+        .limit
+        .is_some_and(|limit| !(1..=SEARCH_LIMIT_MAX).contains(&limit))
+    {
+        invalid(format!(
+            "the limit must be between 1 and {SEARCH_LIMIT_MAX}"
+        ))
+    } else if is_text && request.vector.is_some() {
+        invalid("a vector needs the mode semantic or hybrid")
+    } else if !is_text && request.sort == SearchSort::Newest {
+        invalid("semantic and hybrid results can be sorted only by relevance")
+    } else if !is_text && request.vector.is_none() && request.query.trim().is_empty() {
+        invalid("semantic and hybrid search need a query or a vector")
+    } else {
+        Ok(())
+    }
+}
+
+/// A search in progress.
+struct Search<'a> {
+    service: &'a SearchService,
+    caller: Caller,
+    request: SearchRequest,
+    started: Instant,
+    permit: Arc<QuotaPermit<String>>,
+}
+
+impl Search<'_> {
+    /// Runs blocking work, which counts as a running search even after the client has left.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let permit = Arc::clone(&self.permit);
+        crate::blocking(move || {
+            let _permit = permit;
+            work()
+        })
+        .await
+    }
+
+    /// Returns a response whose hits have only positions, and their records unless the request was forwarded.
+    async fn run(&self) -> Result<(SearchResponse, Vec<ScoredRecord>)> {
+        let (caller, name) = (&self.caller, self.request.topic.as_str());
+        let search = Box::pin(async {
+            if !caller
+                .topic_operations(&[name])
+                .await?
+                .concat()
+                .contains(&Operation::Read)
+            {
+                caller.audit_denial("search", "topic", name);
+                return Err(JobError::Forbidden(format!(
+                    "to search, you need Read on topic {name}"
+                ))
+                .into());
+            }
+            let topic = TopicSnapshot::load(&mut *caller.client().await?, name).await?;
+            let placed = match self.choose_index() {
+                Ok(placed) => placed,
+                // This instance may have just started, or another may have just created the index.
+                Err(_) => {
+                    self.service.config.jobs.sync().await?;
+                    self.choose_index()?
+                }
+            };
+            let response = match placed.is_local {
+                true => self.search_locally(&placed, &topic).await?,
+                false => self.forward(&placed.job).await?,
+            };
+            let records = match self.request.forwarded {
+                true => Vec::new(),
+                false => fetch_records(caller, &topic, &response.hits).await?,
+            };
+            Ok((response, records))
+        });
+        tokio::time::timeout(SEARCH_TIMEOUT, search)
+            .await
+            .map_err(|_| SearchError::TimedOut)?
+    }
+
+    fn choose_index(&self) -> Result<PlacedJob> {
+        let SearchRequest {
+            topic,
+            index,
+            mode,
+            vector,
+            ..
+        } = &self.request;
+        let mut jobs = self.service.config.jobs.jobs(JobKind::Index);
+        jobs.retain(|placed| {
+            placed.job.spec.topic == *topic
+                && index
+                    .as_ref()
+                    .is_none_or(|name| *name == placed.job.spec.name)
+        });
+        let supports_mode = |placed: &PlacedJob| {
+            let vectors = index_spec(&placed.job.spec).vectors.as_ref();
+            *mode == SearchMode::Text
+                || vectors.is_some_and(|vectors| vectors.model.is_some() || vector.is_some())
+        };
+        let drawbacks = |placed: &PlacedJob| {
+            (
+                placed.job.status.state != JobState::Running,
+                !index_spec(&placed.job.spec).fields.is_empty(),
+            )
+        };
+        let message = match index {
+            Some(name) if jobs.is_empty() => format!("topic {topic} has no index {name}"),
+            Some(name) => format!(
+                "index {name} has no model; it supports text search, and search by vector if it has a vector field"
+            ),
+            None if *mode == SearchMode::Text => format!(
+                "topic {topic} has no search index; create one with `tailwater indexes create {topic} --topic {topic}`"
+            ),
+            None => format!(
+                "topic {topic} has no index with a model; create one with `tailwater indexes create {topic}-semantic --topic {topic} \
+                 --model sentence-transformers/all-MiniLM-L6-v2`"
+            ),
+        };
+        Ok(jobs
+            .into_iter()
+            .filter(supports_mode)
+            .min_by_key(drawbacks)
+            .ok_or(JobError::NotFound(message))?)
+    }
+
+    async fn forward(&self, job: &Job) -> Result<SearchResponse> {
+        let name = &job.spec.name;
+        let Some(url) = job.instance.as_ref().filter(|_| !self.request.forwarded) else {
+            return Err(SearchError::Unavailable(format!(
+                "index {name} is being assigned to an instance; retry, and check --analytics-advertise if this persists"
+            )));
+        };
+        let authorization = self.caller.authorization();
+        if authorization.is_some()
+            && !self.service.config.allows_insecure
+            && !tailwater_schema::is_confidential(url)
+        {
+            return Err(SearchError::Unavailable(format!(
+                "index {name} is at {url}, where your credentials would be sent unencrypted: enable TLS, or accept the risk with --services-allow-insecure"
+            )));
+        }
+        let client = self.service.peer(url)?.with_authorization(authorization);
+        let request = SearchRequest {
+            index: Some(name.clone()),
+            forwarded: true,
+            ..self.request.clone()
+        };
+        let mut response = self.blocking(move || Ok(client.search(&request)?)).await?;
+        response.hits.truncate(SEARCH_LIMIT_MAX);
+        Ok(response)
+    }
+
+    async fn search_locally(
+        &self,
+        placed: &PlacedJob,
+        topic: &TopicSnapshot,
+    ) -> Result<SearchResponse> {
+        let (store, id, job) = (Arc::clone(&self.service.store), placed.id, &placed.job);
+        let index = self
+            .blocking(move || store.get(id))
+            .await?
+            .ok_or_else(|| not_built(job))?;
+        let commit = index.last_commit();
+        if commit.identity.topic_id != topic.id || commit.identity.spec != *index_spec(&job.spec) {
+            return Err(not_built(job));
+        }
+        let unindexed = topic.partitions.iter().map(|(partition, log)| {
+            log.end
+                - commit
+                    .offsets
+                    .get(partition)
+                    .map_or(log.start, |next| *next)
+                    .clamp(log.start, log.end)
+        });
+        let lag = unindexed.fold(0, i64::saturating_add);
+        let is_first_build = commit.offsets.is_empty();
+        let mut request = self.request.clone();
+        if request.mode != SearchMode::Text {
+            request.vector = Some(self.query_vector(&index, job).await?);
+        }
+        let (searcher, log_start, deadline) = (
+            index.searcher(),
+            topic.start_offsets(),
+            self.started + SEARCH_TIMEOUT,
+        );
+        let result = self
+            .blocking(move || {
+                Ranker {
+                    searcher,
+                    commit: &commit,
+                    deadline,
+                }
+                .search(&request, &log_start)
+            })
+            .await;
+        if let Err(SearchError::Index(_) | SearchError::Corrupt(_) | SearchError::Panicked) = result
+        {
+            index.mark_suspect();
+        }
+        let (hits, total) = result?;
+        let is_complete = job.status.state == JobState::Running
+            && lag < if is_first_build { 1 } else { LAG_WARNING_MIN };
+        let warning = (!is_complete).then(|| {
+            format!(
+                "index {} is {lag} offsets behind the topic ({})",
+                job.spec.name,
+                describe_state(job)
+            )
+        });
+        Ok(SearchResponse {
+            index: job.spec.name.clone(),
+            total,
+            lag,
+            warnings: Vec::from_iter(warning),
+            elapsed_ms: 0,
+            hits,
+        })
+    }
+
+    async fn query_vector(&self, index: &TopicIndex, job: &Job) -> Result<Vec<f32>> {
+        if let Some(vector) = &self.request.vector {
+            return normalize(vector).map_or_else(
+                || invalid("the vector must have finite numbers that are not all zero"),
+                Ok,
+            );
+        }
+        let load = || async {
+            let embedder = self.service.embedders.load(index_spec(&job.spec)).await?;
+            let is_same = embedder.as_ref().and_then(|embedder| embedder.digest())
+                == index.last_commit().identity.model_digest;
+            if is_same {
+                Ok(embedder)
+            } else {
+                Err(not_built(job))
+            }
+        };
+        let embedder = index
+            .embedder
+            .get_or_try_init(load)
+            .await?
+            .clone()
+            .expect("the chosen index has a model");
+        let text = self.request.query.clone();
+        self.blocking(move || Ok(embedder.embed(&[&text])?.concat()))
+            .await
+    }
+}
+
+fn not_built(job: &Job) -> SearchError {
+    let advice = match job.status.state {
+        JobState::Paused | JobState::Failed => "resume it",
+        _ => "retry later",
+    };
+    SearchError::Unavailable(format!(
+        "index {} has to be built first ({}); {advice}",
+        job.spec.name,
+        describe_state(job)
+    ))
+}
+
+fn describe_state(job: &Job) -> String {
+    match &job.status.error {
+        Some(error) => format!("{}: {error}", job.status.state),
+        None => job.status.state.to_string(),
+    }
+}
