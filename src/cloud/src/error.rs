@@ -85,7 +85,8 @@ pub(crate) fn classify(error: object_store::Error) -> ObjectError {
 }
 
 /// Classifies the failure of a get or a delete. A missing bucket must not look like a missing object.
-pub(crate) fn classify_lookup(error: object_store::Error) -> ObjectError {
+#[must_use]
+pub fn classify_lookup(error: object_store::Error) -> ObjectError {
     let is_not_found = matches!(error, object_store::Error::NotFound { .. });
     let mut error = classify(error);
     let (_, code) = status_and_code(&error.detail).unwrap_or_default();
@@ -96,7 +97,7 @@ pub(crate) fn classify_lookup(error: object_store::Error) -> ObjectError {
 }
 
 /// Formats an error and its causes on one line. Removes the queries of URLs, which can hold signatures and tokens.
-fn describe(error: &dyn Error) -> String {
+pub fn describe(error: &dyn Error) -> String {
     let mut text = error.to_string();
     for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
         let cause = cause.to_string();

@@ -21,5 +21,5 @@ mod http;
 mod provider;
 mod store;
 
-pub use error::OpenError;
-pub use store::CloudStore;
+pub use error::{OpenError, classify_lookup, describe};
+pub use store::{CloudStore, open_bucket};

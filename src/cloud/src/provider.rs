@@ -1,6 +1,7 @@
 //! Builds a provider's client from its environment variables.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -29,8 +30,17 @@ impl<T: object_store::ObjectStore + PaginatedListStore> ProviderClient for T {}
 pub(crate) fn build_client(
     scheme: &str,
     bucket: &str,
-    mut environment: Environment,
+    variables: impl IntoIterator<Item = (OsString, OsString)>,
+    max_retries: usize,
 ) -> Result<Box<dyn ProviderClient>, OpenError> {
+    // A value that comes from a file, such as a Kubernetes secret, often ends in a newline.
+    let mut environment: Environment = variables
+        .into_iter()
+        .filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.to_str()?.trim().to_owned()))
+        })
+        .filter(|(_, value)| !value.is_empty())
+        .collect();
     // The three builders have the same methods, but no common trait.
     macro_rules! configured {
         ($builder:expr, $prefix:literal) => {{
@@ -38,7 +48,7 @@ pub(crate) fn build_client(
                 .with_http_connector(BoundedConnector)
                 .with_client_options(ClientOptions::new().with_timeout(REQUEST_TIMEOUT))
                 .with_retry(RetryConfig {
-                    max_retries: 0,
+                    max_retries,
                     ..RetryConfig::default()
                 });
             let options = options(&environment, $prefix)?.into_iter();

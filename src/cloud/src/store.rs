@@ -62,14 +62,7 @@ impl CloudStore {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, OpenError> {
         let (scheme, bucket, prefix) = parse_url(url).ok_or(OpenError::InvalidUrl)?;
-        // A value that comes from a file, such as a Kubernetes secret, often ends in a newline.
-        let environment = environment
-            .into_iter()
-            .filter_map(|(name, value)| {
-                Some((name.into_string().ok()?, value.to_str()?.trim().to_owned()))
-            })
-            .filter(|(_, value)| !value.is_empty());
-        let client = build_client(scheme, bucket, environment.collect())?;
+        let client = build_client(scheme, bucket, environment, 0)?;
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(cpus.min(THREADS_MAX))
@@ -111,6 +104,20 @@ impl CloudStore {
             task.await.map_err(|error| unavailable(error.to_string()))?
         })
     }
+}
+
+/// Builds a plain `object_store` client for a service, which has its own runtime. Takes the same arguments as
+/// [`CloudStore::open`], and also returns the URL's prefix. The client retries a failed request twice. It limits the size of
+/// every response but a requested range.
+///
+/// # Errors
+/// Fails like [`CloudStore::open`].
+pub fn open_bucket(
+    url: &str,
+    environment: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Result<(Box<dyn object_store::ObjectStore>, String), OpenError> {
+    let (scheme, bucket, prefix) = parse_url(url).ok_or(OpenError::InvalidUrl)?;
+    Ok((build_client(scheme, bucket, environment, 2)?, prefix))
 }
 
 /// Splits a URL into its scheme, its bucket and the prefix of its keys.

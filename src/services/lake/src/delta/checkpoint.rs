@@ -1,0 +1,235 @@
+//! Classic checkpoints: a table's state as one Parquet file with an action in each row.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, LazyLock};
+
+use arrow::datatypes::DataType::{Boolean, Int32, Int64, Utf8};
+use arrow::datatypes::{Field, Schema, SchemaRef};
+use arrow::json::writer::LineDelimited;
+use arrow::json::{ReaderBuilder, WriterBuilder};
+use bytes::Bytes;
+use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
+use parquet::arrow::{ArrowWriter, ProjectionMask};
+use parquet::basic::Compression;
+use serde_json::{Value, json};
+
+use super::log::{LogSegment, actions, commit_name};
+use crate::error::{OrFatal, Result, blocking};
+use crate::files::new_writer;
+use crate::location::{Location, READ_BYTES_MAX};
+
+const READING: &str = "read the Delta checkpoint";
+const WRITING: &str = "write a Delta checkpoint";
+const BATCH_ROWS: usize = 1024;
+
+static SCHEMA: LazyLock<SchemaRef> = LazyLock::new(|| {
+    let [text, int, long, boolean] = [Utf8, Int32, Int64, Boolean]
+        .map(|of| move |name: &str| Field::new(name, of.clone(), true));
+    let list = |name| Field::new_list(name, text("element"), true);
+    let map = |name| {
+        Field::new_map(
+            name,
+            "key_value",
+            text("key").with_nullable(false),
+            text("value"),
+            false,
+            true,
+        )
+    };
+    let group = |name, fields: &[Field]| Field::new_struct(name, fields.to_vec(), true);
+    let file = [
+        text("path"),
+        map("partitionValues"),
+        long("size"),
+        boolean("dataChange"),
+        map("tags"),
+    ];
+    let format = group("format", &[text("provider"), map("options")]);
+    Arc::new(Schema::new(vec![
+        group(
+            "protocol",
+            &[
+                int("minReaderVersion"),
+                int("minWriterVersion"),
+                list("readerFeatures"),
+                list("writerFeatures"),
+            ],
+        ),
+        group(
+            "metaData",
+            &[
+                text("id"),
+                text("name"),
+                text("description"),
+                format,
+                text("schemaString"),
+                list("partitionColumns"),
+                long("createdTime"),
+                map("configuration"),
+            ],
+        ),
+        group(
+            "txn",
+            &[text("appId"), long("version"), long("lastUpdated")],
+        ),
+        group(
+            "add",
+            &[&file[..], &[long("modificationTime"), text("stats")]].concat(),
+        ),
+        group(
+            "remove",
+            &[
+                &file[..],
+                &[long("deletionTimestamp"), boolean("extendedFileMetadata")],
+            ]
+            .concat(),
+        ),
+    ]))
+});
+
+/// Calls `visit` with batches of a checkpoint's actions, in the format of a commit.
+pub(super) fn read(
+    bytes: Bytes,
+    includes_files: bool,
+    mut visit: impl FnMut(&[u8]) -> Result<()>,
+) -> Result<()> {
+    let builder = ParquetRecordBatchReaderBuilder::try_new(bytes).or_fatal(READING)?;
+    let columns = builder.parquet_schema();
+    let is_wanted = |leaf: &usize| match columns.column(*leaf).path().parts() {
+        [kind, field, ..] if kind == "add" || kind == "remove" => {
+            includes_files && !field.ends_with("_parsed")
+        }
+        [kind, ..] => SCHEMA.index_of(kind).is_ok(),
+        [] => false,
+    };
+    let projection = ProjectionMask::leaves(columns, (0..columns.num_columns()).filter(is_wanted));
+    for batch in builder
+        .with_projection(projection)
+        .with_batch_size(BATCH_ROWS)
+        .build()
+        .or_fatal(READING)?
+    {
+        // A null partition value must keep its key.
+        let mut lines = WriterBuilder::new()
+            .with_explicit_nulls(true)
+            .build::<_, LineDelimited>(Vec::new());
+        lines.write(&batch.or_fatal(READING)?).or_fatal(READING)?;
+        visit(&lines.into_inner())?;
+    }
+    Ok(())
+}
+
+/// Writes a checkpoint of `version`, without the `remove` actions from before `tombstones_from_ms`.
+pub(super) async fn write(
+    location: &Location,
+    version: u64,
+    tombstones_from_ms: i64,
+) -> Result<()> {
+    let segment = LogSegment::list(location, i64::MAX).await?;
+    if !segment.commits.contains(&version) {
+        return Ok(());
+    }
+    let parquet = new_writer(SCHEMA.clone(), Compression::SNAPPY).or_fatal(WRITING)?;
+    let mut writer = Box::new(CheckpointWriter {
+        parquet,
+        seen: BTreeSet::new(),
+        seen_bytes: 0,
+        tombstones_from_ms,
+        rows: 0,
+    });
+    // Later commits may use features that `SCHEMA` lacks.
+    for version in (segment.commits.start..=version).rev() {
+        let bytes = location.get(&commit_name(version)).await?;
+        writer = blocking(move || writer.add(&bytes, true).map(|()| writer)).await?;
+    }
+    for name in segment.checkpoint {
+        let bytes = location.get(&name).await?;
+        writer =
+            blocking(move || read(bytes, true, |lines| writer.add(lines, false)).map(|()| writer))
+                .await?;
+    }
+    let pointer = json!({"version": version, "size": writer.rows}).to_string();
+    let bytes = blocking(move || writer.parquet.into_inner().or_fatal(WRITING)).await?;
+    if location
+        .create(
+            &format!("_delta_log/{version:020}.checkpoint.parquet"),
+            bytes.into(),
+        )
+        .await?
+    {
+        location
+            .put("_delta_log/_last_checkpoint", pointer.into())
+            .await?;
+    }
+    Ok(())
+}
+
+/// A replay from the newest action to the oldest, which needs no set of all files in the table.
+struct CheckpointWriter {
+    parquet: ArrowWriter<Vec<u8>>,
+    /// The keys of the actions since the previous checkpoint. They replace older actions.
+    seen: BTreeSet<String>,
+    seen_bytes: usize,
+    tombstones_from_ms: i64,
+    rows: usize,
+}
+
+impl CheckpointWriter {
+    fn add(&mut self, lines: &[u8], is_commit: bool) -> Result<()> {
+        let mut kept = Vec::new();
+        for action in actions(lines) {
+            let action = action?;
+            let Some(key) = key(&action).filter(|key| !self.seen.contains(key)) else {
+                continue;
+            };
+            if is_commit {
+                self.seen_bytes += key.len();
+                self.seen.insert(key);
+            }
+            if action["remove"]["deletionTimestamp"]
+                .as_i64()
+                .is_none_or(|time| time >= self.tombstones_from_ms)
+            {
+                kept.push(action);
+            }
+            if kept.len() == BATCH_ROWS {
+                self.encode(&std::mem::take(&mut kept))?;
+            }
+        }
+        self.encode(&kept)
+    }
+
+    fn encode(&mut self, actions: &[Value]) -> Result<()> {
+        let mut decoder = ReaderBuilder::new(SCHEMA.clone())
+            .build_decoder()
+            .or_fatal(WRITING)?;
+        decoder.serialize(actions).or_fatal(WRITING)?;
+        if let Some(batch) = decoder.flush().or_fatal(WRITING)? {
+            self.parquet.write(&batch).or_fatal(WRITING)?;
+        }
+        self.rows += actions.len();
+        match self.seen_bytes + self.parquet.bytes_written() + self.parquet.memory_size() {
+            0..READ_BYTES_MAX => Ok(()),
+            _ => Err("the table has too many files; compact it").or_fatal(WRITING),
+        }
+    }
+}
+
+/// Returns what an action is about, or `None` if it does not belong in a checkpoint.
+fn key(action: &Value) -> Option<String> {
+    let kind = SCHEMA
+        .fields()
+        .iter()
+        .map(|field| field.name())
+        .find(|kind| action[kind].is_object())?;
+    Some(match kind.as_str() {
+        // Writers differ in which characters they encode.
+        "add" | "remove" => format!(
+            "file {}",
+            percent_encoding::percent_decode_str(action[kind]["path"].as_str()?)
+                .decode_utf8_lossy()
+        ),
+        "txn" => format!("txn {}", action[kind]["appId"]),
+        _ => kind.clone(),
+    })
+}

@@ -1,0 +1,226 @@
+//! The files in `_delta_log`, and the state that results from replaying them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use serde_json::Value;
+use tailwater_jobs::JobError;
+use tailwater_source::Offsets;
+
+use super::checkpoint;
+use crate::error::{OrFatal, Result, blocking, conflict};
+use crate::location::Location;
+
+/// The number of checkpoint files that a listing considers.
+const CHECKPOINT_FILES_MAX: usize = 500_000;
+/// The number of files that one cleanup deletes.
+const DELETED_FILES_MAX: usize = 1000;
+/// The number of other writers' commits above which the table is loaded again instead.
+const CATCH_UP_COMMITS_MAX: usize = 1000;
+const ACTION_BYTES_MAX: usize = 4 << 20;
+
+pub(super) fn commit_name(version: u64) -> String {
+    format!("_delta_log/{version:020}.json")
+}
+
+/// Parses the lines of a commit.
+pub(super) fn actions(bytes: &[u8]) -> impl Iterator<Item = Result<Value>> {
+    let lines = bytes
+        .split(|byte| *byte == b'\n')
+        .filter(|line| !line.trim_ascii().is_empty());
+    lines.map(|line| match line.len() {
+        0..=ACTION_BYTES_MAX => serde_json::from_slice(line).or_fatal("read the Delta log"),
+        size => Err(JobError::Fatal(format!(
+            "the Delta log has an action of {size} bytes"
+        ))),
+    })
+}
+
+/// Splits the name of a file in the log into its version and the rest.
+fn split_name(name: &str) -> Option<(u64, &str)> {
+    let (version, rest) = name
+        .split_once('.')
+        .filter(|(version, rest)| version.len() == 20 && rest.len() < 64)?;
+    Some((version.parse::<i64>().ok()?.try_into().ok()?, rest))
+}
+
+/// The files that define the latest version of a table.
+#[derive(Default)]
+pub(super) struct LogSegment {
+    /// The parts of the last complete checkpoint.
+    pub checkpoint: Vec<String>,
+    /// The versions of the commits after it.
+    pub commits: std::ops::Range<u64>,
+}
+
+impl LogSegment {
+    /// Lists the log, ignoring files that were written at or after `before_ms`.
+    pub(super) async fn list(location: &Location, before_ms: i64) -> Result<Self> {
+        let (mut segment, mut parts, mut count) =
+            (Self::default(), BTreeMap::<_, Vec<_>>::new(), 0);
+        let visit = |name: &str, file: &object_store::ObjectMeta| {
+            let Some((version, rest)) =
+                split_name(name).filter(|_| file.last_modified.timestamp_millis() < before_ms)
+            else {
+                return;
+            };
+            let total = match rest.split('.').collect::<Vec<_>>()[..] {
+                ["json"] => None,
+                ["checkpoint", "parquet"] => Some(1),
+                ["checkpoint", _, total, "parquet"] => total.parse::<usize>().ok(),
+                _ => return,
+            };
+            segment.commits.end = segment.commits.end.max(version + 1);
+            if let Some(total) = total.filter(|_| count < CHECKPOINT_FILES_MAX) {
+                count += 1;
+                parts
+                    .entry((version, total))
+                    .or_default()
+                    .push(format!("_delta_log/{name}"));
+            }
+        };
+        location.list("_delta_log", visit).await?;
+        if let Some(((version, _), names)) = parts
+            .into_iter()
+            .rfind(|((_, total), names)| names.len() == *total)
+        {
+            (segment.checkpoint, segment.commits.start) = (names, version + 1);
+        }
+        Ok(segment)
+    }
+}
+
+/// Deletes the log before the last checkpoint that is older than `before_ms`, oldest first.
+pub(crate) async fn clean_up(location: &Location, before_ms: i64) -> Result<()> {
+    let Some(first_kept) = LogSegment::list(location, before_ms)
+        .await?
+        .commits
+        .start
+        .checked_sub(1)
+    else {
+        return Ok(());
+    };
+    let mut expired = BTreeSet::new();
+    let visit = |name: &str, _: &_| {
+        if split_name(name).is_some_and(|(version, _)| version < first_kept) {
+            expired.insert(format!("_delta_log/{name}"));
+        }
+        if expired.len() > DELETED_FILES_MAX {
+            expired.pop_last();
+        }
+    };
+    location.list("_delta_log", visit).await?;
+    for name in expired {
+        location.delete(&name).await?;
+    }
+    Ok(())
+}
+
+/// What an appending writer needs to know of a table. It does not include the data files.
+#[derive(Clone, Default)]
+pub(super) struct LogState {
+    /// The start of the `appId` of this sink's `txn` actions. The partition's number follows.
+    pub app_prefix: String,
+    pub next_version: u64,
+    /// The first version that no checkpoint covers.
+    pub checkpoint_end: u64,
+    /// The last actions of these kinds, or null if the table does not exist.
+    pub protocol: Value,
+    pub metadata: Value,
+    pub offsets: Offsets,
+}
+
+impl LogState {
+    pub(super) async fn load(location: &Location, app_prefix: String) -> Result<Self> {
+        let LogSegment {
+            checkpoint,
+            commits,
+        } = LogSegment::list(location, i64::MAX).await?;
+        let mut state = Self {
+            app_prefix,
+            next_version: commits.start,
+            checkpoint_end: commits.start,
+            ..Self::default()
+        };
+        for name in checkpoint {
+            let bytes = location.get(&name).await?;
+            state = blocking(move || {
+                checkpoint::read(bytes, false, |lines| state.apply(lines)).map(|()| state)
+            })
+            .await?;
+        }
+        for version in commits {
+            state = state
+                .with_commit(location.get(&commit_name(version)).await?)
+                .await?;
+        }
+        Ok(state)
+    }
+
+    /// Applies the commits of other writers.
+    pub(super) async fn catch_up(mut self, location: &Location) -> Result<Self> {
+        // Unless the previous commit exists, the next version may be free only because the log was cleaned up.
+        if self.next_version == 0 || !location.exists(&commit_name(self.next_version - 1)).await? {
+            return Self::load(location, self.app_prefix).await;
+        }
+        for _ in 0..CATCH_UP_COMMITS_MAX {
+            match location
+                .get_optional(&commit_name(self.next_version))
+                .await?
+            {
+                Some(bytes) => self = self.with_commit(bytes).await?,
+                None => return Ok(self),
+            }
+        }
+        Err(conflict())
+    }
+
+    pub(super) async fn with_commit(mut self, bytes: Bytes) -> Result<Self> {
+        self.next_version += 1;
+        blocking(move || self.apply(&bytes).map(|()| self)).await
+    }
+
+    fn apply(&mut self, lines: &[u8]) -> Result<()> {
+        for action in actions(lines) {
+            let action = action?;
+            if action["protocol"].is_object() {
+                self.protocol = action["protocol"].clone();
+            } else if action["metaData"].is_object() {
+                self.metadata = action["metaData"].clone();
+            } else if let Some(partition) = action["txn"]["appId"]
+                .as_str()
+                .and_then(|id| id.strip_prefix(&self.app_prefix))
+            {
+                let entry = partition
+                    .parse()
+                    .ok()
+                    .zip(action["txn"]["version"].as_i64());
+                let (partition, offset) = entry
+                    .ok_or(&action)
+                    .or_fatal("read the offset in the Delta log")?;
+                self.offsets.insert(partition, offset);
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects a table whose writers must do more than append.
+    pub(super) fn check_protocol(&self) -> Result<()> {
+        let mut features = self.protocol["writerFeatures"]
+            .as_array()
+            .into_iter()
+            .flatten();
+        match self.protocol["minWriterVersion"].as_i64() {
+            Some(1 | 2) => Ok(()),
+            Some(7)
+                if features.all(|feature| feature == "appendOnly" || feature == "invariants") =>
+            {
+                Ok(())
+            }
+            _ => Err(JobError::Fatal(format!(
+                "sinks support Delta writer version 2, but the table needs {}",
+                self.protocol
+            ))),
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! Commits to a Delta Lake table (<https://github.com/delta-io/delta/blob/master/PROTOCOL.md>), at writer version 2.
+//!
+//! A commit is a create-only put of the log's next file. It has a `txn` action with the next offset of each partition.
+
+mod checkpoint;
+pub(crate) mod log;
+pub(crate) mod schema;
+
+use std::sync::Arc;
+
+use arrow::datatypes::{DataType, Field, Schema, SchemaRef};
+use async_trait::async_trait;
+use bytes::Bytes;
+use iceberg::spec::Transform;
+use jiff::Timestamp;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use serde_json::{Value, json};
+use tailwater_source::Offsets;
+use uuid::Uuid;
+
+use self::log::{LogState, commit_name};
+use crate::committer::{COMMIT_ATTEMPTS_MAX, Committer, TableOptions};
+use crate::error::{OrFatal, Result, blocking, conflict};
+use crate::files::{Bound, DataFile};
+use crate::location::Location;
+use crate::now_ms;
+
+/// The number of commits between checkpoints, unless the table sets `delta.checkpointInterval`.
+const CHECKPOINT_INTERVAL: u64 = 50;
+const DAY_MS: i64 = 86_400_000;
+/// Delta Lake's default retention periods.
+const TOMBSTONE_RETENTION_MS: i64 = 7 * DAY_MS;
+const LOG_RETENTION_MS: i64 = 30 * DAY_MS;
+/// The ASCII characters of a sink's file names that must be encoded in a URI.
+const URI_ESCAPES: &AsciiSet = &CONTROLS.add(b'%');
+
+/// The committer of a Delta Lake table.
+pub(crate) struct DeltaCommitter {
+    location: Location,
+    options: TableOptions,
+    state: LogState,
+    /// The table's schema without a derived partition column.
+    schema: Option<SchemaRef>,
+    /// The `metaData` action for the next commit.
+    new_metadata: Option<Value>,
+}
+
+impl DeltaCommitter {
+    pub(crate) async fn open(location: Location, options: TableOptions) -> Result<Self> {
+        location.check_conditional_writes().await?;
+        let state = LogState::load(&location, format!("tailwater.{}.", options.source)).await?;
+        let mut this = Self {
+            location,
+            options,
+            state,
+            schema: None,
+            new_metadata: None,
+        };
+        if this.state.next_version > 0 {
+            this.state.check_protocol()?;
+            let names: Vec<String> =
+                serde_json::from_value(this.state.metadata["partitionColumns"].clone())
+                    .or_fatal("read the table's partition columns")?;
+            this.options.check_partition_names(&names)?;
+            let mut fields = this.stored_schema()?.fields().to_vec();
+            if let Some((index, _)) = this.derived_column()? {
+                fields.remove(index);
+            }
+            this.schema = Some(Arc::new(Schema::new(fields)));
+        }
+        Ok(this)
+    }
+
+    fn stored_schema(&self) -> Result<Schema> {
+        schema::parse(
+            self.state.metadata["schemaString"]
+                .as_str()
+                .unwrap_or_default(),
+        )
+    }
+
+    /// Returns the column for an hour, day or month, and its position in the table. Delta has no hidden partitioning.
+    fn derived_column(&self) -> Result<Option<(usize, Field)>> {
+        let Some(partitioning) = self
+            .options
+            .partitioning
+            .as_ref()
+            .filter(|by| by.is_derived())
+        else {
+            return Ok(None);
+        };
+        let name = partitioning.name();
+        let data_type = if partitioning.transform == Transform::Day {
+            DataType::Date32
+        } else {
+            DataType::Utf8
+        };
+        if self.state.next_version == 0 {
+            return Ok(Some((usize::MAX, Field::new(name, data_type, true))));
+        }
+        match self.stored_schema()?.column_with_name(&name) {
+            Some((index, field)) if *field.data_type() == data_type => {
+                Ok(Some((index, field.clone())))
+            }
+            _ => Err(format!("its column {name} must have the type {data_type}"))
+                .or_fatal("write to the table"),
+        }
+    }
+
+    /// Returns all actions of the next commit but those that add files.
+    fn leading_actions(&mut self, offsets: &Offsets) -> Vec<Value> {
+        let mut actions = vec![json!({"commitInfo": {
+            "timestamp": now_ms(),
+            "operation": "STREAMING UPDATE",
+            "operationParameters": {"outputMode": "Append"},
+            "isBlindAppend": true,
+            "engineInfo": "Tailwater",
+        }})];
+        if self.state.next_version == 0 {
+            actions.push(json!({"protocol": {"minReaderVersion": 1, "minWriterVersion": 2}}));
+        }
+        actions.extend(
+            self.new_metadata
+                .take()
+                .map(|metadata| json!({"metaData": metadata})),
+        );
+        // Idle partitions are repeated, so that `delta.setTransactionRetentionDuration` does not expire them.
+        for (partition, offset) in offsets {
+            let app_id = format!("{}{partition}", self.state.app_prefix);
+            actions.push(
+                json!({"txn": {"appId": app_id, "version": offset, "lastUpdated": now_ms()}}),
+            );
+        }
+        actions
+    }
+
+    /// Writes a checkpoint if one is due. A table with its own retention settings is left to its owner to clean up.
+    async fn maintain_log(&mut self) -> Result<()> {
+        let setting = |key: &str| self.state.metadata["configuration"][key].as_str();
+        let interval = setting("delta.checkpointInterval").and_then(|text| text.parse().ok());
+        if self.state.next_version - self.state.checkpoint_end
+            < interval.unwrap_or(CHECKPOINT_INTERVAL)
+        {
+            return Ok(());
+        }
+        self.state.checkpoint_end = self.state.next_version;
+        let tombstones_from_ms = setting("delta.deletedFileRetentionDuration")
+            .map_or(now_ms() - TOMBSTONE_RETENTION_MS, |_| i64::MIN);
+        checkpoint::write(
+            &self.location,
+            self.state.next_version - 1,
+            tombstones_from_ms,
+        )
+        .await?;
+        match setting("delta.logRetentionDuration").or(setting("delta.enableExpiredLogCleanup")) {
+            None | Some("true") => log::clean_up(&self.location, now_ms() - LOG_RETENTION_MS).await,
+            Some(_) => Ok(()),
+        }
+    }
+}
+
+#[async_trait]
+impl Committer for DeltaCommitter {
+    fn offsets(&self) -> Offsets {
+        self.state.offsets.clone()
+    }
+
+    fn schema(&self) -> Option<SchemaRef> {
+        self.schema.clone()
+    }
+
+    async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
+        let mut fields = schema.fields().to_vec();
+        if let Some((index, field)) = self.derived_column()? {
+            fields.insert(index.min(fields.len()), field.into());
+        }
+        let mut metadata = match &self.state.metadata {
+            Value::Null => json!({
+                "id": Uuid::now_v7(),
+                "format": {"provider": "parquet", "options": {}},
+                "partitionColumns": self.options.partition_names(),
+                "configuration": {},
+                "createdTime": now_ms(),
+            }),
+            stored => stored.clone(),
+        };
+        metadata["schemaString"] = schema::format(&fields.into())?.into();
+        (self.schema, self.new_metadata) = (Some(schema), Some(metadata));
+        Ok(())
+    }
+
+    async fn upload(&self, file: &DataFile, bytes: Bytes) -> Result<()> {
+        self.location
+            .put(&self.options.hive_name(file), bytes)
+            .await
+    }
+
+    async fn commit(&mut self, files: Vec<DataFile>, offsets: &Offsets) -> Result<()> {
+        let (leading, options) = (self.leading_actions(offsets), self.options.clone());
+        let actions = leading.into_iter().chain(
+            files
+                .into_iter()
+                .map(move |file| add_action(&options, &file)),
+        );
+        let bytes = Bytes::from(
+            blocking(|| {
+                Ok(actions
+                    .map(|action| action.to_string() + "\n")
+                    .collect::<String>())
+            })
+            .await?,
+        );
+        for _ in 0..COMMIT_ATTEMPTS_MAX {
+            let (known, latest) = (
+                &self.state,
+                self.state.clone().catch_up(&self.location).await?,
+            );
+            if latest.offsets != known.offsets
+                || latest.metadata != known.metadata
+                || latest.protocol != known.protocol
+            {
+                break;
+            }
+            if self
+                .location
+                .create(&commit_name(latest.next_version), bytes.clone())
+                .await?
+            {
+                self.state = latest.with_commit(bytes).await?;
+                if let Err(error) = self.maintain_log().await {
+                    tracing::warn!(source = self.options.source, %error, "Delta log maintenance failed");
+                }
+                return Ok(());
+            }
+        }
+        Err(conflict())
+    }
+}
+
+fn add_action(options: &TableOptions, file: &DataFile) -> Value {
+    let mut stats =
+        json!({"numRecords": file.rows, "minValues": {}, "maxValues": {}, "nullCount": {}});
+    for column in &file.columns {
+        let (name, data_type) = (column.field.name(), column.field.data_type());
+        stats["nullCount"][name] = column.nulls.into();
+        if let Some((min, max)) = column
+            .bounds
+            .as_ref()
+            .and_then(|(min, max)| bound(data_type, min, 0).zip(bound(data_type, max, 999)))
+        {
+            stats["minValues"][name] = min;
+            stats["maxValues"][name] = max;
+        }
+    }
+    let partition: Value = options
+        .partition_names()
+        .into_iter()
+        .map(|name| (name, file.partition.text()))
+        .collect();
+    json!({"add": {
+        "path": utf8_percent_encode(&options.hive_name(file), URI_ESCAPES).to_string(),
+        "partitionValues": partition,
+        "size": file.size_bytes,
+        "modificationTime": now_ms(),
+        "dataChange": true,
+        "stats": stats.to_string(),
+    }})
+}
+
+/// Formats a bound. Timestamps are in milliseconds, rounded down after adding `rounding_us`.
+fn bound(data_type: &DataType, bound: &Bound, rounding_us: i64) -> Option<Value> {
+    let time = |ms| {
+        Some(format!("{:.3}", Timestamp::from_millisecond(ms).ok()?))
+            .filter(|text| text.as_str() > "0001")
+    };
+    Some(match (data_type, bound) {
+        (DataType::Date32, Bound::Int(days)) => {
+            time(i64::from(*days) * DAY_MS)?.split('T').next().into()
+        }
+        (DataType::Timestamp(..), Bound::Long(micros)) => {
+            time(micros.checked_add(rounding_us)?.div_euclid(1000))?.into()
+        }
+        (_, Bound::Int(value)) => json!(value),
+        (_, Bound::Long(value)) => json!(value),
+        (_, Bound::Text(value)) => json!(value),
+    })
+}

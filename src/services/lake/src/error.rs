@@ -1,0 +1,37 @@
+//! Conversions to [`JobError`], whose variant decides whether a sink retries.
+
+use std::fmt::Display;
+
+use tailwater_jobs::JobError;
+
+pub(crate) type Result<T, E = JobError> = std::result::Result<T, E>;
+
+/// A result whose error would occur again in a retry.
+pub(crate) trait OrFatal<T> {
+    /// Reports the error as "cannot `action`: ...".
+    fn or_fatal(self, action: &str) -> Result<T>;
+}
+
+impl<T, E: Display> OrFatal<T> for Result<T, E> {
+    fn or_fatal(self, action: &str) -> Result<T> {
+        self.map_err(|error| JobError::Fatal(format!("cannot {action}: {error}")))
+    }
+}
+
+/// Returns the error of a writer whose view of the table is out of date.
+pub(crate) fn conflict() -> JobError {
+    JobError::Unavailable(
+        "another writer has changed the table; continuing from the offsets in the table".to_owned(),
+    )
+}
+
+/// Starts CPU-bound or blocking work at once, and returns a future of its result.
+pub(crate) fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> impl Future<Output = Result<T>> {
+    let task = tokio::task::spawn_blocking(work);
+    async {
+        task.await
+            .map_err(|error| JobError::Unavailable(error.to_string()))?
+    }
+}

@@ -1,0 +1,276 @@
+//! The Parquet writer: rows in, one file for each partition out.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use arrow::array::{RecordBatch, UInt32Array};
+use arrow::compute::{interleave_record_batch, take_record_batch};
+use arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
+use bytes::Bytes;
+use parquet::arrow::ArrowWriter;
+use parquet::arrow::arrow_writer::ArrowWriterOptions;
+use parquet::basic::Compression;
+use parquet::errors::Result;
+use parquet::file::metadata::ParquetMetaData;
+use parquet::file::properties::WriterProperties;
+use parquet::file::statistics::Statistics;
+use uuid::Uuid;
+
+use crate::partitioning::PartitionValue;
+
+/// The number of columns in all open files above which no further file is opened. Each has its own buffers and codec.
+const OPEN_COLUMNS_MAX: usize = 128;
+/// The number of leading columns that get statistics in the table's metadata, besides the offset and the timestamp.
+const STATISTICS_COLUMNS_MAX: usize = 16;
+const BOUND_BYTES_MAX: usize = 64;
+const GATHERED_ROWS_MAX: usize = 8192;
+
+/// A batch, and its rows by partition. A rejected row is in no partition.
+pub(crate) struct PartitionedBatch {
+    pub batch: RecordBatch,
+    pub partitions: BTreeMap<PartitionValue, Vec<u32>>,
+}
+
+/// The description of a finished Parquet file.
+#[derive(Debug, Clone)]
+pub(crate) struct DataFile {
+    pub id: Uuid,
+    pub partition: PartitionValue,
+    pub rows: u64,
+    pub size_bytes: u64,
+    pub columns: Vec<ColumnStatistics>,
+}
+
+/// What lets readers skip a file, for one top-level column.
+#[derive(Debug, Clone)]
+pub(crate) struct ColumnStatistics {
+    pub field: FieldRef,
+    pub nulls: u64,
+    pub bounds: Option<(Bound, Bound)>,
+}
+
+/// An inclusive bound. Dates and timestamps are integers. Floats have none, because the formats disagree about NaN.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Bound {
+    Int(i32),
+    Long(i64),
+    Text(String),
+}
+
+/// Unfinished files with one schema, in memory.
+///
+/// The rows of the first few partitions are encoded as they arrive. Those of all others stay in their batches and are
+/// encoded at the end, one file at a time, so that memory does not grow with the number of partitions.
+pub(crate) struct FileSet {
+    compression: Compression,
+    open: BTreeMap<PartitionValue, (SchemaRef, ArrowWriter<Vec<u8>>)>,
+    /// Positions in `batches`, as batch and row.
+    deferred: BTreeMap<PartitionValue, Vec<(usize, usize)>>,
+    batches: Vec<RecordBatch>,
+    deferred_bytes: usize,
+}
+
+impl FileSet {
+    pub(crate) fn new(compression: Compression) -> Self {
+        Self {
+            compression,
+            open: BTreeMap::new(),
+            deferred: BTreeMap::new(),
+            batches: Vec::new(),
+            deferred_bytes: 0,
+        }
+    }
+
+    pub(crate) fn file_count(&self) -> usize {
+        self.open.len() + self.deferred.len()
+    }
+
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.deferred_bytes
+            + self
+                .open
+                .values()
+                .map(|(_, writer)| writer.memory_size() + writer.bytes_written())
+                .sum::<usize>()
+    }
+
+    pub(crate) fn push(
+        &mut self,
+        PartitionedBatch { batch, partitions }: PartitionedBatch,
+    ) -> Result<()> {
+        let columns = batch.schema_ref().flattened_fields().len();
+        let mut deferred_rows = 0;
+        for (partition, rows) in partitions {
+            let has_room = self.open.len() * columns < OPEN_COLUMNS_MAX;
+            let (_, writer) = match self.open.entry(partition) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) if has_room => entry.insert((
+                    batch.schema(),
+                    new_writer(batch.schema(), self.compression)?,
+                )),
+                Entry::Vacant(entry) => {
+                    deferred_rows += rows.len();
+                    let positions = rows
+                        .into_iter()
+                        .map(|row| (self.batches.len(), row as usize));
+                    self.deferred
+                        .entry(entry.into_key())
+                        .or_default()
+                        .extend(positions);
+                    continue;
+                }
+            };
+            match rows.len() == batch.num_rows() {
+                true => writer.write(&batch)?,
+                false => writer.write(&take_record_batch(&batch, &UInt32Array::from(rows))?)?,
+            }
+        }
+        if deferred_rows > 0 {
+            self.deferred_bytes +=
+                batch.get_array_memory_size() + deferred_rows * size_of::<(usize, usize)>();
+            self.batches.push(batch);
+        }
+        Ok(())
+    }
+
+    /// Finishes and removes one file.
+    pub(crate) fn pop(&mut self) -> Result<Option<(DataFile, Bytes)>> {
+        let (partition, (schema, mut writer)) = if let Some(open) = self.open.pop_first() {
+            open
+        } else if let Some((partition, positions)) = self.deferred.pop_first() {
+            let batches: Vec<_> = self.batches.iter().collect();
+            let mut writer = new_writer(batches[0].schema(), self.compression)?;
+            for positions in positions.chunks(GATHERED_ROWS_MAX) {
+                writer.write(&interleave_record_batch(&batches, positions)?)?;
+            }
+            (partition, (batches[0].schema(), writer))
+        } else {
+            return Ok(None);
+        };
+        let metadata = writer.finish()?;
+        let bytes = Bytes::from(std::mem::take(writer.inner_mut()));
+        let file = DataFile {
+            id: Uuid::now_v7(),
+            partition,
+            rows: metadata.file_metadata().num_rows().unsigned_abs(),
+            size_bytes: bytes.len() as u64,
+            columns: statistics(&schema, &metadata),
+        };
+        Ok(Some((file, bytes)))
+    }
+}
+
+pub(crate) fn new_writer(
+    schema: SchemaRef,
+    compression: Compression,
+) -> Result<ArrowWriter<Vec<u8>>> {
+    let properties = WriterProperties::builder()
+        .set_compression(compression)
+        .set_statistics_truncate_length(Some(BOUND_BYTES_MAX))
+        // A column of mostly distinct values then gives up its dictionary early.
+        .set_dictionary_page_size_limit(256 << 10)
+        .set_column_dictionary_enabled(tailwater_table::OFFSET.into(), false);
+    let options = ArrowWriterOptions::new()
+        .with_properties(properties.build())
+        .with_skip_arrow_metadata(true);
+    ArrowWriter::try_new_with_options(Vec::new(), schema, options)
+}
+
+fn statistics(schema: &Schema, metadata: &ParquetMetaData) -> Vec<ColumnStatistics> {
+    let leaves = metadata.file_metadata().schema_descr();
+    let of_leaf = |leaf| {
+        let index = leaves.get_column_root_idx(leaf);
+        let field = &schema.fields()[index];
+        let is_wanted = index < STATISTICS_COLUMNS_MAX
+            || [tailwater_table::OFFSET, tailwater_table::TIMESTAMP]
+                .contains(&field.name().as_str());
+        if !is_wanted || field.data_type().is_nested() {
+            return None;
+        }
+        let groups: Vec<_> = metadata
+            .row_groups()
+            .iter()
+            .map(|group| group.column(leaf).statistics())
+            .collect::<Option<_>>()?;
+        let nulls = groups
+            .iter()
+            .map(|group| group.null_count_opt())
+            .sum::<Option<u64>>()?;
+        let bounds: Option<Vec<_>> = groups
+            .iter()
+            .map(|group| bounds(field.data_type(), group))
+            .collect();
+        let bounds = bounds
+            .into_iter()
+            .flatten()
+            .reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+        Some(ColumnStatistics {
+            field: field.clone(),
+            nulls,
+            bounds,
+        })
+    };
+    (0..leaves.num_columns()).filter_map(of_leaf).collect()
+}
+
+fn bounds(data_type: &DataType, statistics: &Statistics) -> Option<(Bound, Bound)> {
+    let text = |bytes: &[u8]| {
+        Some(Bound::Text(
+            str::from_utf8(bytes)
+                .ok()
+                .filter(|text| text.len() <= BOUND_BYTES_MAX)?
+                .to_owned(),
+        ))
+    };
+    match (data_type, statistics) {
+        (DataType::Int32 | DataType::Date32, Statistics::Int32(values)) => Some((
+            Bound::Int(*values.min_opt()?),
+            Bound::Int(*values.max_opt()?),
+        )),
+        (DataType::Int64 | DataType::Timestamp(..), Statistics::Int64(values)) => Some((
+            Bound::Long(*values.min_opt()?),
+            Bound::Long(*values.max_opt()?),
+        )),
+        (DataType::Utf8, _) => {
+            text(statistics.min_bytes_opt()?).zip(text(statistics.max_bytes_opt()?))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use arrow::array::Int32Array;
+
+    use super::*;
+
+    #[test]
+    fn many_partitions_get_one_file_each_with_few_open() {
+        let mut files = FileSet::new(Compression::UNCOMPRESSED);
+        for start in [0, 1000] {
+            let batch = RecordBatch::try_from_iter([(
+                "n",
+                Arc::new(Int32Array::from_iter_values(start..start + 500)) as _,
+            )])
+            .unwrap();
+            let partitions = (0..500)
+                .map(|row| (PartitionValue::Int(row), vec![row as u32]))
+                .collect();
+            files.push(PartitionedBatch { batch, partitions }).unwrap();
+        }
+        assert_eq!(
+            (files.open.len(), files.file_count()),
+            (OPEN_COLUMNS_MAX, 500)
+        );
+        for n in 0..500 {
+            let (file, _) = files.pop().unwrap().unwrap();
+            assert_eq!((file.partition, file.rows), (PartitionValue::Int(n), 2));
+            assert_eq!(
+                file.columns[0].bounds,
+                Some((Bound::Int(n), Bound::Int(n + 1000)))
+            );
+        }
+    }
+}

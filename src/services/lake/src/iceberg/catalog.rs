@@ -1,0 +1,309 @@
+//! The requests to an Iceberg REST catalog for one table.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use iceberg::spec::{Schema, TableMetadata, UnboundPartitionSpec};
+use iceberg::{TableIdent, TableRequirement, TableUpdate};
+use iceberg_catalog_rest::{CommitTableRequest, ErrorModel, LoadTableResult};
+use iceberg_reqwest::redirect::Policy;
+use iceberg_reqwest::{Client, RequestBuilder, StatusCode, Url};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tailwater_jobs::JobError;
+
+use crate::error::{OrFatal, Result, blocking};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
+const SEGMENT_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
+/// The keys of a catalog secret, named as in Iceberg's own clients.
+const CREDENTIAL_KEYS: [&str; 4] = ["token", "credential", "scope", "oauth2-server-uri"];
+
+/// A client for one table. Unlike `iceberg::Transaction`, it never reapplies a commit to a table that has changed.
+pub(crate) struct RestCatalog {
+    http: Client,
+    url: String,
+    warehouse: Option<String>,
+    table: TableIdent,
+    credentials: BTreeMap<String, String>,
+    token: Option<String>,
+    /// What the catalog wants after `/v1/`. It is empty or ends in a slash.
+    prefix: String,
+}
+
+struct CatalogResponse {
+    status: StatusCode,
+    body: Vec<u8>,
+}
+
+impl RestCatalog {
+    /// Checks the settings and loads the system's CA certificates.
+    pub(crate) fn new(
+        url: &str,
+        table: &str,
+        warehouse: Option<String>,
+        credentials: Option<BTreeMap<String, String>>,
+    ) -> Result<Self> {
+        let invalid = |reason: &str| Err(JobError::Invalid(reason.to_owned()));
+        if url.contains(['@', '?', '#'])
+            || !Url::parse(url).is_ok_and(|url| matches!(url.scheme(), "http" | "https"))
+        {
+            return invalid(
+                "--iceberg must be an http:// or https:// URL without credentials or a query",
+            );
+        }
+        let is_name =
+            |part: &str| !part.is_empty() && !part.contains(|c: char| c == '/' || c.is_control());
+        let Some(table) = TableIdent::from_strs(table.split('.'))
+            .ok()
+            .filter(|_| table.split('.').all(is_name))
+        else {
+            return invalid("an Iceberg sink needs --table NAMESPACE.NAME");
+        };
+        let credentials = credentials.unwrap_or_default();
+        if credentials
+            .keys()
+            .any(|key| !CREDENTIAL_KEYS.contains(&key.as_str()))
+        {
+            return invalid(&format!(
+                "the catalog secret may only have the keys {}",
+                CREDENTIAL_KEYS.join(", ")
+            ));
+        }
+        Ok(Self {
+            http: Client::builder()
+                .timeout(REQUEST_TIMEOUT)
+                .redirect(Policy::none())
+                .build()
+                .or_fatal("create an HTTP client")?,
+            url: url.trim_end_matches('/').to_owned(),
+            warehouse,
+            table,
+            token: credentials.get("token").cloned(),
+            credentials,
+            prefix: String::new(),
+        })
+    }
+
+    /// Logs in and fetches the catalog's configuration.
+    pub(super) async fn connect(&mut self) -> Result<()> {
+        #[derive(Default, Deserialize)]
+        #[serde(default)]
+        struct CatalogConfig {
+            defaults: Properties,
+            overrides: Properties,
+        }
+        #[derive(Default, Deserialize)]
+        struct Properties {
+            prefix: Option<String>,
+        }
+        self.log_in().await?;
+        let query = self
+            .warehouse
+            .as_ref()
+            .map(|name| format!("?warehouse={}", utf8_percent_encode(name, SEGMENT_ESCAPES)));
+        let response = self
+            .request(&format!("config{}", query.unwrap_or_default()), None)
+            .await?;
+        let config: CatalogConfig = self.parse(response).await?;
+        let prefix = config
+            .overrides
+            .prefix
+            .or(config.defaults.prefix)
+            .filter(|prefix| !prefix.is_empty());
+        self.prefix = prefix
+            .map(|prefix| format!("{}/", prefix.trim_matches('/')))
+            .unwrap_or_default();
+        Ok(())
+    }
+
+    pub(super) async fn load(&mut self) -> Result<Option<TableMetadata>> {
+        match self.request(&self.table_path(), None).await? {
+            response if response.status == StatusCode::NOT_FOUND => Ok(None),
+            response => Ok(Some(
+                self.parse::<LoadTableResult>(response).await?.metadata,
+            )),
+        }
+    }
+
+    /// Creates the table and its namespace, unless they exist.
+    pub(super) async fn create(
+        &mut self,
+        schema: Schema,
+        partition_spec: UnboundPartitionSpec,
+    ) -> Result<()> {
+        let namespace = self.namespace_path();
+        if self.request(&namespace, None).await?.status == StatusCode::NOT_FOUND {
+            self.post(
+                "namespaces",
+                json!({"namespace": self.table.namespace, "properties": {}}),
+            )
+            .await?;
+        }
+        let table = json!({
+            "name": self.table.name,
+            "schema": schema,
+            "partition-spec": partition_spec,
+            "stage-create": false,
+            "properties": {"format-version": "2", "write.metadata.delete-after-commit.enabled": "true"},
+        });
+        self.post(&format!("{namespace}/tables"), table)
+            .await
+            .map(drop)
+    }
+
+    /// Updates the table. Returns `false` if a requirement does not hold.
+    pub(super) async fn commit(
+        &mut self,
+        requirements: Vec<TableRequirement>,
+        updates: Vec<TableUpdate>,
+    ) -> Result<bool> {
+        let request = CommitTableRequest {
+            identifier: Some(self.table.clone()),
+            requirements,
+            updates,
+        };
+        self.post(
+            &self.table_path(),
+            serde_json::to_value(request).or_fatal("encode the commit")?,
+        )
+        .await
+    }
+
+    fn namespace_path(&self) -> String {
+        format!(
+            "namespaces/{}",
+            utf8_percent_encode(&self.table.namespace.to_url_string(), SEGMENT_ESCAPES)
+        )
+    }
+
+    fn table_path(&self) -> String {
+        format!(
+            "{}/tables/{}",
+            self.namespace_path(),
+            utf8_percent_encode(&self.table.name, SEGMENT_ESCAPES)
+        )
+    }
+
+    /// Gets a token with the client credentials grant (RFC 6749, section 4.4). Returns `false` without such credentials.
+    async fn log_in(&mut self) -> Result<bool> {
+        #[derive(Deserialize)]
+        struct TokenResponse {
+            access_token: String,
+        }
+        let Some(credential) = self.credentials.get("credential") else {
+            return Ok(false);
+        };
+        let (id, secret) = credential.split_once(':').unwrap_or(("", credential));
+        let scope = self
+            .credentials
+            .get("scope")
+            .map_or("catalog", String::as_str);
+        let url = self
+            .credentials
+            .get("oauth2-server-uri")
+            .cloned()
+            .unwrap_or_else(|| format!("{}/v1/oauth/tokens", self.url));
+        let form = [
+            ("grant_type", "client_credentials"),
+            ("client_id", id),
+            ("client_secret", secret),
+            ("scope", scope),
+        ];
+        let response = self.send(self.http.post(url).form(&form)).await?;
+        // The body is not quoted, because it can echo the credentials.
+        let token: TokenResponse = serde_json::from_slice(&response.body).map_err(|_| {
+            self.unavailable(&format!("authentication failed: {}", response.status))
+        })?;
+        self.token = Some(token.access_token);
+        Ok(true)
+    }
+
+    /// Returns `false` for a conflict.
+    async fn post(&mut self, path: &str, body: Value) -> Result<bool> {
+        match self.request(path, Some(&body)).await? {
+            response if response.status == StatusCode::CONFLICT => Ok(false),
+            response => self.check(&response).map(|()| true),
+        }
+    }
+
+    /// Sends a GET, or a POST with a body. Renews an expired token.
+    async fn request(&mut self, path: &str, body: Option<&Value>) -> Result<CatalogResponse> {
+        let response = self.send(self.build(path, body)).await?;
+        match matches!(response.status.as_u16(), 401 | 419) && self.log_in().await? {
+            true => self.send(self.build(path, body)).await,
+            false => Ok(response),
+        }
+    }
+
+    fn build(&self, path: &str, body: Option<&Value>) -> RequestBuilder {
+        let url = format!("{}/v1/{}{path}", self.url, self.prefix);
+        let request = match body {
+            Some(body) => self.http.post(url).json(body),
+            None => self.http.get(url),
+        };
+        self.token.iter().fold(request, RequestBuilder::bearer_auth)
+    }
+
+    async fn send(&self, request: RequestBuilder) -> Result<CatalogResponse> {
+        let failed = |error: iceberg_reqwest::Error| {
+            self.unavailable(&tailwater_cloud::describe(&error.without_url()))
+        };
+        let response = async {
+            let (mut response, mut body) = (request.send().await.map_err(failed)?, Vec::new());
+            while let Some(chunk) = response.chunk().await.map_err(failed)? {
+                if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+                    return Err(self
+                        .unavailable(&format!("the response exceeds {RESPONSE_BYTES_MAX} bytes")));
+                }
+                body.extend_from_slice(&chunk);
+            }
+            Ok(CatalogResponse {
+                status: response.status(),
+                body,
+            })
+        };
+        #[cfg(test)]
+        let response = crate::tests::with_faults(response);
+        Box::pin(response).await
+    }
+
+    fn check(&self, response: &CatalogResponse) -> Result<()> {
+        #[derive(Deserialize)]
+        struct ErrorResponse {
+            error: ErrorModel,
+        }
+        if response.status.is_success() {
+            return Ok(());
+        }
+        let message = serde_json::from_slice(&response.body)
+            .map_or(String::new(), |body: ErrorResponse| {
+                format!(": {}", body.error.message)
+            });
+        let message = self
+            .token
+            .iter()
+            .filter(|token| !token.is_empty())
+            .fold(message, |message, token| message.replace(token, "*"));
+        Err(self.unavailable(&format!("{}{message}", response.status)))
+    }
+
+    async fn parse<T: DeserializeOwned + Send + 'static>(
+        &self,
+        response: CatalogResponse,
+    ) -> Result<T> {
+        self.check(&response)?;
+        let parsed = blocking(move || Ok(serde_json::from_slice(&response.body))).await?;
+        parsed.map_err(|error| self.unavailable(&format!("invalid response: {error}")))
+    }
+
+    fn unavailable(&self, reason: &str) -> JobError {
+        JobError::Unavailable(format!(
+            "request to the Iceberg catalog {} failed: {reason:.500}",
+            self.url
+        ))
+    }
+}

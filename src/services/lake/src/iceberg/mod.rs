@@ -1,0 +1,321 @@
+//! Commits to an Iceberg table of format version 2 (<https://iceberg.apache.org/spec/>).
+//!
+//! The offsets are a table property, because snapshots expire. A catalog cannot make a commit depend on a property, so
+//! the committer loads the table, compares the offsets, and requires that the main branch has not moved since. For
+//! that to be enough, every commit adds a snapshot, even one without rows.
+
+mod catalog;
+mod snapshot;
+
+use std::sync::Arc;
+
+use arrow::datatypes::{DataType, Field, FieldRef, Fields, Schema, SchemaRef};
+use async_trait::async_trait;
+use bytes::Bytes;
+use iceberg::arrow::{
+    arrow_schema_to_schema, arrow_schema_to_schema_auto_assign_ids, schema_to_arrow_schema,
+};
+use iceberg::spec::{
+    self, FormatVersion, MAIN_BRANCH, PartitionSpec, SnapshotRef, SnapshotReference,
+    SnapshotRetention, TableMetadata,
+};
+use iceberg::{TableRequirement, TableUpdate};
+use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
+use tailwater_source::Offsets;
+
+pub(crate) use self::catalog::RestCatalog;
+use self::snapshot::SnapshotWriter;
+use crate::committer::{COMMIT_ATTEMPTS_MAX, Committer, TableOptions};
+use crate::error::{OrFatal, Result, blocking, conflict};
+use crate::files::DataFile;
+use crate::location::{Location, StorageVariables};
+
+/// The committer of an Iceberg table.
+pub(crate) struct IcebergCommitter {
+    catalog: RestCatalog,
+    variables: StorageVariables,
+    options: TableOptions,
+    offsets: Offsets,
+    table: Option<OpenTable>,
+}
+
+struct OpenTable {
+    location: Location,
+    /// The table that the uncommitted files were written for.
+    metadata: Arc<TableMetadata>,
+    /// The schema with field IDs, including uncommitted columns.
+    schema: SchemaRef,
+    last_column_id: i32,
+}
+
+impl IcebergCommitter {
+    pub(crate) async fn open(
+        mut catalog: RestCatalog,
+        variables: StorageVariables,
+        options: TableOptions,
+    ) -> Result<Self> {
+        catalog.connect().await?;
+        let mut this = Self {
+            catalog,
+            variables,
+            options,
+            offsets: Offsets::new(),
+            table: None,
+        };
+        if let Some(metadata) = this.catalog.load().await? {
+            this.offsets = this.stored_offsets(&metadata)?;
+            this.use_table(metadata).await?;
+        }
+        Ok(this)
+    }
+
+    fn offsets_property(&self) -> String {
+        format!("tailwater.offsets.{}", self.options.source)
+    }
+
+    fn stored_offsets(&self, metadata: &TableMetadata) -> Result<Offsets> {
+        let key = self.offsets_property();
+        serde_json::from_str(metadata.properties().get(&key).map_or("{}", String::as_str))
+            .or_fatal(&format!("read table property {key}"))
+    }
+
+    /// Writes further rows for this version of the table. The offsets stay, so a commit still detects another writer.
+    async fn use_table(&mut self, metadata: TableMetadata) -> Result<()> {
+        if metadata.format_version() != FormatVersion::V2 {
+            return Err(format!(
+                "it has format {}, and sinks support v2",
+                metadata.format_version()
+            ))
+            .or_fatal("write to the table");
+        }
+        let schema = metadata.current_schema();
+        let name = |field: &spec::PartitionField| {
+            let column = schema.name_by_field_id(field.source_id).unwrap_or_default();
+            match &self.options.partitioning {
+                Some(by) if by.column == column && by.transform == field.transform => by.name(),
+                _ => format!("{}({column})", field.transform),
+            }
+        };
+        self.options.check_partition_names(
+            &metadata
+                .default_partition_spec()
+                .fields()
+                .iter()
+                .map(name)
+                .collect::<Vec<_>>(),
+        )?;
+        self.table = Some(OpenTable {
+            location: Location::open(metadata.location(), &self.variables).await?,
+            schema: schema_to_arrow_schema(schema)
+                .or_fatal("read the table's schema")?
+                .into(),
+            last_column_id: metadata.last_column_id(),
+            metadata: Arc::new(metadata),
+        });
+        Ok(())
+    }
+
+    /// Fetches the field IDs and schema ID that the catalog has assigned.
+    async fn reload(&mut self) -> Result<()> {
+        let metadata = self.catalog.load().await?.ok_or_else(conflict)?;
+        self.use_table(metadata).await
+    }
+
+    async fn create_table(&mut self, schema: &Schema) -> Result<()> {
+        const CREATING: &str = "create the table";
+        let schema = arrow_schema_to_schema_auto_assign_ids(schema).or_fatal(CREATING)?;
+        let mut spec = PartitionSpec::builder(schema.clone());
+        if let Some(by) = &self.options.partitioning {
+            spec = spec
+                .add_partition_field(&by.column, by.name(), by.transform)
+                .or_fatal(CREATING)?;
+        }
+        self.catalog
+            .create(schema, spec.build().or_fatal(CREATING)?.into_unbound())
+            .await?;
+        self.reload().await
+    }
+
+    /// Returns `false` if another commit came between loading the table and updating it.
+    async fn try_commit(&mut self, files: &[DataFile], offsets: &Offsets) -> Result<bool> {
+        let latest = Arc::new(self.catalog.load().await?.ok_or_else(conflict)?);
+        let table = self.table.as_ref().ok_or_else(conflict)?;
+        let mut requirements = layout_requirements(&table.metadata);
+        let is_same_table = requirements == layout_requirements(&latest)
+            && latest.location() == table.metadata.location()
+            && latest.format_version() == FormatVersion::V2;
+        if !is_same_table || self.stored_offsets(&latest)? != self.offsets {
+            return Err(conflict());
+        }
+        requirements.push(TableRequirement::RefSnapshotIdMatch {
+            r#ref: MAIN_BRANCH.to_owned(),
+            snapshot_id: latest.current_snapshot_id(),
+        });
+
+        let (mut updates, mut schema) = (Vec::new(), latest.current_schema().clone());
+        let adds_columns = table.last_column_id > latest.last_column_id();
+        if adds_columns {
+            schema = next_schema(&latest, &table.schema)
+                .or_fatal("add columns")?
+                .into();
+            // -1 stands for the schema that was added last.
+            updates.extend([
+                TableUpdate::AddSchema {
+                    schema: schema.as_ref().clone(),
+                },
+                TableUpdate::SetCurrentSchema { schema_id: -1 },
+            ]);
+        }
+        let snapshot = Box::pin(
+            SnapshotWriter::new(table.location.clone(), latest.clone(), schema).append(files),
+        )
+        .await?;
+        let reference = SnapshotReference::new(
+            snapshot.snapshot_id(),
+            SnapshotRetention::branch(None, None, None),
+        );
+        let property = (
+            self.offsets_property(),
+            serde_json::to_string(offsets).or_fatal("encode the offsets")?,
+        );
+        updates.extend([
+            TableUpdate::AddSnapshot { snapshot },
+            TableUpdate::SetSnapshotRef {
+                ref_name: MAIN_BRANCH.to_owned(),
+                reference,
+            },
+            TableUpdate::SetProperties {
+                updates: [property].into(),
+            },
+        ]);
+        let expired = blocking(move || snapshot::expired(&latest)).await?;
+        if !expired.is_empty() {
+            updates.push(TableUpdate::RemoveSnapshots {
+                snapshot_ids: expired.iter().map(|old| old.snapshot_id()).collect(),
+            });
+        }
+        if !self.catalog.commit(requirements, updates).await? {
+            return Ok(false);
+        }
+
+        self.offsets = offsets.clone();
+        if let Err(error) = delete_manifest_lists(&table.location, &expired).await {
+            tracing::warn!(source = self.options.source, %error, "deleting expired manifest lists failed");
+        }
+        if adds_columns {
+            self.reload().await?;
+        }
+        Ok(true)
+    }
+}
+
+#[async_trait]
+impl Committer for IcebergCommitter {
+    fn offsets(&self) -> Offsets {
+        self.offsets.clone()
+    }
+
+    fn schema(&self) -> Option<SchemaRef> {
+        self.table.as_ref().map(|table| table.schema.clone())
+    }
+
+    async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
+        match &mut self.table {
+            Some(table) => {
+                table.schema = Arc::new(Schema::new(with_ids(
+                    schema.fields(),
+                    &mut table.last_column_id,
+                )))
+            }
+            None => self.create_table(&schema).await?,
+        }
+        Ok(())
+    }
+
+    async fn upload(&self, file: &DataFile, bytes: Bytes) -> Result<()> {
+        self.table
+            .as_ref()
+            .ok_or_else(conflict)?
+            .location
+            .put(&snapshot::data_name(file), bytes)
+            .await
+    }
+
+    async fn commit(&mut self, files: Vec<DataFile>, offsets: &Offsets) -> Result<()> {
+        for _ in 0..COMMIT_ATTEMPTS_MAX {
+            if self.try_commit(&files, offsets).await? {
+                return Ok(());
+            }
+        }
+        Err(conflict())
+    }
+}
+
+/// Returns what must not change between writing files and committing them.
+fn layout_requirements(table: &TableMetadata) -> Vec<TableRequirement> {
+    vec![
+        TableRequirement::UuidMatch { uuid: table.uuid() },
+        TableRequirement::CurrentSchemaIdMatch {
+            current_schema_id: table.current_schema_id(),
+        },
+        TableRequirement::LastAssignedFieldIdMatch {
+            last_assigned_field_id: table.last_column_id(),
+        },
+        TableRequirement::DefaultSpecIdMatch {
+            default_spec_id: table.default_partition_spec_id(),
+        },
+    ]
+}
+
+fn next_schema(table: &TableMetadata, columns: &Schema) -> iceberg::Result<spec::Schema> {
+    let last_id = table
+        .schemas_iter()
+        .map(|schema| schema.schema_id())
+        .max()
+        .unwrap_or(0);
+    let builder = arrow_schema_to_schema(columns)?
+        .into_builder()
+        .with_schema_id(last_id.saturating_add(1));
+    builder
+        .with_identifier_field_ids(table.current_schema().identifier_field_ids())
+        .build()
+}
+
+/// Gives each field without an ID the next one, at any depth.
+fn with_ids(fields: &Fields, last_id: &mut i32) -> Fields {
+    fields.iter().map(|field| with_id(field, last_id)).collect()
+}
+
+fn with_id(field: &Field, last_id: &mut i32) -> FieldRef {
+    let mut field = with_child_ids(field, last_id);
+    field
+        .metadata_mut()
+        .entry(PARQUET_FIELD_ID_META_KEY.to_owned())
+        .or_insert_with(|| {
+            *last_id = last_id.saturating_add(1);
+            last_id.to_string()
+        });
+    field.into()
+}
+
+fn with_child_ids(field: &Field, last_id: &mut i32) -> Field {
+    field.clone().with_data_type(match field.data_type() {
+        DataType::Struct(fields) => DataType::Struct(with_ids(fields, last_id)),
+        DataType::List(item) => DataType::List(with_id(item, last_id)),
+        DataType::Map(entries, is_sorted) => {
+            DataType::Map(with_child_ids(entries, last_id).into(), *is_sorted)
+        }
+        primitive => primitive.clone(),
+    })
+}
+
+/// Deletes the one file that belongs to each snapshot alone. The name is checked because it comes from the catalog.
+async fn delete_manifest_lists(location: &Location, snapshots: &[SnapshotRef]) -> Result<()> {
+    for snapshot in snapshots {
+        let name = location.name_of(snapshot.manifest_list())?;
+        if name.starts_with(&format!("metadata/snap-{}-", snapshot.snapshot_id())) {
+            location.delete(name).await?;
+        }
+    }
+    Ok(())
+}

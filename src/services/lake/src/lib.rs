@@ -1,0 +1,33 @@
+//! Sinks that write topics to Iceberg, Delta Lake and Parquet tables exactly once.
+//!
+//! One writer turns records into Parquet files, and a committer for each format adds them to the table. The topic's next
+//! offsets are part of every commit, and a commit succeeds only if the table still has the offsets at which its rows
+//! began. The table is thus the only record of progress, and neither a crash nor a second writer can repeat a row.
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//! use tailwater_jobs::{JobType, Secrets};
+//!
+//! let sinks: Arc<dyn JobType> = Arc::new(tailwater_lake::Sinks::new(Secrets::default()));
+//! ```
+
+mod committer;
+mod delta;
+mod error;
+mod files;
+mod iceberg;
+mod location;
+mod partitioning;
+mod plain;
+mod rows;
+mod sinks;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+pub use sinks::Sinks;
+
+/// Returns the time in Unix milliseconds.
+fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
+}

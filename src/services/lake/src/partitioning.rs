@@ -1,0 +1,247 @@
+//! The assignment of rows to a table's partitions.
+
+use std::fmt::Write;
+
+use arrow::array::{Array, AsArray};
+use arrow::datatypes::{
+    DataType, Date32Type, Int32Type, Int64Type, Schema, TimeUnit, TimestampMicrosecondType,
+};
+use iceberg::spec::Transform;
+use jiff::SignedDuration;
+use jiff::civil::{DateTime, datetime};
+use tailwater_jobs::JobError;
+
+use crate::error::Result;
+
+/// With these two, `COLUMN=VALUE` fits into a file name of 255 bytes.
+const COLUMN_BYTES_MAX: usize = 54;
+const VALUE_BYTES_MAX: usize = 200;
+const NULL_DIRECTORY: &str = "__HIVE_DEFAULT_PARTITION__";
+const MICROS_PER_HOUR: i64 = 3_600_000_000;
+/// The years 1 to 9999, in hours since 1970.
+const VALID_HOURS: std::ops::Range<i64> = -719_162 * 24..2_932_897 * 24;
+
+/// A parsed `partition_by` setting.
+#[derive(Debug, Clone)]
+pub(crate) struct Partitioning {
+    pub column: String,
+    /// `Identity`, `Hour`, `Day` or `Month`.
+    pub transform: Transform,
+}
+
+/// The partition of a row. Times count from 1970 in UTC, as in Iceberg. An unpartitioned table has only `Null`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PartitionValue {
+    Null,
+    Boolean(bool),
+    Int(i32),
+    Long(i64),
+    Text(String),
+    Hour(i32),
+    Day(i32),
+    Month(i32),
+}
+
+impl Partitioning {
+    pub(crate) fn parse(text: &str) -> Result<Self> {
+        let call = text.strip_suffix(')').and_then(|text| text.split_once('('));
+        let (transform, column) = match call.unwrap_or((text, tailwater_table::TIMESTAMP)) {
+            ("hour", column) => (Transform::Hour, column),
+            ("day", column) => (Transform::Day, column),
+            ("month", column) => (Transform::Month, column),
+            ("identity", column) if call.is_some() => (Transform::Identity, column),
+            _ => (Transform::Identity, text),
+        };
+        // The name is used in paths, and in the Avro schema of Iceberg's manifests.
+        let is_identifier = column
+            .trim_start_matches('_')
+            .starts_with(|c: char| c.is_ascii_alphabetic())
+            && column
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || c == '_');
+        if !is_identifier || column.len() > COLUMN_BYTES_MAX {
+            return Err(JobError::Invalid(format!(
+                "cannot partition by {text:?}: expected hour, day, month, COLUMN or a form like day(COLUMN), \
+                 with a top-level column of up to {COLUMN_BYTES_MAX} letters, digits and '_'"
+            )));
+        }
+        Ok(Self {
+            column: column.to_owned(),
+            transform,
+        })
+    }
+
+    /// Returns whether the partition field is computed, and so is not a column of the records.
+    pub(crate) fn is_derived(&self) -> bool {
+        self.transform != Transform::Identity
+    }
+
+    /// Returns the partition field's name, such as `timestamp_day`. Readers skip directories that start with `_`.
+    pub(crate) fn name(&self) -> String {
+        match self.is_derived() {
+            true => format!("{}_{}", self.column.trim_start_matches('_'), self.transform),
+            false => self.column.clone(),
+        }
+    }
+
+    /// Finds the column in `schema`, and checks its type.
+    pub(crate) fn column_index(&self, schema: &Schema) -> Result<usize> {
+        use DataType::{Boolean, Date32, Int32, Int64, Timestamp, Utf8};
+        let reason = match schema.column_with_name(&self.column) {
+            None => "there is no such column".to_owned(),
+            Some((index, field)) => match (self.is_derived(), field.data_type()) {
+                (false, Boolean | Int32 | Int64 | Utf8 | Date32)
+                | (true, Timestamp(TimeUnit::Microsecond, _)) => return Ok(index),
+                (true, Date32) if self.transform != Transform::Hour => return Ok(index),
+                (true, other) => format!("its type is {other}, not a timestamp"),
+                (false, other) => {
+                    format!("its type is {other}, not a string, integer, boolean or date")
+                }
+            },
+        };
+        Err(JobError::Fatal(format!(
+            "cannot partition by column {}: {reason}",
+            self.column
+        )))
+    }
+
+    /// Returns the partition of a row in the column at [`Self::column_index`], or the reason to reject the row.
+    pub(crate) fn value(&self, column: &dyn Array, row: usize) -> Result<PartitionValue, String> {
+        let value = match column.data_type() {
+            _ if column.is_null(row) => Ok(PartitionValue::Null),
+            DataType::Boolean => Ok(PartitionValue::Boolean(column.as_boolean().value(row))),
+            DataType::Int32 => Ok(PartitionValue::Int(
+                column.as_primitive::<Int32Type>().value(row),
+            )),
+            DataType::Int64 => Ok(PartitionValue::Long(
+                column.as_primitive::<Int64Type>().value(row),
+            )),
+            DataType::Utf8 => match column.as_string::<i32>().value(row) {
+                NULL_DIRECTORY => Err("is reserved for null"),
+                text if text.len() * 3 > VALUE_BYTES_MAX
+                    && escape(text).len() > VALUE_BYTES_MAX =>
+                {
+                    Err("is too long for a directory name")
+                }
+                text => Ok(PartitionValue::Text(text.to_owned())),
+            },
+            DataType::Date32 => {
+                self.time_value(i64::from(column.as_primitive::<Date32Type>().value(row)) * 24)
+            }
+            _ => self.time_value(
+                column
+                    .as_primitive::<TimestampMicrosecondType>()
+                    .value(row)
+                    .div_euclid(MICROS_PER_HOUR),
+            ),
+        };
+        value.map_err(|reason| format!("the value of partition column {} {reason}", self.column))
+    }
+
+    fn time_value(&self, hours: i64) -> Result<PartitionValue, &'static str> {
+        if !VALID_HOURS.contains(&hours) {
+            return Err("is outside the years 1 to 9999");
+        }
+        let hours = hours as i32;
+        Ok(match self.transform {
+            Transform::Hour => PartitionValue::Hour(hours),
+            Transform::Month => {
+                let time = start_of_hour(hours);
+                PartitionValue::Month(
+                    (i32::from(time.year()) - 1970) * 12 + i32::from(time.month()) - 1,
+                )
+            }
+            _ => PartitionValue::Day(hours.div_euclid(24)),
+        })
+    }
+
+    /// Returns the Hive-style directory of a partition, which is always one path segment.
+    pub(crate) fn directory(&self, value: &PartitionValue) -> String {
+        format!(
+            "{}={}",
+            self.name(),
+            escape(value.text().as_deref().unwrap_or(NULL_DIRECTORY))
+        )
+    }
+}
+
+impl PartitionValue {
+    /// Formats the value for directory names and the Delta log. In both, an empty string means null.
+    pub(crate) fn text(&self) -> Option<String> {
+        Some(match self {
+            Self::Null => return None,
+            Self::Text(text) if text.is_empty() => return None,
+            Self::Text(text) => text.clone(),
+            Self::Boolean(value) => value.to_string(),
+            Self::Int(value) => value.to_string(),
+            Self::Long(value) => value.to_string(),
+            Self::Hour(hours) => format!(
+                "{}-{:02}",
+                start_of_hour(*hours).date(),
+                hours.rem_euclid(24)
+            ),
+            Self::Day(days) => start_of_hour(days * 24).date().to_string(),
+            Self::Month(months) => format!(
+                "{:04}-{:02}",
+                1970 + months.div_euclid(12),
+                months.rem_euclid(12) + 1
+            ),
+        })
+    }
+}
+
+fn start_of_hour(hours: i32) -> DateTime {
+    datetime(1970, 1, 1, 0, 0, 0, 0).saturating_add(SignedDuration::from_hours(hours.into()))
+}
+
+/// Percent-encodes all but letters, digits, `-` and `_`. With a dot, a directory could match `*.parquet`.
+fn escape(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in text.chars() {
+        if character.is_alphanumeric() || "-_".contains(character) {
+            escaped.push(character);
+        } else {
+            for byte in character.encode_utf8(&mut [0; 4]).bytes() {
+                let _infallible = write!(escaped, "%{byte:02X}");
+            }
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use arrow::array::{StringArray, TimestampMicrosecondArray};
+
+    use super::*;
+
+    fn directory(setting: &str, column: &dyn Array) -> Option<String> {
+        let partitioning = Partitioning::parse(setting).unwrap();
+        Some(partitioning.directory(&partitioning.value(column, 0).ok()?))
+    }
+
+    #[test]
+    fn times_are_rounded_down_and_limited() {
+        let at =
+            |setting, micros| directory(setting, &TimestampMicrosecondArray::from(vec![micros]));
+        assert_eq!(at("hour", -1).unwrap(), "timestamp_hour=1969-12-31-23");
+        assert_eq!(at("month(paid)", -1).unwrap(), "paid_month=1969-12");
+        assert_eq!(
+            at("day", VALID_HOURS.start * MICROS_PER_HOUR).unwrap(),
+            "timestamp_day=0001-01-01"
+        );
+        assert_eq!(
+            at("day", VALID_HOURS.end * MICROS_PER_HOUR - 1).unwrap(),
+            "timestamp_day=9999-12-31"
+        );
+        assert_eq!((at("month", i64::MAX), at("hour", i64::MIN)), (None, None));
+    }
+
+    #[test]
+    fn text_becomes_one_short_path_segment() {
+        let of = |text: &str| directory("identity(day)", &StringArray::from(vec![text]));
+        assert_eq!(of("../\0\\é%").unwrap(), "day=%2E%2E%2F%00%5Cé%25");
+        assert!(of(&"x".repeat(200)).is_some());
+        assert_eq!((of(&"/".repeat(67)), of(NULL_DIRECTORY)), (None, None));
+    }
+}

@@ -1,0 +1,190 @@
+//! Commits of plain Parquet files, whose readers see every file that ends in `.parquet`.
+//!
+//! 1. Files are uploaded to a staging directory, under names with the number of the commit that they are meant for.
+//! 2. A create-only put of that numbered commit decides between writers. It holds the offsets and the final names.
+//! 3. The files are renamed. Any writer can do or repeat this, and does so before it starts the next commit.
+//!
+//! Commits are never deleted, because a stale writer could then create one again.
+
+use std::collections::BTreeMap;
+
+use arrow::datatypes::SchemaRef;
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+use tailwater_source::Offsets;
+
+use crate::committer::{Committer, TableOptions};
+use crate::delta::schema;
+use crate::error::{OrFatal, Result, conflict};
+use crate::files::DataFile;
+use crate::location::{CONCURRENT_REQUESTS, Location};
+
+/// The number of abandoned staged files that one opening deletes.
+const ABANDONED_FILES_MAX: usize = 10_000;
+
+#[derive(Serialize, Deserialize)]
+struct PlainCommit {
+    offsets: Offsets,
+    /// In Delta Lake's format.
+    schema: Option<String>,
+    partition_columns: Vec<String>,
+    /// Final names by staged name.
+    files: BTreeMap<String, String>,
+}
+
+/// The committer of plain Parquet files.
+pub(crate) struct PlainCommitter {
+    location: Location,
+    options: TableOptions,
+    /// The number of the last commit. The first is 1.
+    version: u64,
+    offsets: Offsets,
+    schema: Option<SchemaRef>,
+}
+
+impl PlainCommitter {
+    pub(crate) async fn open(location: Location, options: TableOptions) -> Result<Self> {
+        location.check_conditional_writes().await?;
+        let mut this = Self {
+            location,
+            options,
+            version: 0,
+            offsets: Offsets::new(),
+            schema: None,
+        };
+        let commits = this.internal_name("commits");
+        this.location
+            .list(&commits, |name, _| {
+                this.version = this.version.max(version_of(name).unwrap_or(0))
+            })
+            .await?;
+        if this.version > 0 {
+            let name = this.commit_name(this.version);
+            let commit: PlainCommit = serde_json::from_slice(&this.location.get(&name).await?)
+                .or_fatal(&format!("read {name}"))?;
+            this.recover(commit.files).await?;
+            this.options
+                .check_partition_names(&commit.partition_columns)?;
+            this.schema = commit
+                .schema
+                .map(|text| schema::parse(&text))
+                .transpose()?
+                .map(Into::into);
+            this.offsets = commit.offsets;
+        }
+        Ok(this)
+    }
+
+    /// Finishes the last commit, and deletes staged files that can no longer be committed.
+    async fn recover(&self, mut committed: BTreeMap<String, String>) -> Result<()> {
+        let (mut unpublished, mut abandoned) = (BTreeMap::new(), Vec::new());
+        let classify = |name: &str, _: &_| {
+            if let Some((staged, published)) = committed.remove_entry(name) {
+                unpublished.insert(staged, published);
+            } else if version_of(name).is_some_and(|version| version <= self.version)
+                && abandoned.len() < ABANDONED_FILES_MAX
+            {
+                abandoned.push(self.staged_name(name));
+            }
+        };
+        self.location
+            .list(&self.internal_name("staging"), classify)
+            .await?;
+        self.publish(unpublished).await?;
+        let delete = |name: String| async move { self.location.delete(&name).await };
+        stream::iter(abandoned)
+            .map(Ok)
+            .try_for_each_concurrent(CONCURRENT_REQUESTS, delete)
+            .await
+    }
+
+    async fn publish(&self, files: BTreeMap<String, String>) -> Result<()> {
+        let rename = |(from, to): (String, String)| async move {
+            self.location.rename(&self.staged_name(&from), &to).await
+        };
+        stream::iter(files)
+            .map(Ok)
+            .try_for_each_concurrent(CONCURRENT_REQUESTS, rename)
+            .await
+    }
+
+    fn internal_name(&self, name: &str) -> String {
+        format!("_tailwater/{}/{name}", self.options.source)
+    }
+
+    fn commit_name(&self, version: u64) -> String {
+        self.internal_name(&format!("commits/{version:020}.json"))
+    }
+
+    fn staged_name(&self, name: &str) -> String {
+        self.internal_name(&format!("staging/{name}"))
+    }
+
+    fn staging_key(&self, file: &DataFile) -> String {
+        format!("{}.{}", self.version + 1, file.id)
+    }
+}
+
+fn version_of(name: &str) -> Option<u64> {
+    name.split_once('.')?
+        .0
+        .parse()
+        .ok()
+        .filter(|version| *version < u64::MAX / 2)
+}
+
+#[async_trait]
+impl Committer for PlainCommitter {
+    fn offsets(&self) -> Offsets {
+        self.offsets.clone()
+    }
+
+    fn schema(&self) -> Option<SchemaRef> {
+        self.schema.clone()
+    }
+
+    async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
+        self.schema = Some(schema);
+        Ok(())
+    }
+
+    async fn upload(&self, file: &DataFile, bytes: Bytes) -> Result<()> {
+        self.location
+            .put(&self.staged_name(&self.staging_key(file)), bytes)
+            .await
+    }
+
+    async fn commit(&mut self, files: Vec<DataFile>, offsets: &Offsets) -> Result<()> {
+        let commit = PlainCommit {
+            offsets: offsets.clone(),
+            schema: self
+                .schema
+                .as_ref()
+                .map(|columns| schema::format(columns.fields()))
+                .transpose()?,
+            partition_columns: self.options.partition_names(),
+            files: files
+                .iter()
+                .map(|file| (self.staging_key(file), self.options.hive_name(file)))
+                .collect(),
+        };
+        let bytes = serde_json::to_vec(&commit).or_fatal("encode the commit")?;
+        let is_deleted = self.version > 0
+            && !self
+                .location
+                .exists(&self.commit_name(self.version))
+                .await?;
+        if is_deleted
+            || !self
+                .location
+                .create(&self.commit_name(self.version + 1), bytes.into())
+                .await?
+        {
+            return Err(conflict());
+        }
+        (self.version, self.offsets) = (self.version + 1, commit.offsets);
+        self.publish(commit.files).await
+    }
+}

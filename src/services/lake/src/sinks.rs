@@ -1,0 +1,182 @@
+//! The job type: checks a sink's settings and opens its table.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use async_trait::async_trait;
+use tailwater_analytics_api::{JobKind, JobOutput, JobSpec, SinkSpec};
+use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Secrets};
+use tailwater_service::Caller;
+use tailwater_source::TopicReader;
+
+use crate::committer::{Committer, TableOptions};
+use crate::delta::DeltaCommitter;
+use crate::error::{Result, blocking};
+use crate::iceberg::{IcebergCommitter, RestCatalog};
+use crate::location::{Location, StorageVariables};
+use crate::partitioning::Partitioning;
+use crate::plain::PlainCommitter;
+use crate::rows::{RowDecoder, RowOptions};
+use crate::writer::SinkWriter;
+
+const COMMIT_INTERVALS_MS: RangeInclusive<u64> = 100..=86_400_000;
+
+/// The [`JobType`] of sinks.
+#[derive(Debug)]
+pub struct Sinks {
+    secrets: Secrets,
+}
+
+/// A configured client for a table, which has sent no request yet.
+pub(crate) enum Destination {
+    Iceberg(Box<RestCatalog>, StorageVariables),
+    Delta(Location),
+    Plain(Location),
+}
+
+impl Sinks {
+    /// Creates the job type. Sinks find the credentials that their settings name in `secrets`.
+    #[must_use]
+    pub fn new(secrets: Secrets) -> Self {
+        Self { secrets }
+    }
+
+    pub(crate) async fn destination(&self, spec: &SinkSpec) -> Result<Destination> {
+        let variables = match &spec.storage_secret {
+            Some(name) => self
+                .properties(name)?
+                .into_iter()
+                .map(|(key, value)| (key.into(), value.into()))
+                .collect(),
+            None => std::env::vars_os().collect(),
+        };
+        let has_catalog_settings =
+            spec.table.is_some() || spec.warehouse.is_some() || spec.catalog_secret.is_some();
+        match (spec.iceberg.clone(), &spec.delta, &spec.parquet) {
+            (Some(url), None, None) => {
+                let credentials = spec
+                    .catalog_secret
+                    .as_ref()
+                    .map(|name| self.properties(name))
+                    .transpose()?;
+                let (table, warehouse) = (
+                    spec.table.clone().unwrap_or_default(),
+                    spec.warehouse.clone(),
+                );
+                let catalog =
+                    blocking(move || RestCatalog::new(&url, &table, warehouse, credentials))
+                        .await?;
+                Ok(Destination::Iceberg(Box::new(catalog), variables))
+            }
+            (None, ..) if has_catalog_settings => Err(JobError::Invalid(
+                "--table, --warehouse and --catalog-secret need --iceberg".to_owned(),
+            )),
+            (None, Some(url), None) => {
+                Ok(Destination::Delta(Location::open(url, &variables).await?))
+            }
+            (None, None, Some(url)) => {
+                Ok(Destination::Plain(Location::open(url, &variables).await?))
+            }
+            _ => Err(JobError::Invalid(
+                "a sink needs exactly one of --iceberg, --delta and --parquet".to_owned(),
+            )),
+        }
+    }
+
+    /// Reads a secret that consists of `KEY=VALUE` lines.
+    fn properties(&self, name: &str) -> Result<BTreeMap<String, String>> {
+        let secret = self.secrets.read(name)?;
+        let lines = secret
+            .0
+            .lines()
+            .map(str::trim)
+            .filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let pairs = lines.map(|line| {
+            line.split_once('=')
+                .map(|(key, value)| (key.trim().to_owned(), value.trim().to_owned()))
+        });
+        pairs.collect::<Option<_>>().ok_or_else(|| {
+            JobError::Invalid(format!("secret {name} must consist of KEY=VALUE lines"))
+        })
+    }
+}
+
+impl Destination {
+    pub(crate) async fn open(self, options: TableOptions) -> Result<Box<dyn Committer>> {
+        Ok(match self {
+            Self::Iceberg(catalog, variables) => {
+                Box::new(IcebergCommitter::open(*catalog, variables, options).await?)
+            }
+            Self::Delta(location) => Box::new(DeltaCommitter::open(location, options).await?),
+            Self::Plain(location) => Box::new(PlainCommitter::open(location, options).await?),
+        })
+    }
+}
+
+fn settings(job: &JobSpec) -> Result<(&SinkSpec, Option<Partitioning>)> {
+    let JobOutput::Sink(spec) = &job.output else {
+        return Err(JobError::Invalid(format!("{} is not a sink", job.name)));
+    };
+    if !COMMIT_INTERVALS_MS.contains(&spec.commit_interval_ms) {
+        return Err(JobError::Invalid(format!(
+            "the commit interval must be from 100 ms to a day, not {} ms",
+            spec.commit_interval_ms
+        )));
+    }
+    Ok((
+        spec,
+        spec.partition_by
+            .as_deref()
+            .map(Partitioning::parse)
+            .transpose()?,
+    ))
+}
+
+#[async_trait]
+impl JobType for Sinks {
+    fn kind(&self) -> JobKind {
+        JobKind::Sink
+    }
+
+    fn mirrors_topic(&self) -> bool {
+        false
+    }
+
+    async fn validate(&self, job: &JobSpec, _caller: &Caller) -> Result<()> {
+        let destination = self.destination(settings(job)?.0).await;
+        destination
+            .map(drop)
+            .map_err(|error| JobError::Invalid(error.to_string()))
+    }
+
+    async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>> {
+        let (spec, partitioning) = settings(&context.spec)?;
+        // The name is shortened so that the key is a valid file name.
+        let source = format!("{:.200}.{}", context.topic.name, context.topic.id);
+        let options = TableOptions {
+            source,
+            partitioning: partitioning.clone(),
+        };
+        let committer = self.destination(spec).await?.open(options).await?;
+        let sample = match committer.schema() {
+            Some(_) => Vec::new(),
+            None => {
+                Box::pin(TopicReader::new(context.connect().await?, &context.topic).sample())
+                    .await?
+            }
+        };
+        let options = RowOptions {
+            topic: context.spec.topic.clone(),
+            registry: context.registry.clone(),
+            schema_mode: spec.schema_mode,
+            stops_at_rejection: context.stops_at_rejection(),
+            partitioning,
+            omits_partition_column: spec.iceberg.is_none(),
+        };
+        Ok(Box::new(SinkWriter::new(
+            spec,
+            committer,
+            RowDecoder::new(options, sample),
+        )?))
+    }
+}

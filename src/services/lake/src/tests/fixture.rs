@@ -1,0 +1,322 @@
+//! A table in a temporary directory, with a catalog and with readers that are independent of the committers.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use arrow::array::AsArray;
+use arrow::datatypes::Int64Type;
+use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use hyper::server::conn::http1;
+use hyper_util::rt::TokioIo;
+use hyper_util::service::TowerToHyperService;
+use iceberg::spec::{
+    FormatVersion, Manifest, ManifestList, SortOrder, TableMetadata, TableMetadataBuilder,
+};
+use iceberg_catalog_rest::{CommitTableRequest, CreateTableRequest};
+use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
+use serde_json::{Value, json};
+use tailwater_analytics_api::SinkSpec;
+use tailwater_jobs::{JobWriter, Secrets};
+use tailwater_source::{Record, RecordChunk};
+use tempfile::TempDir;
+
+use crate::Sinks;
+use crate::committer::TableOptions;
+use crate::error::Result;
+use crate::partitioning::Partitioning;
+use crate::rows::{RowDecoder, RowOptions};
+use crate::writer::SinkWriter;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Format {
+    Iceberg,
+    Delta,
+    Plain,
+}
+
+pub(super) const FORMATS: [Format; 3] = [Format::Iceberg, Format::Delta, Format::Plain];
+
+/// The state of a REST catalog with one table.
+#[derive(Default)]
+pub(super) struct Catalog {
+    location: String,
+    pub table: Option<TableMetadata>,
+    /// The only valid token, if one is required.
+    pub token: Option<&'static str>,
+}
+
+async fn serve(
+    State(catalog): State<Arc<Mutex<Catalog>>>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: String,
+) -> Result<String, StatusCode> {
+    let mut catalog = catalog.lock().unwrap();
+    let is_authorized = catalog.token.is_none_or(|token| {
+        headers
+            .get("authorization")
+            .is_some_and(|value| *value == format!("Bearer {token}"))
+    });
+    let changed = match (uri.path(), catalog.table.clone()) {
+        ("/v1/oauth/tokens", _) if body.contains("client_id=sink&client_secret=right") => {
+            return Ok(json!({"access_token": catalog.token}).to_string());
+        }
+        _ if !is_authorized => return Err(StatusCode::UNAUTHORIZED),
+        ("/v1/config", _) => return Ok(json!({"overrides": {"prefix": "p"}}).to_string()),
+        ("/v1/p/namespaces", _) | ("/v1/p/namespaces/shop/tables", Some(_)) => {
+            return Err(StatusCode::CONFLICT);
+        }
+        ("/v1/p/namespaces/shop/tables", None) => {
+            let new: CreateTableRequest = serde_json::from_str(&body).unwrap();
+            let (order, location) = (SortOrder::unsorted_order(), catalog.location.clone());
+            TableMetadataBuilder::new(
+                new.schema,
+                new.partition_spec.unwrap(),
+                order,
+                location,
+                FormatVersion::V2,
+                [].into(),
+            )
+        }
+        ("/v1/p/namespaces/shop/tables/orders", Some(table)) if body.is_empty() => {
+            return Ok(json!({"metadata": table}).to_string());
+        }
+        ("/v1/p/namespaces/shop/tables/orders", Some(table)) => {
+            let commit: CommitTableRequest = serde_json::from_str(&body).unwrap();
+            if commit
+                .requirements
+                .iter()
+                .any(|requirement| requirement.check(Some(&table)).is_err())
+            {
+                return Err(StatusCode::CONFLICT);
+            }
+            commit
+                .updates
+                .into_iter()
+                .try_fold(table.into_builder(None), |builder, update| {
+                    update.apply(builder)
+                })
+        }
+        _ => return Err(StatusCode::NOT_FOUND),
+    };
+    catalog.table = Some(changed.unwrap().build().unwrap().metadata);
+    Ok(json!({"metadata": catalog.table}).to_string())
+}
+
+/// Serves HTTP on loopback until the test ends, and returns the URL.
+pub(super) async fn listen(router: Router) -> String {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let service = TowerToHyperService::new(router.clone());
+            tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+        }
+    });
+    url
+}
+
+pub(super) struct Fixture {
+    format: Format,
+    pub directory: TempDir,
+    pub spec: SinkSpec,
+    pub catalog: Arc<Mutex<Catalog>>,
+    pub stops_at_rejection: bool,
+}
+
+impl Fixture {
+    pub(super) async fn new(format: Format) -> Self {
+        // In memory if possible, because these tests cause thousands of fsyncs.
+        let directory = TempDir::new_in("/dev/shm")
+            .or_else(|_| TempDir::new())
+            .unwrap();
+        let location = directory.path().display().to_string();
+        let catalog = Arc::new(Mutex::new(Catalog {
+            location: location.clone(),
+            ..Catalog::default()
+        }));
+        let mut spec = SinkSpec {
+            partition_by: Some("region".to_owned()),
+            ..SinkSpec::default()
+        };
+        match format {
+            Format::Iceberg => {
+                spec.iceberg =
+                    Some(listen(Router::new().fallback(serve).with_state(catalog.clone())).await);
+                spec.table = Some("shop.orders".to_owned());
+            }
+            Format::Delta => spec.delta = Some(location),
+            Format::Plain => spec.parquet = Some(location),
+        }
+        Self {
+            format,
+            directory,
+            spec,
+            catalog,
+            stops_at_rejection: false,
+        }
+    }
+
+    pub(super) async fn open(&self, topic: &str) -> Result<SinkWriter> {
+        let partitioning = self
+            .spec
+            .partition_by
+            .as_deref()
+            .map(Partitioning::parse)
+            .transpose()?;
+        let destination = Sinks::new(Secrets::new(Some(self.directory.path().into())))
+            .destination(&self.spec)
+            .await?;
+        let committer = Box::pin(destination.open(TableOptions {
+            source: topic.to_owned(),
+            partitioning: partitioning.clone(),
+        }))
+        .await?;
+        let options = RowOptions {
+            topic: topic.to_owned(),
+            registry: None,
+            schema_mode: self.spec.schema_mode,
+            stops_at_rejection: self.stops_at_rejection,
+            partitioning,
+            omits_partition_column: self.format != Format::Iceberg,
+        };
+        SinkWriter::new(&self.spec, committer, RowDecoder::new(options, Vec::new()))
+    }
+
+    /// Opens a writer, and commits up to each of `ends` that the table has not reached.
+    pub(super) async fn run(&self, ends: impl IntoIterator<Item = i64>) -> Result<()> {
+        let mut writer = self.open("orders").await?;
+        for end in ends {
+            advance(&mut writer, end).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns all files whose paths contain `part`.
+    pub(super) fn files(&self, part: &str) -> Vec<PathBuf> {
+        fn walk(path: &Path) -> Vec<PathBuf> {
+            path.read_dir().map_or(vec![path.into()], |entries| {
+                entries
+                    .flat_map(|entry| walk(&entry.unwrap().path()))
+                    .collect()
+            })
+        }
+        walk(self.directory.path())
+            .into_iter()
+            .filter(|path| path.to_str().unwrap().contains(part))
+            .collect()
+    }
+
+    pub(super) fn change_table(
+        &self,
+        change: impl FnOnce(TableMetadataBuilder) -> iceberg::Result<TableMetadataBuilder>,
+    ) {
+        let table = &mut self.catalog.lock().unwrap().table;
+        *table = Some(
+            change(table.take().unwrap().into_builder(None))
+                .unwrap()
+                .build()
+                .unwrap()
+                .metadata,
+        );
+    }
+
+    pub(super) fn table(&self) -> Option<TableMetadata> {
+        self.catalog.lock().unwrap().table.clone()
+    }
+
+    pub(super) fn manifests(&self) -> Vec<Manifest> {
+        let Some(snapshot) = self
+            .table()
+            .and_then(|table| table.current_snapshot().cloned())
+        else {
+            return Vec::new();
+        };
+        let list =
+            ManifestList::parse_with_version(&read(snapshot.manifest_list()), FormatVersion::V2)
+                .unwrap();
+        list.entries()
+            .iter()
+            .map(|entry| Manifest::parse_avro(&read(&entry.manifest_path)).unwrap())
+            .collect()
+    }
+
+    /// Returns the sorted offsets of the rows that a reader sees.
+    pub(super) fn offsets(&self) -> Vec<i64> {
+        let has_extension = |wanted: &'static str| {
+            self.files("")
+                .into_iter()
+                .filter(move |path| path.extension() == Some(wanted.as_ref()))
+        };
+        let files: Vec<PathBuf> = match self.format {
+            Format::Plain => has_extension("parquet").collect(),
+            Format::Iceberg => self
+                .manifests()
+                .iter()
+                .flat_map(Manifest::entries)
+                .map(|entry| entry.file_path().into())
+                .collect(),
+            Format::Delta => {
+                let log: Vec<u8> = has_extension("json").flat_map(read).collect();
+                let actions = serde_json::Deserializer::from_slice(&log).into_iter::<Value>();
+                actions
+                    .filter_map(|action| {
+                        Some(
+                            self.directory
+                                .path()
+                                .join(action.unwrap()["add"]["path"].as_str()?),
+                        )
+                    })
+                    .collect()
+            }
+        };
+        let batches = files
+            .iter()
+            .flat_map(|path| ParquetRecordBatchReader::try_new(read(path), 1024).unwrap());
+        let mut offsets: Vec<_> = batches
+            .flat_map(|batch| {
+                batch.unwrap()["_offset"]
+                    .as_primitive::<Int64Type>()
+                    .values()
+                    .to_vec()
+            })
+            .collect();
+        offsets.sort_unstable();
+        offsets
+    }
+}
+
+fn read(path: impl AsRef<Path>) -> bytes::Bytes {
+    std::fs::read(path).unwrap().into()
+}
+
+pub(super) fn chunk(start: i64, values: impl IntoIterator<Item = Value>) -> Arc<RecordChunk> {
+    let records: Vec<_> = (start..)
+        .zip(values)
+        .map(|(offset, value)| Record {
+            offset,
+            ..Record::new(value.to_string())
+        })
+        .collect();
+    Arc::new(RecordChunk {
+        partition: 0,
+        next_offset: start + records.len() as i64,
+        records,
+    })
+}
+
+/// Writes and commits the records up to `end`. Every other one is in the same partition, and offset 2 adds a column.
+pub(super) async fn advance(writer: &mut SinkWriter, end: i64) -> Result<()> {
+    let start = writer.committed().get(&0).copied().unwrap_or(0);
+    if start >= end {
+        return Ok(());
+    }
+    let value = |offset: i64| json!({"region": offset % 2, if offset < 2 { "old" } else { "new" }: [offset]});
+    assert_eq!(
+        writer.write(chunk(start, (start..end).map(value))).await?,
+        []
+    );
+    writer.commit(&[(0, end)].into()).await
+}

@@ -1,0 +1,116 @@
+//! Tests of the commit protocols. A step is the moment before or after a request to the storage or the catalog.
+#![allow(clippy::disallowed_methods, reason = "the tests inspect real files")]
+
+mod fixture;
+mod tables;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use tailwater_jobs::JobError;
+use tokio::sync::{Notify, Semaphore};
+
+use self::fixture::{FORMATS, Fixture};
+use crate::error::Result;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Fault {
+    /// The writer never continues.
+    Kill,
+    /// One request or its response is lost.
+    Error,
+    /// The writer continues after another one has committed.
+    Suspend,
+}
+
+struct FaultPlan {
+    fault: Fault,
+    steps_left: AtomicI64,
+    reached: Notify,
+    /// Closed to let the writer continue.
+    gate: Semaphore,
+}
+
+tokio::task_local! {
+    static PLAN: Arc<FaultPlan>;
+}
+
+/// Runs a request between two steps.
+pub(crate) async fn with_faults<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
+    step().await?;
+    let response = request.await;
+    step().await.and(response)
+}
+
+async fn step() -> Result<()> {
+    let Ok(plan) = PLAN.try_with(Arc::clone) else {
+        return Ok(());
+    };
+    match (plan.fault, plan.steps_left.fetch_sub(1, Ordering::Relaxed)) {
+        (Fault::Error, 0) => return Err(JobError::Unavailable("injected".to_owned())),
+        (Fault::Kill | Fault::Suspend, ..=0) => {
+            plan.reached.notify_one();
+            let _closed = plan.gate.acquire().await;
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Interrupts a writer that creates the table, adds a column and appends. Returns `false` if it has fewer steps.
+async fn interrupt(table: &Fixture, fault: Fault, step: i64) -> bool {
+    let plan = Arc::new(FaultPlan {
+        fault,
+        steps_left: step.into(),
+        reached: Notify::new(),
+        gate: Semaphore::new(0),
+    });
+    let mut writer = Box::pin(PLAN.scope(plan.clone(), table.run([1, 3, 4])));
+    let mut outcome = tokio::select! {
+        outcome = &mut writer => Some(outcome),
+        () = plan.reached.notified() => None,
+    };
+    assert!(table.offsets().is_sorted_by(|a, b| a < b));
+    // The second writer's commits end at other offsets.
+    table.run([2, 5]).await.unwrap();
+    if fault == Fault::Suspend && outcome.is_none() {
+        plan.gate.close();
+        outcome = Some(writer.await);
+    }
+    assert!(
+        matches!(outcome, None | Some(Ok(()) | Err(JobError::Unavailable(_)))),
+        "{outcome:?}"
+    );
+    plan.steps_left.load(Ordering::Relaxed) < 0
+}
+
+async fn check_every_step(fault: Fault) {
+    for format in FORMATS {
+        for step in 0.. {
+            let table = Fixture::new(format).await;
+            let was_interrupted = Box::pin(interrupt(&table, fault, step)).await;
+            // This repeats rows if the first writer has moved the offsets back.
+            table.run([5]).await.unwrap();
+            assert_eq!(table.offsets(), [0, 1, 2, 3, 4], "{format:?}, step {step}");
+            if !was_interrupted {
+                assert!(step > 20, "{format:?} has only {step} steps");
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn rows_appear_once_after_a_kill_at_any_step() {
+    check_every_step(Fault::Kill).await;
+}
+
+#[tokio::test]
+async fn rows_appear_once_after_any_lost_request_or_response() {
+    check_every_step(Fault::Error).await;
+}
+
+#[tokio::test]
+async fn rows_appear_once_when_a_stale_writer_continues_from_any_step() {
+    check_every_step(Fault::Suspend).await;
+}

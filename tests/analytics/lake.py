@@ -1,0 +1,91 @@
+"""The base class of the sink tests, and each table format with its usual reader."""
+import contextlib
+import tempfile
+import urllib.parse
+from pathlib import Path
+
+import duckdb
+import harness
+from deltalake import DeltaTable
+from seaweedfs import Lakehouse
+from stack import unique
+
+
+class Table:
+    """A table, and the name of the sink that writes it."""
+
+    def __init__(self, case, in_bucket=False):
+        self.name, self.server, self.in_bucket = unique(type(self).__name__.lower()).replace("-", "_"), case.server, in_bucket
+        self.directory = case.work / self.name
+        self.location = self.server.url(self.name) if in_bucket else str(self.directory)
+
+    def rows(self):
+        return sorted(self.read().to_pylist(), key=lambda row: (row["_partition"], row["_offset"]))
+
+    def column(self, name):
+        return [row[name] for row in self.rows()]
+
+
+class Iceberg(Table):
+    def settings(self):
+        return {"iceberg": self.server.catalog_url, "table": f"shop.{self.name}"}
+
+    def load(self):
+        return self.server.catalog().load_table(f"shop.{self.name}")
+
+    def read(self):
+        return self.load().scan().to_arrow()
+
+
+class Delta(Table):
+    def settings(self):
+        return {"delta": self.location}
+
+    def load(self):
+        return DeltaTable(self.location, storage_options=self.server.environment() if self.in_bucket else None)
+
+    def read(self):
+        return self.load().to_pyarrow_table()
+
+
+class Parquet(Table):
+    def settings(self):
+        return {"parquet": self.location}
+
+    def read(self):
+        # DuckDB would have to download its S3 extension.
+        for name in self.server.names(self.name) if self.in_bucket else ():
+            if name.endswith(".parquet"):
+                path = self.directory.parent / name
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.write_bytes(self.server.get(urllib.parse.quote(name)))
+        return duckdb.sql(f"FROM read_parquet('{self.directory}/**/*.parquet', union_by_name = true)").to_arrow_table()
+
+
+class LakeCase(harness.Case):
+    @classmethod
+    def setUpClass(cls):
+        work = Path(cls.enterClassContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        cls.server = cls.enterClassContext(contextlib.closing(Lakehouse(work)))
+        cls.service_environment = cls.server.environment()
+        super().setUpClass()
+
+    def formats(self):
+        return [Iceberg(self), Delta(self), Parquet(self)]
+
+    def create(self, topic, tables, on_error="stop", **settings):
+        """Creates a sink for each table, until the end of the test."""
+        for table in tables:
+            sink = {"commit_interval_ms": 100, **table.settings(), **settings}
+            self.service.request("POST", "/v1/sinks", {"name": table.name, "topic": topic, "on_error": on_error, "sink": sink}).ok(201)
+            self.addCleanup(self.service.request, "DELETE", f"/v1/sinks/{table.name}")
+        return tables
+
+    def delete(self, tables):
+        for table in tables:
+            self.service.request("DELETE", f"/v1/sinks/{table.name}").ok(204)
+
+    def caught_up(self, tables):
+        for table in tables:
+            self.service.wait_until_caught_up("sinks", table.name)
+        return tables
