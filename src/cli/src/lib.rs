@@ -189,7 +189,7 @@ fn serve(
     print_banner(&secure.map_or_else(String::new, |secure| secure.next()));
     #[cfg(feature = "tools")]
     if playground.is_some() {
-        playground::Playground::begin(running.addr()).map_err(to_message)?;
+        playground::Playground::begin(running.addr(), &service_urls).map_err(to_message)?;
     }
     let ended = running.join().map_err(to_message);
     listening.close();

@@ -16,6 +16,9 @@ Playground: producing demo records to the topic `orders`. Everything is deleted 
   tailwater consume orders --tail 5 --jq .value.item
   tailwater top
 ";
+const ANALYTICS_STEPS: &str = "  tailwater query 'SELECT item, count(*) FROM orders GROUP BY item'
+  tailwater search orders 'customer:alice AND status:failed'
+";
 
 /// The address of the admin API, unless `--admin` is given.
 pub(crate) const ADMIN_DEFAULT: &str = "127.0.0.1:9644";
@@ -62,7 +65,10 @@ impl Playground {
     }
 
     /// Starts producing demo data and prints the suggested commands.
-    pub(crate) fn begin(addr: SocketAddr) -> std::io::Result<()> {
+    pub(crate) fn begin(
+        addr: SocketAddr,
+        service_urls: &[(String, String)],
+    ) -> std::io::Result<()> {
         let orders = move || {
             if let Err(error) = crate::commands::produce_demo_orders(&[addr]) {
                 tracing::warn!("demo producer stopped: {error}");
@@ -72,7 +78,30 @@ impl Playground {
             .name("orders".to_owned())
             .spawn(orders)?;
         crate::print_banner(NEXT_STEPS);
+        if Self::start_index(service_urls)? {
+            crate::print_banner(ANALYTICS_STEPS);
+        }
         Ok(())
+    }
+
+    /// Starts creating a search index of the demo data. Returns false if there is no analytics service.
+    pub(crate) fn start_index(service_urls: &[(String, String)]) -> std::io::Result<bool> {
+        let Some((_, url)) = service_urls
+            .iter()
+            .find(|(name, _)| name == "analytics")
+            .cloned()
+        else {
+            return Ok(false);
+        };
+        let create = move || {
+            if let Err(error) = crate::commands::index_demo_orders(&url) {
+                tracing::warn!(%error, "cannot create the demo index");
+            }
+        };
+        std::thread::Builder::new()
+            .name("demo-index".to_owned())
+            .spawn(create)?;
+        Ok(true)
     }
 }
 

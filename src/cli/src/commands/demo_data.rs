@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind, JobSpec};
 use tailwater_client::{
     Address, Client, Config, NewTopic, Producer, ProducerConfig, Record, Thread, block_on,
 };
@@ -12,8 +13,12 @@ use tailwater_metadata::error_code::TOPIC_ALREADY_EXISTS;
 
 use super::produce::ValueTemplate;
 
-const ORDER: &str = r#"{"id":{{i}},"item":"{{choice:lamp:chair:table:shelf:rug}}","count":{{random:1:5}},"price":{{random:5:400}},"at":"{{time}}"}"#;
-const CUSTOMER: &str = "customer-{{random:1:50}}";
+/// `CUSTOMER` stands for the record's key.
+const ORDER: &str = r#"{"id":{{i}},"customer":"CUSTOMER","item":"{{choice:lamp:chair:table:shelf:rug}}","count":{{random:1:5}},"price":{{random:5:400}},"status":"{{choice:paid:paid:shipped:failed}}","at":"{{time}}"}"#;
+const CUSTOMER: &str = "{{choice:alice:bob:carol:dave:erin:frank:grace:heidi}}";
+
+const INDEX_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const INDEX_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The replication factor of `orders` in a cluster that has enough nodes.
 const REPLICAS: usize = 3;
@@ -48,14 +53,39 @@ pub(crate) fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> 
     );
     let topic: Arc<str> = Arc::from("orders");
     loop {
+        let customer = customers.next();
+        let order = str::from_utf8(&orders.next())?.replace("CUSTOMER", str::from_utf8(&customer)?);
         let record = Record {
             timestamp: Timestamp::now().as_millisecond(),
-            key: Some(customers.next()),
-            value: Some(orders.next()),
+            key: Some(customer),
+            value: Some(order.into()),
             ..Record::default()
         };
         block_on(producer.send(&topic, None, &record))?;
         block_on(producer.flush())?;
         std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// Creates a search index of `orders`, once that topic and the analytics service at `url` are ready.
+pub(crate) fn index_demo_orders(url: &str) -> anyhow::Result<()> {
+    let client = AnalyticsClient::new(url, None)?;
+    let spec = JobSpec::from_settings(
+        JobKind::Index,
+        "demo",
+        [
+            ("topic".to_owned(), "orders".into()),
+            ("on_error".to_owned(), "skip".into()),
+        ]
+        .into(),
+    )?;
+    let deadline = Instant::now() + INDEX_TIMEOUT;
+    loop {
+        std::thread::sleep(INDEX_RETRY_INTERVAL);
+        match client.create_job(&spec) {
+            Ok(_) | Err(AnalyticsError::Rejected { status: 409, .. }) => return Ok(()),
+            Err(error) if Instant::now() >= deadline => return Err(error.into()),
+            Err(_) => {}
+        }
     }
 }

@@ -79,7 +79,7 @@ fn remove_on_signal(mut signals: Signals, file: PathBuf) -> std::io::Result<()> 
 /// Calls `fill` to write to `path` or standard output. A regular file appears atomically, once it is complete.
 ///
 /// The second argument of `fill` tells whether the output is a terminal.
-fn write_output(
+pub(super) fn write_output(
     path: Option<&Path>,
     fill: impl FnOnce(&mut dyn Write, bool) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {

@@ -9,6 +9,7 @@
 
 mod acls;
 mod admin_api;
+mod analytics;
 mod apply;
 mod bench;
 mod bundle;
@@ -21,6 +22,7 @@ mod connections;
 mod consume;
 mod credentials;
 mod demo_data;
+mod dlq;
 mod dry_run;
 mod escapes;
 mod export;
@@ -40,6 +42,7 @@ mod registry;
 mod restore;
 mod schemas;
 mod service_client;
+mod service_url;
 mod shadow;
 mod shell;
 mod spellings;
@@ -57,6 +60,7 @@ mod users;
 use std::io::ErrorKind;
 
 use clap::Subcommand;
+use tailwater_analytics_api::AnalyticsError;
 use tailwater_client::Error;
 use tailwater_schema::RegistryError;
 
@@ -64,7 +68,7 @@ use crate::escape::notice;
 
 pub(crate) use check::UNKNOWN;
 pub(crate) use completions::complete;
-pub(crate) use demo_data::produce_demo_orders;
+pub(crate) use demo_data::{index_demo_orders, produce_demo_orders};
 pub(crate) use service_client::{service_client, service_credentials};
 pub(crate) use shadow::Source;
 pub(crate) use spellings::canonical_arguments;
@@ -106,12 +110,26 @@ pub(crate) enum Command {
     /// List, print, register, check and delete the schemas in a schema registry
     #[command(alias = "schema")]
     Schemas(schemas::Schemas),
-    /// Make topics, configurations, ACLs, quotas and schemas match a YAML file, or export such a file
+    /// Make topics, configurations, ACLs, quotas, schemas, sinks and indexes match a YAML file, or export such a file
     Apply(apply::Apply),
     /// Produce records from an argument, standard input, a file or a template
     Produce(produce::Produce),
     /// Consume and print records from a topic
     Consume(consume::Consume),
+    /// Run an SQL query on topics
+    #[command(alias = "sql")]
+    Query(analytics::Query),
+    /// Find records by words, fields or meaning, through an index
+    Search(analytics::Search),
+    /// Manage the jobs that write topics to Iceberg, Delta Lake or Parquet tables
+    #[command(alias = "sink")]
+    Sinks(analytics::Jobs<analytics::SinkOptions>),
+    /// Manage the jobs that index topics for search
+    #[command(alias = "index")]
+    Indexes(analytics::Jobs<analytics::IndexOptions>),
+    /// Replay the records of a dead-letter topic
+    #[command(subcommand)]
+    Dlq(dlq::Dlq),
     /// Show live throughput and latency by shard, stage, topic, partition, client or group
     Top(top::Top),
     /// Measure throughput and latency with a named load, on a temporary topic
@@ -197,6 +215,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
         None if error.downcast_ref::<Usage>().is_some() => USAGE_ERROR,
         None if error.downcast_ref::<NoResponse>().is_some() => NO_RESPONSE,
         None if matches!(error.downcast_ref(), Some(RegistryError::Unreachable(_))) => NO_RESPONSE,
+        None if matches!(error.downcast_ref(), Some(AnalyticsError::Unreachable(_))) => NO_RESPONSE,
         None if error.downcast_ref::<apply::Differs>().is_some() => DIFFERS,
         None => FAILURE,
     }
@@ -215,6 +234,11 @@ pub(crate) fn run(command: &Command) -> u8 {
         Command::Apply(apply) => apply.run(),
         Command::Produce(produce) => produce.run(),
         Command::Consume(consume) => consume.run(),
+        Command::Query(query) => query.run(),
+        Command::Search(search) => search.run(),
+        Command::Sinks(sinks) => sinks.run(),
+        Command::Indexes(indexes) => indexes.run(),
+        Command::Dlq(dlq::Dlq::Replay(replay)) => replay.run(),
         Command::Top(top) => top.run(),
         Command::Bench(bench) => bench.run(),
         Command::Latency(latency) => latency.run(),
@@ -262,6 +286,9 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
          which needs a majority of the voters, or all of them for a new cluster";
     if let Some(error) = error.downcast_ref() {
         return registry::hint(error);
+    }
+    if let Some(error) = error.downcast_ref() {
+        return analytics::hint(error);
     }
     // A broker that is running says more about the cause than one that is down.
     let attempts = error.downcast_ref::<Error>()?.attempts();

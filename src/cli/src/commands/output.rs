@@ -278,7 +278,7 @@ pub(super) fn table(columns: &[Column], rows: &[Row], terminal_width: Option<usi
 }
 
 /// Formats a row as one name-value line per column.
-fn block(columns: &[Column], row: &[Value]) -> String {
+pub(super) fn block(columns: &[Column], row: &[Value]) -> String {
     let mut table = Table::new();
     for (Column(name, _), value) in columns.iter().zip(row) {
         table.add_row([(*name).to_owned(), display_value(value)]);
@@ -288,7 +288,7 @@ fn block(columns: &[Column], row: &[Value]) -> String {
 
 /// Renders a table without borders or trailing spaces. Cells are never truncated, and wrap only at 65,535 characters,
 /// the largest column width of `comfy-table`.
-fn render(mut table: Table) -> String {
+pub(super) fn render(mut table: Table) -> String {
     table.load_style(presets::NOTHING);
     for column in table.column_iter_mut() {
         column.set_padding((0, COLUMN_GAP));

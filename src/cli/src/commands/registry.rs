@@ -1,22 +1,15 @@
 //! The connection to a schema registry, and the encoding of records through it.
 
-use std::net::IpAddr;
-
 use anyhow::Context as _;
 use clap::Args;
-use tailwater_client::{PORT, Record};
+use tailwater_client::Record;
 use tailwater_schema::{
-    EncodeOptions, RegisteredSchema, RegistryClient, RegistryError, is_confidential, subject_name,
+    EncodeOptions, RegisteredSchema, RegistryClient, RegistryError, subject_name,
 };
 
 use super::Usage;
-use super::credentials::Credentials;
-use super::target::{self, Target};
-use crate::escape::notice;
-
-const URL_VARIABLE: &str = "TAILWATER_REGISTRY_URL";
-/// The registry of a broker at the default address.
-const LOCAL_URL: &str = "http://127.0.0.1:8081";
+use super::service_url::ServiceUrl;
+use super::target::Target;
 
 /// The argument that selects a schema registry.
 #[derive(Debug, Clone, Default, Args)]
@@ -28,14 +21,12 @@ pub(crate) struct RegistryArgs {
 }
 
 impl RegistryArgs {
-    /// Returns the URL that the user has named.
-    pub(super) fn url(&self) -> Option<String> {
-        let variable = || {
-            std::env::var(URL_VARIABLE)
-                .ok()
-                .filter(|url| !url.is_empty())
-        };
-        self.registry_url.clone().or_else(variable)
+    pub(super) fn url(&self) -> ServiceUrl<'_> {
+        ServiceUrl {
+            flag: self.registry_url.as_deref(),
+            variable: "TAILWATER_REGISTRY_URL",
+            local: "http://127.0.0.1:8081",
+        }
     }
 
     /// Returns a client, or `None` if no registry is named and the broker is not at the default address. Does not connect.
@@ -43,34 +34,12 @@ impl RegistryArgs {
         &self,
         target: &Target,
     ) -> anyhow::Result<Option<RegistryClient>> {
-        let (bootstrap, settings) = target.resolved()?;
-        let Some(url) = self.url() else {
-            // Any local user could be listening on this port, so it gets no credentials.
-            let is_local = |host: &str| {
-                host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-            };
-            let brokers = target::config(&bootstrap, &[])?.bootstrap;
-            let client = brokers.iter().all(|one| is_local(&one.host))
-                && brokers.iter().any(|one| one.port == PORT);
-            let client = client.then(|| RegistryClient::new(LOCAL_URL, None));
-            return Ok(client.transpose()?);
+        let Some(endpoint) = self.url().resolve(target)? else {
+            return Ok(None);
         };
-        // The variable may have been set for another cluster than this profile's.
-        let credentials = match self.registry_url {
-            Some(_) => target::config(&bootstrap, &settings)?.sasl,
-            None => None,
-        };
-        let mut security = Credentials::default();
-        for (key, value) in settings.iter().filter_map(|one| one.split_once('=')) {
-            security.take(key, value);
-        }
-        let client = RegistryClient::new(&url, security.tls()?.trust.as_ref());
+        let client = RegistryClient::new(&endpoint.url, endpoint.trust.as_ref());
         let client = client.map_err(|error| Usage(error.to_string()))?;
-        if credentials.is_some() && !is_confidential(&url) {
-            notice!("warning: not sending your credentials to {url}, because it is not https://");
-            return Ok(Some(client));
-        }
-        Ok(Some(client.with_credentials(credentials.as_ref())))
+        Ok(Some(client.with_authorization(endpoint.authorization)))
     }
 
     /// Returns a client. Does not connect.

@@ -5,6 +5,7 @@ use std::fmt;
 use tailwater_client::security::Acl;
 use tailwater_client::{ConfigChange, ConfigResource, NewTopic, QuotaEntity, block_on};
 
+use super::jobs::JobChange;
 use super::schemas::SubjectChange;
 use super::spec::Problem;
 use crate::commands::acls::format_acl;
@@ -23,6 +24,7 @@ pub(super) enum Action {
     AddAcl(Acl),
     RemoveAcl(Acl),
     Subject(Box<SubjectChange>),
+    Job(Box<JobChange>),
 }
 
 /// An action with its description.
@@ -55,6 +57,9 @@ impl Change {
             Action::Subject(change) if change.verb() == "delete" => {
                 Some("producers can then no longer use its schemas")
             }
+            Action::Job(change) if change.verb() == "delete" => {
+                Some("this stops it and forgets its settings")
+            }
             _ => None,
         };
         Self {
@@ -68,6 +73,7 @@ impl Change {
     pub(super) fn verb(&self) -> &'static str {
         match &self.action {
             Action::Subject(change) => change.verb(),
+            Action::Job(change) => change.verb(),
             Action::CreateTopic(_) | Action::AddAcl(_) => "create",
             Action::DeleteTopic(_) | Action::RemoveAcl(_) => "delete",
             Action::AddPartitions(..) | Action::AlterConfigs(..) | Action::AlterQuotas(..) => {
@@ -88,6 +94,7 @@ impl Change {
             Action::AlterQuotas(entity, _) => format!("quotas {}", format_entity(entity)),
             Action::AddAcl(acl) | Action::RemoveAcl(acl) => format!("ACL {}", format_acl(acl)),
             Action::Subject(change) => format!("subject {}", change.subject),
+            Action::Job(change) => format!("{} {}", change.spec.kind(), change.spec.name),
         }
     }
 
@@ -135,7 +142,7 @@ impl Change {
         Problem { path, message }
     }
 
-    /// Sends the change, or only validates it. Kafka's protocol cannot validate deletions and ACLs.
+    /// Sends the change, or only validates it. Deletions, ACLs and jobs cannot be validated.
     pub(super) fn send(
         &self,
         client: &mut BlockingClient,
@@ -143,6 +150,8 @@ impl Change {
     ) -> anyhow::Result<()> {
         Ok(match &self.action {
             Action::Subject(change) => return Ok(change.send(only_validate)?),
+            Action::Job(_) if only_validate => Ok(()),
+            Action::Job(change) => return Ok(change.send()?),
             Action::CreateTopic(topic) => block_on(client.create_topic(topic, only_validate)),
             Action::AddPartitions(name, count) => {
                 block_on(client.add_partitions(name, *count, only_validate))

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
+use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind};
 use tailwater_client::security::{Acl, NamePattern, Permission};
 use tailwater_client::{ConfigResource, DescribedConfigs, QuotaEntity};
 use tailwater_schema::{RegistryClient, RegistryError};
 
 use super::file::{
-    AclEntry, ClusterFile, DEFAULT, Pattern, QuotaEntry, Scalar, TopicEntry, Values,
+    AclEntry, ClusterFile, DEFAULT, JobEntries, Pattern, QuotaEntry, Scalar, TopicEntry, Values,
 };
-use super::schemas;
 use super::spec::Limits;
 use super::state::{ClusterState, is_secret, managed_values, warn_of_fenced_brokers};
+use super::{jobs, schemas};
 use crate::commands::target::BlockingClient;
 use crate::commands::terminal::TerminalSafe;
 use crate::commands::{acls, quotas};
@@ -23,6 +24,7 @@ pub(super) fn run(
     client: &mut BlockingClient,
     registry: Option<&RegistryClient>,
     is_named: bool,
+    [sinks, indexes]: [Option<JobEntries>; 2],
 ) -> anyhow::Result<()> {
     let schemas = match registry.map(schemas::export).transpose() {
         Err(RegistryError::Unreachable(_)) if !is_named => None,
@@ -61,9 +63,34 @@ pub(super) fn run(
         acls: state.acls.as_ref().map(acl_entries),
         quotas: Some(quotas.collect()),
         schemas,
+        sinks,
+        indexes,
     };
     let text = serde_yaml_ng::to_string(&file)?;
     Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
+}
+
+/// Returns the sinks and the indexes. A service that the user has not named is skipped if it fails.
+pub(super) fn job_sections(
+    service: Option<&AnalyticsClient>,
+    is_named: bool,
+) -> Result<[Option<JobEntries>; 2], AnalyticsError> {
+    let sections = service.map(|service| {
+        Ok([
+            jobs::export(service, JobKind::Sink)?,
+            jobs::export(service, JobKind::Index)?,
+        ])
+    });
+    match sections {
+        // With status 501, the service runs no jobs.
+        None | Some(Err(AnalyticsError::Rejected { status: 501, .. })) => {}
+        Some(Err(AnalyticsError::Unreachable(_))) if !is_named => {}
+        Some(Err(error)) if !is_named => notice!(
+            "warning: sinks and indexes are not exported: {error}; name the service with --analytics-url URL"
+        ),
+        Some(sections) => return sections,
+    }
+    Ok([None, None])
 }
 
 fn values(resource: &ConfigResource, entries: &DescribedConfigs) -> Values {

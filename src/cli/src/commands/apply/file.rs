@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize, Serializer};
+use tailwater_analytics_api::JobSettings;
 use tailwater_schema::CompatibilityLevel;
 
 /// The key of the cluster default in `brokers`, and the name of a default quota entity.
@@ -13,7 +14,7 @@ pub(super) const DEFAULT: &str = "default";
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,
-    expecting = "a mapping with topics, brokers, acls, quotas or schemas"
+    expecting = "a mapping with topics, brokers, acls, quotas, schemas, sinks or indexes"
 )]
 pub(super) struct ClusterFile {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -28,7 +29,14 @@ pub(super) struct ClusterFile {
     /// Schemas by subject.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) schemas: Option<BTreeMap<String, SchemaEntry>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) sinks: Option<JobEntries>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) indexes: Option<JobEntries>,
 }
+
+/// Sinks or indexes by name. A setting that is absent has its default.
+pub(super) type JobEntries = BTreeMap<String, JobSettings>;
 
 /// A schema that a subject must have, as text or in a file. A compatibility level that is absent is not managed.
 #[derive(Debug, Deserialize, Serialize)]

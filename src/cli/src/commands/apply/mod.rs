@@ -1,4 +1,4 @@
-//! `apply`: makes a cluster's topics, configurations, ACLs, quotas and schemas match a YAML file.
+//! `apply`: makes a cluster's topics, configurations, ACLs, quotas, schemas, sinks and indexes match a YAML file.
 //!
 //! The command parses the file (`file`, `spec`), reads the cluster (`state`) and computes the changes (`plan`). It
 //! changes nothing unless all of them pass its own checks (`data_loss`, `lockout`) and the cluster's validation.
@@ -7,6 +7,7 @@ mod change;
 mod data_loss;
 mod export;
 mod file;
+mod jobs;
 mod location;
 mod lockout;
 mod plan;
@@ -21,6 +22,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
+use tailwater_analytics_api::AnalyticsError;
 use tailwater_client::{Error, block_on};
 use tailwater_schema::RegistryError;
 
@@ -29,6 +31,7 @@ use self::plan::Plan;
 use self::spec::{Problem, Spec};
 use self::state::ClusterState;
 use super::Usage;
+use super::analytics::AnalyticsArgs;
 use super::output::{ClusterArgs, Column};
 use super::registry::RegistryArgs;
 use super::target::BlockingClient;
@@ -53,7 +56,7 @@ const INVALID_REQUEST: i16 = 42;
 pub(crate) struct Apply {
     #[command(subcommand)]
     export: Option<Export>,
-    /// YAML file with topics, brokers, acls, quotas and schemas, or - for standard input
+    /// YAML file with topics, brokers, acls, quotas, schemas, sinks and indexes, or - for standard input
     #[arg(short, long = "file", value_name = "FILE", required = true)]
     filename: Option<PathBuf>,
     /// Only show and validate the changes. Exits with 4 if there are any
@@ -62,7 +65,7 @@ pub(crate) struct Apply {
     /// Also remove what the file's sections do not list. Internal topics and secrets are never removed
     #[arg(long)]
     prune: bool,
-    /// Allow changes that delete topics, ACLs or subjects, lower retention or the minimum compaction lag, or change a cleanup policy
+    /// Allow changes that delete topics, ACLs, subjects or jobs, lower retention or the minimum compaction lag, or change a cleanup policy
     #[arg(long)]
     allow_destructive: bool,
     /// Allow ACL changes that may take away your own permission to change ACLs
@@ -71,12 +74,14 @@ pub(crate) struct Apply {
     #[command(flatten)]
     registry: RegistryArgs,
     #[command(flatten)]
+    analytics: AnalyticsArgs,
+    #[command(flatten)]
     cluster_args: ClusterArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum Export {
-    /// Print the cluster's topics, broker configurations, ACLs, quotas and schemas as a file for `apply`, without secrets
+    /// Print the cluster's topics, broker configurations, ACLs, quotas, schemas, sinks and indexes as a file for `apply`, without secrets
     Export,
 }
 
@@ -87,7 +92,10 @@ pub(super) struct Differs(String);
 
 const COLUMNS: [Column; 4] = [
     Column("action", "create, update or delete"),
-    Column("resource", "topic, broker, ACL, quota entity or subject"),
+    Column(
+        "resource",
+        "topic, broker, ACL, quota entity, subject, sink or index",
+    ),
     Column("changes", "the values that change"),
     Column(
         "destructive",
@@ -141,8 +149,11 @@ impl Apply {
             }
             let target = &self.cluster_args.target;
             let registry = self.registry.client_if_known(target)?;
-            let is_named = self.registry.url().is_some();
-            return export::run(&mut target.connect()?, registry.as_ref(), is_named);
+            let is_named = self.registry.url().named().is_some();
+            let service = self.analytics.client_if_known(target)?;
+            let jobs =
+                export::job_sections(service.as_ref(), self.analytics.url().named().is_some())?;
+            return export::run(&mut target.connect()?, registry.as_ref(), is_named, jobs);
         }
         let source = self.read()?;
         let directory = self.filename.as_deref().and_then(Path::parent);
@@ -192,6 +203,10 @@ impl Apply {
             // Schemas come first, so that they exist when a topic begins to require them.
             plan.changes
                 .splice(..0, schemas::plan(&registry, subjects, self.prune)?);
+        }
+        for (kind, specs) in &spec.jobs {
+            let service = self.analytics.client(&self.cluster_args.target)?;
+            jobs::plan(&service, *kind, specs, self.prune, &mut plan)?;
         }
         Ok(plan)
     }
@@ -287,8 +302,11 @@ impl Apply {
     }
 }
 
-/// Returns Kafka's error code, or the closest one for a registry's error, if a change was rejected.
+/// Returns Kafka's error code, or the closest one for a service's error, if a change was rejected.
 fn rejection_code(error: &anyhow::Error) -> Option<i16> {
+    if let Some(AnalyticsError::Rejected { status: ..500, .. }) = error.downcast_ref() {
+        return Some(INVALID_REQUEST);
+    }
     match error.downcast_ref() {
         Some(RegistryError::Rejected { status: 403, .. }) => Some(TOPIC_AUTHORIZATION_FAILED),
         Some(RegistryError::Rejected { status: ..500, .. }) => Some(INVALID_REQUEST),

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
+use tailwater_analytics_api::{JobKind, JobSpec};
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission};
 use tailwater_client::{ConfigResource, QuotaEntity};
 
 use super::file::{
     AclEntry, ClusterFile, DEFAULT, Pattern, QuotaEntry, Scalar, TopicEntry, Values,
 };
+use super::jobs;
 use super::schemas::{self, SubjectSpec};
 use crate::commands::{Usage, acls, configs, quotas};
 
@@ -47,6 +49,8 @@ pub(super) struct Spec {
     pub(super) quotas: Option<Vec<(QuotaEntity, Limits)>>,
     /// Each subject comes after those that it references.
     pub(super) schemas: Option<Vec<SubjectSpec>>,
+    /// The jobs of each kind that is managed.
+    pub(super) jobs: Vec<(JobKind, Vec<JobSpec>)>,
 }
 
 /// Returns whether the brokers own the topic, so that a file cannot manage it.
@@ -80,7 +84,12 @@ impl Spec {
                 ));
             }
         }
+        let sections = [(JobKind::Sink, file.sinks), (JobKind::Index, file.indexes)];
+        let jobs = sections.into_iter().filter_map(|(kind, all)| {
+            Some((kind, jobs::parse(kind, all?, directory, &mut problems)))
+        });
         let spec = Self {
+            jobs: jobs.collect(),
             topics: file.topics,
             brokers: file.brokers.map(|all| parse_brokers(all, &mut problems)),
             acls: file.acls.map(|all| parse_acls(&all, &mut problems)),
@@ -94,8 +103,9 @@ impl Spec {
             && spec.acls.is_none()
             && spec.quotas.is_none()
             && spec.schemas.is_none()
+            && spec.jobs.is_empty()
         {
-            let message = "the file has no topics, brokers, acls, quotas or schemas: start with `tailwater apply export`";
+            let message = "the file has no topics, brokers, acls, quotas, schemas, sinks or indexes: start with `tailwater apply export`";
             problems.push(Problem::new(&[], message.to_owned()));
         }
         if problems.is_empty() {

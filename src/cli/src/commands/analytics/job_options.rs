@@ -1,0 +1,172 @@
+//! The flags with the settings of sinks and indexes. Each struct serializes to the keys of [`JobSettings`].
+
+use std::fmt::Debug;
+use std::path::{Component, Path, PathBuf};
+
+use clap::{ArgGroup, Args};
+use serde::Serialize;
+use serde_json::{Value, json};
+use tailwater_analytics_api::{JobKind, JobSettings};
+
+use super::parse_duration_ms;
+use crate::commands::completions;
+
+/// The flags of one kind of job that both `create` and `alter` have.
+pub(crate) trait JobOptions: Args + Debug + Serialize {
+    const KIND: JobKind;
+    /// The flags that only `create` has.
+    type Immutable: Args + Debug + Serialize;
+}
+
+impl JobOptions for SinkOptions {
+    const KIND: JobKind = JobKind::Sink;
+    type Immutable = TableOptions;
+}
+
+impl JobOptions for IndexOptions {
+    const KIND: JobKind = JobKind::Index;
+    type Immutable = SourceOptions;
+}
+
+#[derive(Debug, Args, Serialize)]
+pub(crate) struct SourceOptions {
+    /// Topic to read
+    #[arg(long, add = completions::topics())]
+    topic: String,
+    /// Start with the oldest record, or with the next new one
+    #[arg(long, default_value = "earliest", value_parser = ["earliest", "latest"])]
+    start: String,
+}
+
+#[derive(Debug, Args, Serialize)]
+struct CommonOptions {
+    /// What to do with a record that cannot be processed [default: stop]
+    #[arg(long, value_name = "POLICY", value_parser = ["stop", "skip", "dead-letter"])]
+    on_error: Option<String>,
+    /// Topic for such records; implies --on-error dead-letter
+    #[arg(long, value_name = "TOPIC", required_if_eq("on_error", "dead-letter"))]
+    dead_letter_topic: Option<String>,
+    /// File in the service's secrets directory with the job's Kafka credentials [default: the owner's permissions]
+    #[arg(long, value_name = "NAME")]
+    credentials_secret: Option<String>,
+}
+
+#[derive(Debug, Args, Serialize)]
+#[command(group = ArgGroup::new("destination").required(true))]
+pub(crate) struct TableOptions {
+    #[command(flatten)]
+    #[serde(flatten)]
+    source: SourceOptions,
+    /// Write an Iceberg table in this REST catalog
+    #[arg(long, value_name = "URL", group = "destination", requires = "table")]
+    iceberg: Option<String>,
+    /// Write a Delta Lake table to a directory on the service's host, or to an s3://, gs:// or az:// URL
+    #[arg(long, value_name = "LOCATION", group = "destination")]
+    delta: Option<String>,
+    /// Write plain Parquet files to such a location
+    #[arg(long, value_name = "LOCATION", group = "destination")]
+    parquet: Option<String>,
+    /// Iceberg table, which is created if it does not exist
+    #[arg(long, value_name = "NAMESPACE.NAME", conflicts_with_all = ["delta", "parquet"])]
+    table: Option<String>,
+    /// Warehouse to request from the Iceberg catalog
+    #[arg(long, conflicts_with_all = ["delta", "parquet"])]
+    warehouse: Option<String>,
+    /// hour, day or month of the record's timestamp, 'day(COLUMN)' and so on, or a column
+    #[arg(long, value_name = "PARTITIONING")]
+    partition_by: Option<String>,
+}
+
+#[derive(Debug, Args, Serialize)]
+pub(crate) struct SinkOptions {
+    /// Compression of the Parquet files [default: zstd]
+    #[arg(long, value_name = "CODEC", value_parser = ["zstd", "snappy", "gzip", "lz4", "none"])]
+    compression: Option<String>,
+    /// Time between commits [default: 1m]
+    #[arg(long = "commit-interval", value_name = "DURATION", value_parser = parse_duration_ms)]
+    commit_interval_ms: Option<u64>,
+    /// Add a column for a new field, or reject the record [default: add-columns]
+    #[arg(long, value_name = "MODE", value_parser = ["add-columns", "strict"])]
+    schema_mode: Option<String>,
+    /// File in the service's secrets directory with the Iceberg catalog's credentials
+    #[arg(long, value_name = "NAME")]
+    catalog_secret: Option<String>,
+    /// File in the service's secrets directory with the bucket's settings [default: the service's environment]
+    #[arg(long, value_name = "NAME")]
+    storage_secret: Option<String>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    common: CommonOptions,
+}
+
+#[derive(Debug, Args, Serialize)]
+pub(crate) struct IndexOptions {
+    /// Fields of the value to index, such as customer.name [default: all]
+    #[arg(long = "field", value_name = "FIELD,...", value_delimiter = ',')]
+    fields: Option<Vec<String>>,
+    /// Field that holds each record's vector, for semantic search
+    #[arg(long, value_name = "FIELD")]
+    #[serde(rename = "vectors.field")]
+    vector_field: Option<String>,
+    /// Embedding model: a Hugging Face ID, a folder on the service's host (/PATH or ./PATH), or a name at --endpoint
+    #[arg(long)]
+    #[serde(rename = "vectors.model")]
+    model: Option<String>,
+    /// Base URL of an OpenAI-compatible embeddings API
+    #[arg(long, value_name = "URL")]
+    #[serde(rename = "vectors.endpoint")]
+    endpoint: Option<String>,
+    /// File in the service's secrets directory with the key for --endpoint
+    #[arg(long, value_name = "NAME")]
+    #[serde(rename = "vectors.api_key_secret")]
+    api_key_secret: Option<String>,
+    /// Fields whose text the model embeds [default: all indexed text]
+    #[arg(long = "text-field", value_name = "FIELD,...", value_delimiter = ',')]
+    #[serde(rename = "vectors.text_fields")]
+    text_fields: Option<Vec<String>>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    common: CommonOptions,
+}
+
+/// Applies the given flags to `settings`. An empty value removes a setting.
+pub(super) fn merge(settings: &mut JobSettings, options: &impl Serialize) -> anyhow::Result<()> {
+    let mut given: JobSettings = serde_json::from_value(json!(options))?;
+    given.retain(|_, value| !value.is_null());
+    if given.contains_key("on_error") {
+        settings.remove("dead_letter_topic");
+    } else if given
+        .get("dead_letter_topic")
+        .is_some_and(|topic| topic != "")
+    {
+        given.insert("on_error".to_owned(), json!("dead-letter"));
+    }
+    settings.append(&mut given);
+    settings.retain(|_, value| value != "" && *value != json!([""]));
+    Ok(resolve_paths(settings, Path::new(""))?)
+}
+
+/// Makes paths that are relative to `directory` absolute, because the service has another working directory.
+pub(crate) fn resolve_paths(settings: &mut JobSettings, directory: &Path) -> std::io::Result<()> {
+    for (key, value) in settings {
+        let Value::String(text) = value else { continue };
+        let is_relative = match key.as_str() {
+            "delta" | "parquet" => {
+                !text.is_empty() && !text.starts_with('/') && !text.contains(':')
+            }
+            "vectors.model" => text.starts_with('.'),
+            _ => false,
+        };
+        if is_relative {
+            let mut path = PathBuf::new();
+            for component in std::path::absolute(directory.join(&*text))?.components() {
+                match component {
+                    Component::ParentDir => _ = path.pop(),
+                    component => path.push(component),
+                }
+            }
+            *text = path.display().to_string();
+        }
+    }
+    Ok(())
+}

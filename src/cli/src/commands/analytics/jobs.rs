@@ -1,0 +1,291 @@
+//! `sinks` and `indexes`, which differ only in their settings.
+
+use std::io::Write as _;
+use std::time::Duration;
+
+use anyhow::bail;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use tailwater_analytics_api::{
+    AnalyticsClient, Job, JobKind, JobSettings, JobSpec, JobState, PartitionProgress,
+    ResumeRequest, setting_text,
+};
+
+use super::job_options::{JobOptions, merge};
+use super::{AnalyticsArgs, format_time};
+use crate::commands::output::{self, Column, Output, Row};
+use crate::commands::target::Target;
+use crate::commands::terminal::shell_word;
+use crate::escape::{notice, one_line};
+use crate::progress::Progress;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The polls for which a change waits until its job has started, to report errors such as an unreachable catalog.
+const STARTUP_POLLS_MAX: usize = 12;
+
+/// Arguments of `sinks` or `indexes`.
+#[derive(Debug, Args)]
+pub(crate) struct Jobs<O: JobOptions> {
+    #[command(subcommand)]
+    action: Action<O>,
+    #[command(flatten, next_help_heading = "Connection and output")]
+    service: AnalyticsArgs,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action<O: JobOptions> {
+    /// Create a job, which runs in the analytics service with your permissions
+    Create {
+        /// Job name
+        name: String,
+        #[command(flatten)]
+        immutable: O::Immutable,
+        #[command(flatten)]
+        options: O,
+        /// Wait until the records that are now in the topic are committed
+        #[arg(long)]
+        wait: bool,
+    },
+    /// List the jobs with their state and lag
+    List,
+    /// Show a job's settings, its last error and its progress in each partition
+    #[command(alias = "describe")]
+    Status {
+        /// Job name
+        name: String,
+        /// First wait until the records that are now in the topic are committed
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Change the given settings, which also restarts a failed job. An empty value removes a setting
+    Alter {
+        /// Job name
+        name: String,
+        #[command(flatten)]
+        options: O,
+    },
+    /// Stop a job until it is resumed
+    Pause {
+        /// Job name
+        name: String,
+    },
+    /// Continue a paused or failed job
+    Resume {
+        /// Job name
+        name: String,
+        /// Accept the loss of records that were deleted from the topic before the job read them
+        #[arg(long)]
+        skip_deleted: bool,
+    },
+    /// Delete a job. The topic and a sink's table are kept
+    Delete {
+        /// Job name
+        name: String,
+    },
+}
+
+const COLUMNS: [Column; 14] = [
+    Column("name", "job name"),
+    Column("topic", "topic that the job reads"),
+    Column("state", "starting, running, retrying, paused or failed"),
+    Column("lag", "offsets that are not committed yet"),
+    Column("written", "records committed to the output"),
+    Column(
+        "rejected",
+        "records skipped or sent to the dead-letter topic",
+    ),
+    Column("output", "what the job writes"),
+    Column("error", "why the job is retrying or has failed"),
+    Column("warning", "the last rejected record or skipped range"),
+    Column("last_commit", "time of the last commit"),
+    Column("owner", "principal that created the job"),
+    Column("instance", "service instance that runs the job"),
+    Column("settings", "object with the keys that `apply` uses"),
+    Column(
+        "partitions",
+        "array of objects with a partition, a committed_offset and an end_offset",
+    ),
+];
+/// The number of leading columns in the table of `list`, and in the summary of `status`.
+const LIST_COLUMNS: usize = 7;
+const SUMMARY_COLUMNS: usize = 12;
+
+fn row(job: &Job) -> Row {
+    let Job { spec, status, .. } = job;
+    vec![
+        json!(spec.name),
+        json!(spec.topic),
+        json!(status.state),
+        json!(status.lag()),
+        json!(status.records_written),
+        json!(status.records_rejected),
+        json!(spec.output_summary()),
+        json!(status.error),
+        json!(status.warning),
+        json!(status.last_commit_ms.map(format_time)),
+        json!(job.owner),
+        json!(job.instance),
+        json!(spec.settings()),
+        json!(status.partitions),
+    ]
+}
+
+impl<O: JobOptions> Jobs<O> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
+        let kind = O::KIND;
+        match &self.action {
+            Action::List | Action::Status { .. } if self.output.is_help() => {
+                self.output.print(&COLUMNS, Vec::new())
+            }
+            Action::List => self.list(&self.client()?.jobs(kind)?),
+            Action::Status { name, wait: true } => {
+                self.status(&catch_up(&self.client()?, kind, name)?)
+            }
+            Action::Status { name, .. } => self.status(&self.client()?.job(kind, name)?),
+            Action::Create {
+                name,
+                immutable,
+                options,
+                wait,
+            } => {
+                self.change(name, "created", |client| {
+                    let mut settings = JobSettings::new();
+                    merge(&mut settings, immutable)?;
+                    merge(&mut settings, options)?;
+                    Ok(client.create_job(&JobSpec::from_settings(kind, name, settings)?)?)
+                })?;
+                if *wait && !self.output.is_help() {
+                    catch_up(&self.client()?, kind, name)?;
+                }
+                Ok(())
+            }
+            Action::Alter { name, options } => self.change(name, "altered", |client| {
+                let mut settings = client.job(kind, name)?.spec.settings();
+                merge(&mut settings, options)?;
+                Ok(client.alter_job(&JobSpec::from_settings(kind, name, settings)?)?)
+            }),
+            Action::Pause { name } => {
+                self.change(name, "paused", |client| Ok(client.pause_job(kind, name)?))
+            }
+            Action::Resume { name, skip_deleted } => self.change(name, "resumed", |client| {
+                Ok(client.resume_job(
+                    kind,
+                    name,
+                    ResumeRequest {
+                        skip_deleted: *skip_deleted,
+                    },
+                )?)
+            }),
+            Action::Delete { name } => self.output.change(name, || {
+                self.client()?.delete_job(kind, name)?;
+                notice!("deleted {kind} {name}");
+                Ok(true)
+            }),
+        }
+    }
+
+    fn client(&self) -> anyhow::Result<AnalyticsClient> {
+        self.service.client(&self.target)
+    }
+
+    fn change(
+        &self,
+        name: &str,
+        done: &str,
+        change: impl FnOnce(&AnalyticsClient) -> anyhow::Result<Job>,
+    ) -> anyhow::Result<()> {
+        self.output.change(name, || {
+            let client = self.client()?;
+            let mut job = change(&client)?;
+            notice!("{done} {} {name}", O::KIND);
+            for _ in 0..STARTUP_POLLS_MAX {
+                if job.status.state != JobState::Starting {
+                    break;
+                }
+                std::thread::sleep(POLL_INTERVAL);
+                let Ok(current) = client.job(O::KIND, name) else {
+                    break;
+                };
+                job = current;
+            }
+            warn_of_error(&job);
+            Ok(true)
+        })
+    }
+
+    fn list(&self, jobs: &[Job]) -> anyhow::Result<()> {
+        if self.output.is_non_default() {
+            return self.output.print(&COLUMNS, jobs.iter().map(row).collect());
+        }
+        let rows = jobs.iter().map(|job| row(job)[..LIST_COLUMNS].to_vec());
+        self.output
+            .print(&COLUMNS[..LIST_COLUMNS], rows.collect())?;
+        jobs.iter().for_each(warn_of_error);
+        Ok(())
+    }
+
+    fn status(&self, job: &Job) -> anyhow::Result<()> {
+        if self.output.is_non_default() {
+            return self.output.print(&COLUMNS, vec![row(job)]);
+        }
+        let mut out = std::io::stdout();
+        writeln!(
+            out,
+            "{}\nsettings:",
+            output::block(&COLUMNS[..SUMMARY_COLUMNS], &row(job))
+        )?;
+        for (key, value) in job.spec.settings() {
+            writeln!(out, "  {key}: {}", one_line(&setting_text(&value)))?;
+        }
+        writeln!(out)?;
+        let columns =
+            ["partition", "committed_offset", "end_offset", "lag"].map(|name| Column(name, ""));
+        let rows = job.status.partitions.iter().map(|one| {
+            vec![
+                json!(one.partition),
+                json!(one.committed_offset),
+                json!(one.end_offset),
+                json!(one.lag()),
+            ]
+        });
+        self.output.print(&columns, rows.collect())
+    }
+}
+
+fn warn_of_error(job: &Job) {
+    if let Some(error) = &job.status.error {
+        notice!("warning: {} ({}): {error}", job.spec.name, job.status.state);
+    }
+}
+
+/// Waits until a job has committed the records that its topic has now. Fails if it stops before that.
+fn catch_up(client: &AnalyticsClient, kind: JobKind, name: &str) -> anyhow::Result<Job> {
+    let progress = Progress::waiting("waiting for a commit");
+    let mut goal: Vec<PartitionProgress> = Vec::new();
+    loop {
+        let job = client.job(kind, name)?;
+        let status = &job.status;
+        if goal.is_empty() {
+            goal.clone_from(&status.partitions);
+        }
+        let mut partitions = goal.iter().zip(&status.partitions);
+        let is_reached = !status.partitions.is_empty()
+            && partitions.all(|(goal, now)| now.committed_offset >= goal.end_offset);
+        let error = status.error.as_deref().unwrap_or_default();
+        match status.state {
+            JobState::Running if is_reached => return Ok(job),
+            JobState::Failed => bail!("{kind} {name} has failed: {error}"),
+            JobState::Paused => bail!(
+                "{kind} {name} is paused: run `tailwater {} resume {}`",
+                kind.plural(),
+                shell_word(name)
+            ),
+            state => progress.set_status(&format!("{state}, lag {} {error}", status.lag())),
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}

@@ -1,0 +1,98 @@
+//! The commands that use the analytics service. They are HTTP clients, so they need none of its engines.
+
+mod job_options;
+mod jobs;
+mod query;
+mod search;
+
+use std::time::Duration;
+
+use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use serde::de::DeserializeOwned;
+use tailwater_analytics_api::{AnalyticsClient, AnalyticsError};
+
+pub(super) use self::job_options::{IndexOptions, SinkOptions, resolve_paths};
+pub(super) use self::jobs::Jobs;
+pub(super) use self::query::Query;
+pub(super) use self::search::Search;
+use super::Usage;
+use super::service_url::ServiceUrl;
+use super::target::Target;
+
+/// The time limit of a request other than a query. Creating a job may involve a catalog, a bucket or a model.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The argument that selects an analytics service.
+#[derive(Debug, Args)]
+pub(crate) struct AnalyticsArgs {
+    /// Analytics service, which is sent your Kafka credentials [default, without credentials: $TAILWATER_ANALYTICS_URL,
+    /// or port 8084 if the broker is localhost:9092]
+    #[arg(long, global = true, value_name = "URL")]
+    analytics_url: Option<String>,
+}
+
+impl AnalyticsArgs {
+    pub(super) fn url(&self) -> ServiceUrl<'_> {
+        ServiceUrl {
+            flag: self.analytics_url.as_deref(),
+            variable: "TAILWATER_ANALYTICS_URL",
+            local: "http://127.0.0.1:8084",
+        }
+    }
+
+    /// Returns a client, or `None` if no service is named and the broker is not at the default address. Does not connect.
+    pub(super) fn client_if_known(
+        &self,
+        target: &Target,
+    ) -> anyhow::Result<Option<AnalyticsClient>> {
+        let Some(endpoint) = self.url().resolve(target)? else {
+            return Ok(None);
+        };
+        let client = AnalyticsClient::new(&endpoint.url, endpoint.trust.as_ref());
+        let client = client
+            .map_err(|error| Usage(error.to_string()))?
+            .with_timeout(Some(REQUEST_TIMEOUT));
+        Ok(Some(client.with_authorization(endpoint.authorization)))
+    }
+
+    /// Returns a client. Does not connect.
+    pub(super) fn client(&self, target: &Target) -> anyhow::Result<AnalyticsClient> {
+        let missing = || Usage("name the analytics service with --analytics-url URL".to_owned());
+        Ok(self.client_if_known(target)?.ok_or_else(missing)?)
+    }
+}
+
+/// Returns a hint on how to fix an error, if one is known.
+pub(super) fn hint(error: &AnalyticsError) -> Option<&'static str> {
+    match error {
+        AnalyticsError::Unreachable(_) => Some(
+            "start it with `tailwater serve --services analytics`, which needs the full edition (cargo build --features full), \
+             or select another one with --analytics-url URL",
+        ),
+        AnalyticsError::Rejected { status: 401, .. } => Some(
+            "the service takes your Kafka credentials, which are sent only if you name it with --analytics-url URL",
+        ),
+        _ => None,
+    }
+}
+
+/// Returns a parser for the variants of an enum of the API, given their names in JSON.
+fn one_of<T: DeserializeOwned + Clone + Send + Sync + 'static>(
+    names: &'static [&'static str],
+) -> impl TypedValueParser<Value = T> {
+    PossibleValuesParser::new(names).try_map(|name| serde_json::from_value::<T>(name.into()))
+}
+
+/// Parses a duration such as `30s` into milliseconds.
+fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
+    let duration = text.parse::<jiff::SignedDuration>().ok();
+    let millis = duration.and_then(|duration| u64::try_from(duration.as_millis()).ok());
+    millis.ok_or("expected a duration such as 500ms, 30s or 5m")
+}
+
+/// Formats Unix milliseconds as in RFC 3339.
+fn format_time(unix_ms: i64) -> String {
+    let time = jiff::Timestamp::from_millisecond(unix_ms);
+    time.map_or_else(|_| unix_ms.to_string(), |time| format!("{time:.3}"))
+}

@@ -1,0 +1,148 @@
+//! `search`: finds records through a topic's index.
+
+use std::io::{IsTerminal as _, Write as _};
+
+use clap::Args;
+use jiff::Zoned;
+use serde_json::json;
+use tailwater_analytics_api::{
+    SEARCH_LIMIT_DEFAULT, SearchHit, SearchMode, SearchRequest, SearchSort,
+};
+
+use super::{AnalyticsArgs, format_time, one_of};
+use crate::commands::completions;
+use crate::commands::output::{self, Column, Output, Row};
+use crate::commands::target::Target;
+use crate::commands::times::parse_time;
+use crate::escape::notice;
+use crate::plural::counted;
+
+/// Arguments of `search`.
+#[derive(Debug, Args)]
+pub(crate) struct Search {
+    /// Topic, which needs an index (see `tailwater indexes`)
+    #[arg(add = completions::topics())]
+    topic: String,
+    /// Words and fields, such as 'customer:alice AND price:>10', or natural language in semantic and hybrid mode
+    #[arg(required_unless_present = "vector")]
+    query: Option<String>,
+    /// Match by words, by meaning, or by both
+    #[arg(long, default_value = "text", value_parser = one_of::<SearchMode>(&["text", "semantic", "hybrid"]))]
+    mode: SearchMode,
+    /// Text query that every result must match, without affecting its score
+    #[arg(long, value_name = "QUERY")]
+    filter: Option<String>,
+    /// Vector to compare with in semantic and hybrid mode [default: the embedding of the query]
+    #[arg(
+        long,
+        value_name = "X,Y,...",
+        value_delimiter = ',',
+        allow_hyphen_values = true
+    )]
+    vector: Option<Vec<f32>>,
+    /// Only records at or after this time, such as -1h, yesterday or 2026-01-15T14:30
+    #[arg(long, alias = "since", value_name = "TIME", allow_hyphen_values = true)]
+    from: Option<String>,
+    /// Only records before this time
+    #[arg(long, alias = "until", value_name = "TIME", allow_hyphen_values = true)]
+    to: Option<String>,
+    /// Order of the results
+    #[arg(long, default_value = "relevance", value_parser = one_of::<SearchSort>(&["relevance", "newest"]))]
+    sort: SearchSort,
+    /// Maximum number of results, up to 1000
+    #[arg(short = 'n', long, value_name = "N", default_value_t = SEARCH_LIMIT_DEFAULT)]
+    limit: usize,
+    /// Index to use [default: the topic's oldest one that supports the mode]
+    #[arg(long, value_name = "NAME")]
+    index: Option<String>,
+    #[command(flatten)]
+    service: AnalyticsArgs,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+const COLUMNS: [Column; 7] = [
+    Column("partition", "partition number"),
+    Column("offset", "offset of the record"),
+    Column("timestamp", "time of the record; Unix milliseconds in JSON"),
+    Column(
+        "key",
+        "text, JSON if it has a schema, or \\x and hexadecimal digits",
+    ),
+    Column("value", "like the key"),
+    Column(
+        "headers",
+        "array of objects with a key and a value; only in JSON",
+    ),
+    Column("score", "relevance, where higher is better; only in JSON"),
+];
+
+impl Search {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
+        if self.output.is_help() {
+            return self.output.print(&COLUMNS, Vec::new());
+        }
+        let now = Zoned::now();
+        let time =
+            |text: &Option<String>| text.as_ref().map(|text| parse_time(text, &now)).transpose();
+        let request = SearchRequest {
+            topic: self.topic.clone(),
+            index: self.index.clone(),
+            query: self.query.clone().unwrap_or_default(),
+            mode: self.mode,
+            filter: self.filter.clone(),
+            vector: self.vector.clone(),
+            from_ms: time(&self.from)?,
+            to_ms: time(&self.to)?,
+            sort: self.sort,
+            limit: Some(self.limit),
+            forwarded: false,
+        };
+        let response = self.service.client(&self.target)?.search(&request)?;
+        let rows: Vec<Row> = response.hits.iter().map(|hit| self.row(hit)).collect();
+        match self.output.is_non_default() {
+            true => self.output.print(&COLUMNS, rows)?,
+            // Values are usually wider than the terminal, and wrap.
+            false => {
+                std::io::stdout().write_all(output::table(&COLUMNS[..5], &rows, None).as_bytes())?
+            }
+        }
+        for warning in &response.warnings {
+            notice!("warning: {warning}");
+        }
+        if std::io::stderr().is_terminal() {
+            let matches = match response.total {
+                Some(total) => format!("{} of {}", response.hits.len(), counted(total, "match")),
+                None => counted(response.hits.len(), "match"),
+            };
+            let lag = (response.lag > 0)
+                .then(|| format!("; {} not indexed yet", counted(response.lag, "offset")));
+            notice!(
+                "{matches} in {} ms{}",
+                response.elapsed_ms,
+                lag.unwrap_or_default()
+            );
+        }
+        Ok(())
+    }
+
+    fn row(&self, hit: &SearchHit) -> Row {
+        let (time, details) = match self.output.is_non_default() {
+            true => (
+                json!(hit.timestamp_ms),
+                vec![json!(hit.headers), json!(hit.score)],
+            ),
+            false => (json!(format_time(hit.timestamp_ms)), Vec::new()),
+        };
+        let record = vec![
+            json!(hit.partition),
+            json!(hit.offset),
+            time,
+            json!(hit.key),
+            json!(hit.value),
+        ];
+        [record, details].concat()
+    }
+}

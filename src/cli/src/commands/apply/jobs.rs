@@ -1,0 +1,152 @@
+//! The `sinks` and `indexes` sections, which are applied to the analytics service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use tailwater_analytics_api::{
+    AnalyticsClient, AnalyticsError, JobKind, JobSettings, JobSpec, setting_text,
+};
+
+use super::change::{Action, Change};
+use super::file::JobEntries;
+use super::plan::Plan;
+use super::spec::{Problem, to_path};
+use crate::commands::analytics::resolve_paths;
+
+/// One request to the analytics service.
+#[derive(Debug)]
+pub(super) struct JobChange {
+    client: AnalyticsClient,
+    pub(super) spec: JobSpec,
+    operation: Operation,
+}
+
+#[derive(Debug)]
+enum Operation {
+    Create,
+    Update,
+    Delete,
+}
+
+impl JobChange {
+    pub(super) fn verb(&self) -> &'static str {
+        match self.operation {
+            Operation::Create => "create",
+            Operation::Update => "update",
+            Operation::Delete => "delete",
+        }
+    }
+
+    pub(super) fn send(&self) -> Result<(), AnalyticsError> {
+        match self.operation {
+            Operation::Create => self.client.create_job(&self.spec).map(drop),
+            Operation::Update => self.client.alter_job(&self.spec).map(drop),
+            Operation::Delete => self.client.delete_job(self.spec.kind(), &self.spec.name),
+        }
+    }
+}
+
+/// Parses a section whose paths are relative to `directory`.
+pub(super) fn parse(
+    kind: JobKind,
+    entries: JobEntries,
+    directory: &Path,
+    problems: &mut Vec<Problem>,
+) -> Vec<JobSpec> {
+    let parse_entry = |name: &str, mut settings| {
+        resolve_paths(&mut settings, directory)?;
+        anyhow::Ok(JobSpec::from_settings(kind, name, settings)?)
+    };
+    let mut specs = Vec::new();
+    for (name, settings) in entries {
+        match parse_entry(&name, settings) {
+            Ok(spec) => specs.push(spec),
+            Err(error) => problems.push(Problem::new(
+                &[kind.plural(), &name],
+                format!("{kind} {name}: {error}"),
+            )),
+        }
+    }
+    specs
+}
+
+/// Adds the changes that make the jobs of one kind match `specs`. Deletions come first in the plan, and the other
+/// changes last, because a job needs its topic and its owner's ACLs.
+pub(super) fn plan(
+    client: &AnalyticsClient,
+    kind: JobKind,
+    specs: &[JobSpec],
+    prunes: bool,
+    plan: &mut Plan,
+) -> Result<(), AnalyticsError> {
+    let change = |spec: &JobSpec, operation, details| {
+        let change = JobChange {
+            client: client.clone(),
+            spec: spec.clone(),
+            operation,
+        };
+        Change::new(
+            Action::Job(Box::new(change)),
+            details,
+            to_path(&[kind.plural(), &spec.name]),
+        )
+    };
+    let existing = client
+        .jobs(kind)?
+        .into_iter()
+        .map(|job| (job.spec.name.clone(), job.spec));
+    let mut existing: BTreeMap<_, _> = existing.collect();
+    for spec in specs {
+        let name = &spec.name;
+        let Some(old) = existing.remove(name) else {
+            let details = differences(&JobSettings::new(), &spec.settings());
+            plan.changes.push(change(spec, Operation::Create, details));
+            continue;
+        };
+        if let Some(key) = old.immutable_difference(spec) {
+            let message = format!(
+                "cannot change `{key}` of {kind} {name}: delete it first, or use another name"
+            );
+            plan.problems
+                .push(Problem::new(&[kind.plural(), name], message));
+        } else if old != *spec {
+            let details = differences(&old.settings(), &spec.settings());
+            plan.changes.push(change(spec, Operation::Update, details));
+        }
+    }
+    if prunes {
+        let deletions = existing
+            .values()
+            .map(|spec| change(spec, Operation::Delete, Vec::new()));
+        plan.changes.splice(..0, deletions);
+    }
+    Ok(())
+}
+
+fn differences(old: &JobSettings, new: &JobSettings) -> Vec<String> {
+    let keys: BTreeSet<&String> = old
+        .keys()
+        .chain(new.keys())
+        .filter(|key| old.get(*key) != new.get(*key))
+        .collect();
+    let describe = |key| {
+        let before = old.get(key).map(|value| setting_text(value) + " -> ");
+        let after = new
+            .get(key)
+            .map_or_else(|| "(unset)".to_owned(), setting_text);
+        format!("{key}: {}{after}", before.unwrap_or_default())
+    };
+    keys.into_iter().map(describe).collect()
+}
+
+/// Returns the section for the jobs of one kind, if there are any.
+pub(super) fn export(
+    client: &AnalyticsClient,
+    kind: JobKind,
+) -> Result<Option<JobEntries>, AnalyticsError> {
+    let jobs = client.jobs(kind)?;
+    let entries = jobs
+        .iter()
+        .map(|job| (job.spec.name.clone(), job.spec.settings()));
+    Ok((!jobs.is_empty()).then(|| entries.collect()))
+}

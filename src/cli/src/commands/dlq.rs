@@ -1,0 +1,296 @@
+//! `dlq replay`: sends the records of a dead-letter topic again, each once.
+//!
+//! Progress is kept in a consumer group for each job and origin, so that runs with different filters neither repeat nor
+//! skip each other's records. It is committed in the transaction that sends the records.
+//!
+//! Anyone who may write to the dead-letter topic can forge its headers. They therefore only select records, and the
+//! destination always follows from the arguments.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use tailwater_analytics_api::dead_letter;
+use tailwater_client::{
+    Client, Committed, Config, GroupMetadata, Record, Tokio, Topic, TransactionConfig,
+    TransactionalProducer,
+};
+use tailwater_source::{RecordChunk, TopicReader, TopicSnapshot};
+
+use super::dry_run::report_change;
+use super::output::{Column, Output};
+use super::target::Target;
+use super::{Usage, completions};
+use crate::escape::notice;
+use crate::plural::counted;
+use crate::progress::Progress;
+
+/// The prefix of the transactional ID and the consumer groups.
+const ID_PREFIX: &str = "tailwater-replay";
+/// Maximum combinations of job and origin in one run.
+const SOURCES_MAX: usize = 256;
+/// The first transaction in a cluster waits until the coordinator's topic is created.
+const TIMEOUT_MIN: Duration = Duration::from_secs(30);
+
+/// The `dlq` subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Dlq {
+    /// Send the dead letters that have not been replayed yet to their original topic, or to another one
+    Replay(Replay),
+}
+
+/// Arguments of `dlq replay`.
+#[derive(Debug, Args)]
+pub(crate) struct Replay {
+    /// Dead-letter topic
+    #[arg(add = completions::topics())]
+    topic: String,
+    /// Replay the records that came from this topic [default: all with --to, or else ORIGIN for the topic ORIGIN-dlq]
+    #[arg(long, value_name = "TOPIC", add = completions::topics())]
+    origin: Option<String>,
+    /// Existing topic to send the records to [default: the origin, whose consumers then get them again]
+    #[arg(long, value_name = "TOPIC", add = completions::topics())]
+    to: Option<String>,
+    /// Replay only the records that this sink or index rejected
+    #[arg(long, value_name = "NAME")]
+    job: Option<String>,
+    /// Only count the records
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+const COLUMNS: [Column; 3] = [
+    Column("job", "sink or index that rejected the records"),
+    Column("origin", "topic that they came from"),
+    Column(
+        "records",
+        "number of records that had not been replayed yet",
+    ),
+];
+
+/// The job and the topic that a dead letter claims to come from.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Source {
+    job: String,
+    origin: String,
+}
+
+impl Source {
+    fn of(record: &Record) -> Option<Self> {
+        let is_name = |text: &&str| {
+            (1..250).contains(&text.len())
+                && text
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+        };
+        let name = |key| header(record, key).filter(is_name).map(str::to_owned);
+        Some(Self {
+            job: name(dead_letter::JOB)?,
+            origin: name(dead_letter::TOPIC)?,
+        })
+    }
+}
+
+fn header<'a>(record: &'a Record, key: &str) -> Option<&'a str> {
+    let header = record.headers.iter().rfind(|header| header.key == key)?;
+    str::from_utf8(header.value.as_ref()?).ok()
+}
+
+/// The records of one run.
+#[derive(Default)]
+struct Selection {
+    /// The progress of earlier runs, and the number of records after it.
+    sources: BTreeMap<Source, (Committed, u64)>,
+    /// Records without valid headers, or from an origin that is not selected.
+    ignored: u64,
+}
+
+impl Replay {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        if self.output.is_help() {
+            return self.output.print(&COLUMNS, Vec::new());
+        }
+        if self.destination() == Some(&self.topic) {
+            return Err(Usage(format!("cannot replay {} to itself", self.topic)).into());
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let Selection { sources, ignored } = runtime.block_on(Box::pin(self.replay()))?;
+        let rows = sources.iter().map(|(source, (_, count))| {
+            vec![json!(source.job), json!(source.origin), json!(count)]
+        });
+        self.output.print(&COLUMNS, rows.collect())?;
+        if ignored > 0 {
+            notice!(
+                "ignored {} with another origin or none",
+                counted(ignored, "record")
+            );
+        }
+        let records = counted(
+            sources.values().map(|(_, count)| count).sum::<u64>(),
+            "record",
+        );
+        let advice = "nothing was sent: confirm the original topic with --origin TOPIC, or name another with --to TOPIC";
+        match self.destination() {
+            Some(topic) => _ = report_change(self.dry_run, &format!("sent {records} to {topic}")),
+            None if self.dry_run => notice!("{advice}"),
+            None => return Err(Usage(advice.to_owned()).into()),
+        }
+        Ok(())
+    }
+
+    fn origin(&self) -> Option<&str> {
+        let stem = self
+            .topic
+            .strip_suffix("dlq")
+            .and_then(|rest| rest.strip_suffix(['-', '.', '_']));
+        // By convention, internal topics start with an underscore.
+        let implied = stem.filter(|name| self.to.is_none() && !name.starts_with('_'));
+        self.origin.as_deref().or(implied)
+    }
+
+    fn destination(&self) -> Option<&str> {
+        self.to.as_deref().or(self.origin())
+    }
+
+    fn group(&self, source: &Source) -> String {
+        format!(
+            "{ID_PREFIX}:{}:{}:{}",
+            self.topic, source.job, source.origin
+        )
+    }
+
+    async fn replay(&self) -> anyhow::Result<Selection> {
+        let mut config = Config {
+            reads_uncommitted: false,
+            ..self.target.config()?
+        };
+        let mut client = Client::connect(Tokio, config.clone()).await?;
+        let topic = TopicSnapshot::load(&mut client, &self.topic).await?;
+        let mut sender = None;
+        if let Some(name) = self.destination() {
+            let destination = client
+                .topic(name)
+                .await
+                .context("cannot use the destination (see --origin and --to)")?;
+            if !self.dry_run {
+                // This fences an earlier run and completes its transaction, so the progress is read only afterwards.
+                config.timeout = config.timeout.max(TIMEOUT_MIN);
+                let transactions = TransactionConfig::new(format!("{ID_PREFIX}:{}", self.topic));
+                let producer = TransactionalProducer::init(
+                    Client::connect(Tokio, config).await?,
+                    transactions,
+                );
+                sender = Some((producer.await?, destination));
+            }
+        }
+        let mut reader = TopicReader::new(client, &topic);
+        for (partition, offsets) in topic.partitions {
+            reader.assign(partition, offsets);
+        }
+        let (mut selection, progress) = (
+            Selection::default(),
+            Progress::count("reading", "records", None),
+        );
+        while let Some(mut chunk) = reader.next().await? {
+            progress.advance(chunk.records.len() as u64);
+            let sources = self
+                .select(reader.client(), &mut chunk, &mut selection)
+                .await?;
+            if let Some((producer, destination)) = sender.as_mut().filter(|_| !sources.is_empty())
+                && let Err(error) = self.send(producer, destination, chunk, &sources).await
+            {
+                // If this fails too, the next run or the timeout ends the transaction.
+                let _ = producer.abort().await;
+                return Err(error.context("the replay stopped; repeat the command to continue"));
+            }
+        }
+        Ok(selection)
+    }
+
+    /// Keeps the records of a chunk that are selected and not replayed yet, and returns their sources.
+    async fn select(
+        &self,
+        client: &mut Client<Tokio>,
+        chunk: &mut RecordChunk,
+        selection: &mut Selection,
+    ) -> anyhow::Result<BTreeSet<Source>> {
+        let (partition, mut sources) =
+            ((Arc::from(&*self.topic), chunk.partition), BTreeSet::new());
+        for record in std::mem::take(&mut chunk.records) {
+            let source = match Source::of(&record) {
+                Some(source) if self.job.as_ref().is_some_and(|job| *job != source.job) => continue,
+                Some(source) if self.origin().is_none_or(|origin| origin == source.origin) => {
+                    source
+                }
+                _ => {
+                    selection.ignored += 1;
+                    continue;
+                }
+            };
+            let (is_new, known) = (
+                !selection.sources.contains_key(&source),
+                selection.sources.len(),
+            );
+            let (replayed, count) = selection.sources.entry(source.clone()).or_default();
+            if is_new {
+                ensure!(
+                    known < SOURCES_MAX,
+                    "the records name more than {SOURCES_MAX} jobs and origins: select one with --job and --origin"
+                );
+                *replayed = client.committed(&self.group(&source)).await?;
+            }
+            if replayed
+                .get(&partition)
+                .is_none_or(|next| record.offset >= *next)
+            {
+                *count += 1;
+                chunk.records.push(record);
+                sources.insert(source);
+            }
+        }
+        Ok(sources)
+    }
+
+    /// Sends a chunk and the progress of its sources in one transaction.
+    async fn send(
+        &self,
+        producer: &mut TransactionalProducer,
+        destination: &Topic,
+        chunk: RecordChunk,
+        sources: &BTreeSet<Source>,
+    ) -> anyhow::Result<()> {
+        producer.begin()?;
+        for mut record in chunk.records {
+            let original =
+                header(&record, dead_letter::PARTITION).and_then(|text| text.parse().ok());
+            let partition = original
+                .filter(|index| self.to.is_none() && destination.partition(*index).is_some());
+            record
+                .headers
+                .retain(|header| !header.key.starts_with(dead_letter::PREFIX.as_bytes()));
+            // With its original time, retention could delete the record at once.
+            record.timestamp = jiff::Timestamp::now().as_millisecond();
+            // The commit reports failed deliveries.
+            let _delivery = producer.send(&destination.name, partition, record).await?;
+        }
+        let offsets = Committed::from([(
+            (Arc::from(&*self.topic), chunk.partition),
+            chunk.next_offset,
+        )]);
+        for source in sources {
+            producer
+                .send_offsets(&GroupMetadata::non_member(self.group(source)), &offsets)
+                .await?;
+        }
+        Ok(producer.commit().await?)
+    }
+}

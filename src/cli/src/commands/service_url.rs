@@ -1,0 +1,76 @@
+//! The rules for finding an HTTP service, and for sending it the user's Kafka credentials.
+
+use std::net::IpAddr;
+
+use tailwater_client::PORT;
+use tailwater_schema::rest::{authorization, is_confidential};
+use tailwater_security::tls::{Keystore, Secret};
+
+use super::credentials::Credentials;
+use super::target::{self, Target};
+use crate::escape::notice;
+
+/// The sources of a service's URL, in their order of precedence.
+pub(super) struct ServiceUrl<'a> {
+    pub(super) flag: Option<&'a str>,
+    /// The name of the environment variable.
+    pub(super) variable: &'static str,
+    /// The URL for a broker at the default address.
+    pub(super) local: &'static str,
+}
+
+/// The settings of a service's client.
+pub(super) struct Endpoint {
+    pub(super) url: String,
+    pub(super) trust: Option<Keystore>,
+    pub(super) authorization: Option<Secret>,
+}
+
+impl ServiceUrl<'_> {
+    /// Returns the URL that the user has named.
+    pub(super) fn named(&self) -> Option<String> {
+        let variable = || {
+            std::env::var(self.variable)
+                .ok()
+                .filter(|url| !url.is_empty())
+        };
+        self.flag.map(str::to_owned).or_else(variable)
+    }
+
+    /// Returns the endpoint, or `None` if no URL is named and the broker is not at the default address.
+    pub(super) fn resolve(&self, target: &Target) -> anyhow::Result<Option<Endpoint>> {
+        let (bootstrap, settings) = target.resolved()?;
+        let Some(url) = self.named() else {
+            let is_local = |host: &str| {
+                host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+            };
+            let brokers = target::config(&bootstrap, &[])?.bootstrap;
+            let is_default = brokers.iter().all(|one| is_local(&one.host))
+                && brokers.iter().any(|one| one.port == PORT);
+            // Any local user could be listening on this port, so it gets no credentials.
+            return Ok(is_default.then(|| Endpoint {
+                url: self.local.to_owned(),
+                trust: None,
+                authorization: None,
+            }));
+        };
+        // The variable may have been set for another cluster than this profile's.
+        let mut credentials = match self.flag {
+            Some(_) => target::config(&bootstrap, &settings)?.sasl,
+            None => None,
+        };
+        if credentials.take_if(|_| !is_confidential(&url)).is_some() {
+            let url = tailwater_security::http::redact_url(&url);
+            notice!("warning: not sending your credentials to {url}, because it is not https://");
+        }
+        let mut security = Credentials::default();
+        for (key, value) in settings.iter().filter_map(|one| one.split_once('=')) {
+            security.take(key, value);
+        }
+        Ok(Some(Endpoint {
+            url,
+            trust: security.tls()?.trust,
+            authorization: credentials.as_ref().and_then(authorization),
+        }))
+    }
+}
