@@ -73,6 +73,10 @@ on("input", "[data-search]", (form) => {
 
 on("change", "[data-submit-on-change]", (form) => form.submit());
 
+on("keydown", "#query", (form, event) => {
+  if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) form.requestSubmit();
+});
+
 // Changes
 
 on("click", "[data-open]", (button) => {

@@ -5,9 +5,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tailwater_analytics_api::{AnalyticsClient, AnalyticsError};
 use tailwater_client::{Client, Consumer, Tokio};
 use tailwater_schema::RegistryClient;
-use tailwater_service::{HostCheck, Quota, QuotaPermit, SignInAttempts, supported_mechanisms};
+use tailwater_schema::rest::authorization;
+use tailwater_service::{
+    HostCheck, Quota, QuotaPermit, SignInAttempts, run_blocking, supported_mechanisms,
+};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
@@ -34,6 +38,11 @@ const TAILS_MAX: usize = 16;
 const TAILS_PER_USER_MAX: usize = 8;
 /// Maximum live tails that hold a poll's records at once. The others wait.
 const TAIL_POLLS_MAX: usize = 2;
+/// Maximum requests to the analytics service, in total and of one user. Further ones are rejected.
+const ANALYTICS_REQUESTS_MAX: usize = 8;
+const ANALYTICS_REQUESTS_PER_USER_MAX: usize = 4;
+/// Time allowed for one of them. It is below [`REQUEST_TIMEOUT`], so that the error names the service.
+const ANALYTICS_TIMEOUT: Duration = Duration::from_secs(19);
 /// The memory at which a poll stops decoding records.
 const POLL_BYTES_MAX: usize = 16 << 20;
 
@@ -56,6 +65,7 @@ pub(crate) struct Console {
     pub(crate) tail_polls: Arc<Semaphore>,
     scans: Quota<Option<String>>,
     running_scans: Semaphore,
+    analytics_requests: Quota<Option<String>>,
     requests: Semaphore,
 }
 
@@ -88,6 +98,7 @@ impl Console {
             tail_polls: Arc::new(Semaphore::new(TAIL_POLLS_MAX)),
             scans: Quota::new(SCANS_MAX, SCANS_PER_USER_MAX),
             running_scans: Semaphore::new(RUNNING_SCANS_MAX),
+            analytics_requests: Quota::new(ANALYTICS_REQUESTS_MAX, ANALYTICS_REQUESTS_PER_USER_MAX),
             requests: Semaphore::new(REQUESTS_MAX),
             config,
         })
@@ -122,6 +133,30 @@ impl Console {
     pub(crate) fn registry(&self, session: &Session) -> Option<RegistryClient> {
         let registry = self.config.registry.as_ref()?;
         Some(registry.with_credentials(session.credentials.as_ref()))
+    }
+
+    /// Calls the analytics service as the session's user.
+    pub(crate) async fn analytics<T: Send + 'static>(
+        &self,
+        session: &Session,
+        call: impl FnOnce(&AnalyticsClient) -> std::result::Result<T, AnalyticsError> + Send + 'static,
+    ) -> Result<T> {
+        let client = self.config.analytics.as_ref().ok_or(ConsoleError::Disabled(
+            "This console has no analytics service. Start the full edition with `--services console,analytics`, or set `--services-analytics-url`.",
+        ))?;
+        let client = client
+            .with_authorization(session.credentials.as_ref().and_then(authorization))
+            .with_timeout(Some(ANALYTICS_TIMEOUT));
+        let busy = || ConsoleError::Busy("requests to the analytics service");
+        let permit = self
+            .analytics_requests
+            .try_acquire(session.user.clone())
+            .ok_or_else(busy)?;
+        let called = run_blocking(move || {
+            let _permit = permit;
+            call(&client)
+        });
+        Ok(called.await.map_err(|_| busy())??)
     }
 
     /// Opens a new consumer as the session's user.
@@ -227,6 +262,7 @@ pub(crate) mod tests {
             sasl_mechanisms: vec![mechanism.to_owned()],
             admin: Vec::new(),
             registry: None,
+            analytics: None,
             tls: None,
             host_names: Vec::new(),
             shows_messages: false,
@@ -241,6 +277,21 @@ pub(crate) mod tests {
     #[test]
     fn refuses_to_start_without_a_usable_mechanism() {
         assert!(console("GSSAPI").is_err_and(|error| error.to_string().contains("GSSAPI")));
+    }
+
+    #[tokio::test]
+    async fn abandoned_analytics_requests_count_towards_the_limit() {
+        let (mut console, session) = (console("PLAIN").unwrap(), Session::new(None));
+        console.config.analytics = AnalyticsClient::new("http://127.0.0.1:1", None).ok();
+        let mut senders = Vec::new();
+        for _ in 0..ANALYTICS_REQUESTS_PER_USER_MAX {
+            let (sender, receiver) = tokio::sync::oneshot::channel::<()>();
+            senders.push(sender);
+            let request = console.analytics(&session, |_| Ok(receiver.blocking_recv()));
+            assert!(request.now_or_never().is_none());
+        }
+        let rejected = console.analytics(&session, |_| Ok(())).await;
+        assert!(matches!(rejected, Err(ConsoleError::Busy(_))));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Errors, and how they are explained to the user.
 
 use axum::http::StatusCode;
+use tailwater_analytics_api::AnalyticsError;
 use tailwater_client::kafka_protocol::error::ResponseError;
 use tailwater_schema::RegistryError;
 
@@ -28,6 +29,8 @@ pub(crate) enum ConsoleError {
     AdminApi { address: String, reason: String },
     #[error("{0}")]
     Registry(RegistryError),
+    #[error(transparent)]
+    Analytics(#[from] AnalyticsError),
     /// A change that may have been applied in part or in full.
     #[error("{0}")]
     Incomplete(String),
@@ -93,7 +96,11 @@ impl ConsoleError {
             {
                 true
             }
-            Self::TimedOut => true,
+            Self::Analytics(AnalyticsError::Rejected {
+                status: ..=499 | 501,
+                ..
+            }) => false,
+            Self::TimedOut | Self::Analytics(_) => true,
             _ => self.response_error() == Some(ResponseError::RequestTimedOut),
         }
     }
@@ -132,6 +139,21 @@ impl ConsoleError {
             Self::Registry(_) => (
                 S::BAD_GATEWAY,
                 "Cannot use the schema registry",
+                "Check that it is running and ready.",
+            ),
+            Self::Analytics(AnalyticsError::Rejected { status, .. }) => {
+                match S::from_u16(*status).unwrap_or(S::BAD_GATEWAY) {
+                    S::UNAUTHORIZED | S::FORBIDDEN => (S::FORBIDDEN, "Not authorized", ""),
+                    S::NOT_FOUND => (S::NOT_FOUND, "Not found", ""),
+                    status if status.is_client_error() => {
+                        (S::BAD_REQUEST, "The request was rejected", "")
+                    }
+                    _ => (S::BAD_GATEWAY, "The request failed", ""),
+                }
+            }
+            Self::Analytics(_) => (
+                S::BAD_GATEWAY,
+                "Cannot use the analytics service",
                 "Check that it is running and ready.",
             ),
             Self::Incomplete(_) => (

@@ -15,6 +15,7 @@
 //!     sasl_mechanisms: Vec::new(),
 //!     admin: Vec::new(),
 //!     registry: None,
+//!     analytics: None,
 //!     tls: None,
 //!     host_names: Vec::new(),
 //!     shows_messages: true,

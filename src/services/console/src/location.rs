@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use tailwater_analytics_api::JobKind;
+
 use crate::error::{ConsoleError, Result};
 
 /// A path with its query or form parameters.
@@ -35,6 +37,10 @@ impl Location {
 
     pub(crate) fn broker(id: i32) -> Self {
         Self::new("/broker").with("id", id)
+    }
+
+    pub(crate) fn job(kind: JobKind, name: &str) -> Self {
+        Self::new(&format!("/{kind}")).with("name", name)
     }
 
     pub(crate) fn messages(topic: &str) -> Self {

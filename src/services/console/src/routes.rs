@@ -47,6 +47,7 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/sign-in", get(sign_in::show).post(sign_in::submit))
         .route("/sign-out", post(submit))
         .route("/changes/{kind}", post(submit))
+        .route("/query", get(show).post(submit))
         .route("/confirm", post(submit))
         .route("/messages/tail", get(live_tail))
         .fallback(show)
@@ -129,7 +130,7 @@ async fn submit(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
-    let (fields, home) = (Location::of_uri(&uri).with_form(&body), Location::new("/"));
+    let (fields, mut home) = (Location::of_uri(&uri).with_form(&body), Location::new("/"));
     let Some(session) = session_of(&console, &headers) else {
         return to_sign_in(&home);
     };
@@ -141,6 +142,11 @@ async fn submit(
     } else if let Some(kind) = fields.path.strip_prefix("/changes/") {
         console
             .limited(Box::pin(changes::plan(&console, &session, kind, &fields)))
+            .await
+    } else if fields.path == "/query" {
+        home = Location::new("/query");
+        console
+            .limited(Box::pin(pages::query::run(&console, &session, &fields)))
             .await
     } else if fields.path == "/confirm" {
         match changes::confirm(&console, &session, peer, &fields).await {

@@ -7,11 +7,18 @@ use tailwater_client::{Producer, ProducerConfig, Record};
 use tailwater_security::{ITERATIONS_DEFAULT, Scram};
 
 use super::Change;
+use crate::context::Console;
 use crate::error::{ConsoleError, Result};
 use crate::kafka::{self, Kafka};
+use crate::session::Session;
 
 /// Applies a change. Returns what the notice should add to its description.
-pub(super) async fn apply(mut client: Kafka, change: &Change) -> Result<String> {
+pub(super) async fn apply(
+    console: &Console,
+    session: &Session,
+    mut client: Kafka,
+    change: &Change,
+) -> Result<String> {
     match change {
         Change::CreateTopic(topic) => client.create_topic(topic, false).await?,
         Change::DeleteTopic(topic) => client.delete_topic(topic).await?,
@@ -70,6 +77,12 @@ pub(super) async fn apply(mut client: Kafka, change: &Change) -> Result<String> 
                     )
                 })?;
             }
+        }
+        Change::Job(job) => {
+            let job = job.clone();
+            console
+                .analytics(session, |service| job.apply(service))
+                .await?;
         }
         Change::CreateAcl(acl) => client.add_acls(from_ref(acl)).await?,
         Change::DeleteAcl(acl) => client.remove_acls(from_ref(acl)).await?,

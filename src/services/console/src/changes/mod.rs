@@ -4,6 +4,7 @@
 //! change, at most once, and logs it.
 
 mod apply;
+mod job;
 mod parse;
 
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, Scram, escape};
 use tailwater_service::Peer;
 
+use self::job::JobChange;
 use crate::context::{Console, Context};
 use crate::error::{ConsoleError, Result};
 use crate::location::Location;
@@ -58,6 +60,7 @@ pub(crate) enum Change {
     },
     CreateAcl(Acl),
     DeleteAcl(Acl),
+    Job(JobChange),
     SetQuota {
         entity: QuotaEntity,
         key: String,
@@ -92,6 +95,7 @@ impl Change {
     /// passwords or record contents.
     fn describe(&self) -> (&'static str, &'static str, String) {
         match self {
+            Self::Job(job) => job.describe(),
             Self::CreateTopic(topic) => ("Create", "Created", format!("topic `{}`", topic.name)),
             Self::DeleteTopic(topic) => ("Delete", "Deleted", format!("topic `{topic}`")),
             Self::AddPartitions { topic, total } => (
@@ -171,6 +175,7 @@ impl Change {
                 "The user can no longer authenticate. Their ACLs and quotas remain."
             }
             Self::DeleteAcl(_) => "This changes the access of connected clients at once.",
+            Self::Job(job) => job.warning()?,
             _ => return None,
         })
     }
@@ -228,6 +233,7 @@ impl Change {
                 });
                 moves.collect()
             }
+            Self::Job(job) => job.details(),
             _ => Vec::new(),
         }
     }
@@ -253,6 +259,7 @@ impl Change {
             Self::SetPassword { .. } | Self::DeleteUser { .. } => security("users"),
             Self::CreateAcl(_) | Self::DeleteAcl(_) => security("acls"),
             Self::SetQuota { .. } => security("quotas"),
+            Self::Job(job) => job.destination(),
         }
     }
 }
@@ -330,7 +337,7 @@ async fn apply_and_log(
 ) -> Result<Location> {
     let result = console.limited(Box::pin(async {
         let connected = console.connect(&session).await?;
-        apply::apply(connected.client, &change)
+        apply::apply(&console, &session, connected.client, &change)
             .await
             .map_err(|error| match error.is_outcome_unknown() {
                 true => ConsoleError::Incomplete(error.to_string()),

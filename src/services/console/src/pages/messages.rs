@@ -12,7 +12,7 @@ use crate::error::{ConsoleError, Result};
 use crate::kafka;
 use crate::location::Location;
 use crate::records::scan::{SCAN_TIME_MAX, scan};
-use crate::records::{encode_cursor, filter, render};
+use crate::records::{encode_cursor, filter, render, search};
 use crate::view::layout::Page;
 use crate::view::{empty, form, format, or_problem, stats};
 
@@ -42,10 +42,12 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
         ));
     };
     cx.location = cx.location.clone().with("topic", &name);
-    let results = match kafka::topic(&mut cx.client, &name).await {
-        Ok(_) if cx.location.get("from") == Some("live") => Ok(live_tail(&cx.location)),
-        Ok(topic) => results(cx, &topic).await,
-        Err(error) => Err(error),
+    let topic = kafka::topic(&mut cx.client, &name).await;
+    let results = match (topic, search::mode(&cx.location)) {
+        (Ok(_), Some(mode)) => search::results(cx, &name, mode).await,
+        (Ok(_), None) if cx.location.get("from") == Some("live") => Ok(live_tail(&cx.location)),
+        (Ok(topic), None) => results(cx, &topic).await,
+        (Err(error), _) => Err(error),
     };
     let fields = html! {
         (form::hidden("topic", &name))
@@ -54,7 +56,7 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
         (form::textarea("Headers, one key=value per line", "headers", "", 2))
     };
     let body = html! {
-        (controls(&cluster, &cx.location))
+        (controls(&cluster, &cx.location, cx.console.config.analytics.is_some()))
         @if cx.location.get("match") == Some("regex") {
             p.muted { "A regex is matched against the first " (filter::REGEX_BYTES_MAX >> 10) " KiB of each message: its key, headers and value, in that order." }
         }
@@ -70,7 +72,11 @@ pub(super) async fn browse(cx: &mut Context) -> Result<Page> {
         .without_refresh())
 }
 
-fn controls(cluster: &Cluster, location: &Location) -> Markup {
+fn controls(cluster: &Cluster, location: &Location, has_search: bool) -> Markup {
+    let mut modes = filter::MODES.to_vec();
+    if has_search {
+        modes.extend(search::MODES);
+    }
     let input = |name: &str, placeholder: &str| html! { input name=(name) value=[location.get(name)] placeholder=(placeholder) autocomplete="off"; };
     html! {
         form.card.controls action="/messages" {
@@ -79,7 +85,7 @@ fn controls(cluster: &Cluster, location: &Location) -> Markup {
             label.narrow { span { "Partition" } (input("partition", "all")) }
             (form::select("From", "from", &STARTS, location.get("from")))
             label.position { span { "Offset or time" } (input("at", "42, -5m, 2026-01-15T14:30")) }
-            (form::select("Match", "match", &filter::MODES, location.get("match")))
+            (form::select("Match", "match", &modes, location.get("match")))
             label.grow { span { "Filter" } (input("filter", "text, pattern, or path.to.field=value")) }
             button { "Show" }
         }

@@ -2,12 +2,16 @@
 
 mod brokers;
 mod groups;
+mod jobs;
 mod latency;
 mod messages;
 mod overview;
+pub(crate) mod query;
 mod schemas;
 mod security;
 mod topics;
+
+use tailwater_analytics_api::JobKind;
 
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
@@ -20,6 +24,11 @@ pub(crate) async fn render(cx: &mut Context) -> Result<Page> {
         "/topic" => Box::pin(topics::detail(cx)).await,
         "/messages" => Box::pin(messages::browse(cx)).await,
         "/message" => Box::pin(messages::detail(cx)).await,
+        "/query" => Box::pin(query::editor(&cx.console, &cx.session, &cx.location)).await,
+        "/sinks" => Box::pin(jobs::list(cx, JobKind::Sink)).await,
+        "/sink" => Box::pin(jobs::detail(cx, JobKind::Sink)).await,
+        "/indexes" => Box::pin(jobs::list(cx, JobKind::Index)).await,
+        "/index" => Box::pin(jobs::detail(cx, JobKind::Index)).await,
         "/schemas" => Box::pin(schemas::list(cx)).await,
         "/schema" => Box::pin(schemas::detail(cx)).await,
         "/groups" => Box::pin(groups::list(cx)).await,

@@ -4,6 +4,7 @@ pub(crate) mod filter;
 mod json;
 pub(crate) mod render;
 pub(crate) mod scan;
+pub(crate) mod search;
 pub(crate) mod tail;
 
 use std::collections::BTreeMap;

@@ -11,7 +11,7 @@ use crate::location::Location;
 use crate::session::Session;
 
 /// The label, paths and icon outline of each navigation entry. The first path is the link's target.
-const SECTIONS: [(&str, &[&str], &str); 8] = [
+const SECTIONS: [(&str, &[&str], &str); 11] = [
     (
         "Overview",
         &["/"],
@@ -27,6 +27,7 @@ const SECTIONS: [(&str, &[&str], &str); 8] = [
         &["/messages", "/message"],
         "M3 5h16v12H3zM3 6l8 6 8-6",
     ),
+    ("Query", &["/query"], "M3 4h16v14H3zM7 8l3 3-3 3M12 14h3"),
     (
         "Schemas",
         &["/schemas", "/schema"],
@@ -36,6 +37,16 @@ const SECTIONS: [(&str, &[&str], &str); 8] = [
         "Consumer groups",
         &["/groups", "/group"],
         "M2 11h6M8 11l5-6h3M8 11h8M8 11l5 6h3M17 4h2v2h-2zM17 10h2v2h-2zM17 16h2v2h-2z",
+    ),
+    (
+        "Sinks",
+        &["/sinks", "/sink"],
+        "M11 3v10M7 9l4 4 4-4M3 13v6h16v-6",
+    ),
+    (
+        "Indexes",
+        &["/indexes", "/index"],
+        "M4 10a6 6 0 1 0 12 0 6 6 0 0 0-12 0M14.5 14.5L19 19",
     ),
     (
         "Brokers",

@@ -1,0 +1,164 @@
+//! Changes to sinks and indexes, which the analytics service applies.
+
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use tailwater_analytics_api::{
+    AnalyticsClient, AnalyticsError, ErrorPolicy, JobKind, JobSettings, JobSpec, ResumeRequest,
+    setting_text,
+};
+
+use crate::error::{ConsoleError, Result};
+use crate::location::Location;
+
+/// A change to one job.
+#[derive(Clone)]
+pub(crate) struct JobChange {
+    kind: JobKind,
+    name: String,
+    operation: Operation,
+}
+
+#[derive(Clone)]
+enum Operation {
+    Create(Box<JobSpec>),
+    /// An error policy with its dead-letter topic.
+    SetPolicy(ErrorPolicy, Option<String>),
+    Pause,
+    Resume(ResumeRequest),
+    Delete,
+}
+
+impl JobChange {
+    pub(super) const FORMS: [&str; 5] = [
+        "create-job",
+        "set-job-policy",
+        "pause-job",
+        "resume-job",
+        "delete-job",
+    ];
+
+    /// Parses one of the [`Self::FORMS`].
+    pub(super) fn parse(form: &str, fields: &Location) -> Result<Self> {
+        let (kind, name) = (
+            choice(fields, "kind")?,
+            fields.required("name")?.trim().to_owned(),
+        );
+        let operation = match form {
+            "create-job" => {
+                let spec = JobSpec::from_settings(kind, &name, settings(fields)?);
+                Operation::Create(Box::new(
+                    spec.map_err(|error| ConsoleError::Invalid(error.to_string()))?,
+                ))
+            }
+            "set-job-policy" => {
+                let policy = choice(fields, "on_error")?;
+                let topic = (policy == ErrorPolicy::DeadLetter)
+                    .then(|| fields.required("dead_letter_topic"));
+                Operation::SetPolicy(policy, topic.transpose()?.map(str::to_owned))
+            }
+            "pause-job" => Operation::Pause,
+            "resume-job" => Operation::Resume(ResumeRequest {
+                skip_deleted: fields.get("deleted") == Some("skip"),
+            }),
+            _ => Operation::Delete,
+        };
+        Ok(Self {
+            kind,
+            name,
+            operation,
+        })
+    }
+
+    pub(super) fn describe(&self) -> (&'static str, &'static str, String) {
+        let job = format!("{} `{}`", self.kind, self.name);
+        match &self.operation {
+            Operation::Create(_) => ("Create", "Created", job),
+            Operation::SetPolicy(policy, _) => (
+                "Set",
+                "Set",
+                format!(
+                    "the error policy of {job} to `{}`",
+                    setting_text(&json!(policy))
+                ),
+            ),
+            Operation::Pause => ("Pause", "Paused", job),
+            Operation::Resume(_) => ("Resume", "Resumed", job),
+            Operation::Delete => ("Delete", "Deleted", job),
+        }
+    }
+
+    pub(super) fn warning(&self) -> Option<&'static str> {
+        Some(match (&self.operation, self.kind) {
+            (Operation::Delete, JobKind::Sink) => "The table is kept, but gets no more messages.",
+            (Operation::Delete, JobKind::Index) => "Searches that need this index will fail.",
+            (Operation::Resume(request), _) if request.skip_deleted => {
+                "The deleted messages will be missing from the output."
+            }
+            _ => return None,
+        })
+    }
+
+    pub(super) fn details(&self) -> Vec<(String, String)> {
+        match &self.operation {
+            Operation::Create(spec) => spec
+                .settings()
+                .into_iter()
+                .map(|(key, value)| (key, setting_text(&value)))
+                .collect(),
+            Operation::SetPolicy(_, Some(topic)) => {
+                vec![("Dead-letter topic".to_owned(), topic.clone())]
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    pub(super) fn destination(&self) -> Location {
+        match self.operation {
+            Operation::Create(_) | Operation::Delete => {
+                Location::new(&format!("/{}", self.kind.plural()))
+            }
+            _ => Location::job(self.kind, &self.name),
+        }
+    }
+
+    pub(super) fn apply(self, client: &AnalyticsClient) -> std::result::Result<(), AnalyticsError> {
+        let (kind, name) = (self.kind, &self.name);
+        match self.operation {
+            Operation::Create(spec) => client.create_job(&spec).map(drop),
+            Operation::SetPolicy(on_error, dead_letter_topic) => {
+                let spec = JobSpec {
+                    on_error,
+                    dead_letter_topic,
+                    ..client.job(kind, name)?.spec
+                };
+                client.alter_job(&spec).map(drop)
+            }
+            Operation::Pause => client.pause_job(kind, name).map(drop),
+            Operation::Resume(request) => client.resume_job(kind, name, request).map(drop),
+            Operation::Delete => client.delete_job(kind, name),
+        }
+    }
+}
+
+fn choice<T: DeserializeOwned>(fields: &Location, name: &str) -> Result<T> {
+    serde_json::from_value(json!(fields.required(name)?))
+        .map_err(|error| ConsoleError::Invalid(error.to_string()))
+}
+
+/// Converts the form for a new job. Most of its fields have the names of settings.
+fn settings(fields: &Location) -> Result<JobSettings> {
+    let mut settings = JobSettings::new();
+    for (key, text) in &fields.params {
+        let (key, value) = match (key.as_str(), text.trim()) {
+            ("csrf" | "kind" | "name" | "format", _) | (_, "") => continue,
+            ("location", text) => (fields.required("format")?, json!(text)),
+            (key @ "commit_interval_ms", _) => (key, json!(fields.number::<u64>(key)?)),
+            (key @ ("fields" | "vectors.text_fields"), text) => {
+                (key, text.split(',').map(str::trim).collect())
+            }
+            (key, text) => (key, json!(text)),
+        };
+        settings.insert(key.to_owned(), value);
+    }
+    Ok(settings)
+}

@@ -1,0 +1,206 @@
+//! Sinks and indexes: their lists, their status, and the forms that change them.
+
+use maud::{Markup, html};
+use tailwater_analytics_api::{Job, JobKind, JobState, setting_text};
+
+use crate::context::Context;
+use crate::error::Result;
+use crate::location::Location;
+use crate::records::render::visible;
+use crate::view::layout::Page;
+use crate::view::table::{Cell, Table};
+use crate::view::{Tone, card, form, format, stats};
+
+pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
+    let jobs = cx
+        .console
+        .analytics(&cx.session, move |client| client.jobs(kind))
+        .await?;
+    let rows = jobs.iter().map(|Job { spec, status, .. }| {
+        vec![
+            Cell::link(&spec.name, &Location::job(kind, &spec.name)),
+            Cell::link(&spec.topic, &Location::topic(&spec.topic)),
+            Cell::badge(&status.state.to_string(), tone(status.state)),
+            Cell::text(&visible(&spec.output_summary())),
+            Cell::integer(status.lag()),
+            Cell::count(status.records_written as usize),
+            Cell::count(status.records_rejected as usize),
+        ]
+    });
+    let table = Table {
+        id: "jobs",
+        columns: &[
+            "Name", "Topic", "State", "Output", "Lag", "Written", "Rejected",
+        ],
+        order: "Name",
+        if_empty: &format!("There are no {} that you may see.", kind.plural()),
+    };
+    let (title, settings) = match kind {
+        JobKind::Sink => ("Sinks", sink_fields()),
+        JobKind::Index => ("Indexes", index_fields()),
+    };
+    let starts = [("earliest", "All messages"), ("latest", "New messages")];
+    let fields = html! {
+        (form::hidden("kind", &kind.to_string()))
+        div.fields { (form::required("Name", "name", "")) (form::required("Topic", "topic", "")) (form::select("Start with", "start", &starts, None)) }
+        (settings)
+        (error_policy_fields())
+    };
+    let create = format!("Create {kind}");
+    let body = html! {
+        section.card { (table.render(&cx.location, rows.collect())) }
+        (form::dialog(&cx.session, "create-job", &create, &fields))
+    };
+    Ok(Page::new(title, body).with_actions(form::open_button(
+        "create-job",
+        &create,
+        "primary",
+        &[],
+    )))
+}
+
+fn tone(state: JobState) -> Tone {
+    match state {
+        JobState::Starting | JobState::Paused => Tone::Neutral,
+        JobState::Running => Tone::Good,
+        JobState::Retrying => Tone::Warning,
+        JobState::Failed => Tone::Bad,
+    }
+}
+
+fn sink_fields() -> Markup {
+    let formats = [
+        ("iceberg", "Iceberg"),
+        ("delta", "Delta Lake"),
+        ("parquet", "Parquet files"),
+    ];
+    let codecs = ["zstd", "snappy", "gzip", "lz4", "none"].map(|codec| (codec, codec));
+    let modes = [("add-columns", "Add columns"), ("strict", "Reject")];
+    html! {
+        div.fields { (form::select("Format", "format", &formats, None)) (form::optional("Partition by", "partition_by", "hour, day, month or a column")) }
+        (form::required("Iceberg catalog, or the location of other formats", "location", "https://catalog.example, s3://bucket/path or /directory"))
+        div.fields {
+            (form::optional("Iceberg table", "table", "shop.orders"))
+            (form::optional("Warehouse", "warehouse", "default"))
+        }
+        div.fields {
+            (form::select("Compression", "compression", &codecs, None))
+            (form::optional("Commit interval in ms", "commit_interval_ms", "60000"))
+            (form::select("New fields", "schema_mode", &modes, None))
+        }
+        div.fields { (secret("Catalog secret", "catalog_secret")) (secret("Storage secret", "storage_secret")) (secret("Kafka secret", "credentials_secret")) }
+    }
+}
+
+fn index_fields() -> Markup {
+    html! {
+        (form::optional("Fields, separated by commas", "fields", "all"))
+        (form::optional("Embedding model, for semantic search", "vectors.model", "none, or sentence-transformers/all-MiniLM-L6-v2"))
+        div.fields { (form::optional("Fields to embed", "vectors.text_fields", "all text")) (form::optional("Field with a vector", "vectors.field", "none")) }
+        (form::optional("OpenAI-compatible endpoint", "vectors.endpoint", "none: the model runs in the service"))
+        div.fields { (secret("API key secret", "vectors.api_key_secret")) (secret("Kafka secret", "credentials_secret")) }
+    }
+}
+
+fn secret(label: &str, name: &str) -> Markup {
+    form::optional(label, name, "file name, optional")
+}
+
+fn error_policy_fields() -> Markup {
+    let policies = [
+        ("stop", "Stop the job"),
+        ("skip", "Skip it"),
+        ("dead-letter", "Send it to a dead-letter topic"),
+    ];
+    html! { div.fields { (form::select("On an invalid message", "on_error", &policies, None)) (form::optional("Dead-letter topic", "dead_letter_topic", "none")) } }
+}
+
+pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
+    let name = cx.location.required("name")?.to_owned();
+    let job = cx
+        .console
+        .analytics(&cx.session, move |client| client.job(kind, &name))
+        .await?;
+    let Job { spec, status, .. } = &job;
+    let message = |text: &str| match cx.console.config.shows_messages {
+        true => html! { (visible(text)) },
+        false => {
+            html! { "It may quote a message, which this console does not show. See " code { "tailwater " (kind.plural()) " status" } "." }
+        }
+    };
+    let identity =
+        html! { (form::hidden("kind", &kind.to_string())) (form::hidden("name", &spec.name)) };
+    let if_deleted = [("fail", "Stop the job"), ("skip", "Skip them")];
+    let resume = html! { (identity) (form::select("If unread messages have been deleted", "deleted", &if_deleted, None)) };
+    let body = html! {
+        @if let Some(error) = &status.error { p.banner.(tone(status.state).class()) { strong { "Error: " } (message(error)) } }
+        @if let Some(warning) = &status.warning { p.banner.warning { strong { "Warning: " } (message(warning)) } }
+        (stats(&[
+            ("State", status.state.to_string()),
+            ("Lag", format::integer(status.lag())),
+            ("Written", format::count(status.records_written as usize)),
+            ("Rejected", format::count(status.records_rejected as usize)),
+            ("Last commit", status.last_commit_ms.map_or_else(|| format::UNKNOWN.to_owned(), |at| format::time(at, "%b %-d, %H:%M"))),
+        ]))
+        (tables(&job, &cx.location))
+        (form::dialog(&cx.session, "set-job-policy", "Error policy", &html! { (identity) (error_policy_fields()) }))
+        (form::dialog(&cx.session, "resume-job", &format!("Resume {}", spec.name), &resume))
+    };
+    Ok(Page::new(&spec.name, body).with_actions(actions(&job)))
+}
+
+fn tables(job: &Job, location: &Location) -> Markup {
+    let partitions = job.status.partitions.iter().map(|one| {
+        vec![
+            Cell::id(one.partition.into(), None),
+            Cell::integer(one.committed_offset),
+            Cell::integer(one.end_offset),
+            Cell::integer(one.lag()),
+        ]
+    });
+    let table = Table {
+        id: "partitions",
+        columns: &["Partition", "Committed offset", "End offset", "Lag"],
+        order: "Partition",
+        if_empty: "The job has not reported its progress yet.",
+    };
+    let settings = html! {
+        table { tbody { @for (key, value) in job.spec.settings() { tr { td.muted { (key) } td.mono { (visible(&setting_text(&value))) } } } } }
+    };
+    let instance = job
+        .instance
+        .as_ref()
+        .map(|url| format!("Assigned to {url}"));
+    html! {
+        div.grid {
+            (card("Partitions", &instance.unwrap_or_default(), &table.render(location, partitions.collect())))
+            (card("Settings", &format!("Owned by {}", job.owner), &settings))
+        }
+    }
+}
+
+fn actions(Job { spec, status, .. }: &Job) -> Markup {
+    let (kind, policy) = (
+        spec.kind().to_string(),
+        setting_text(&serde_json::json!(spec.on_error)),
+    );
+    let identity = [("kind", kind.as_str()), ("name", &spec.name)];
+    let policy = [
+        ("on_error", policy.as_str()),
+        (
+            "dead_letter_topic",
+            spec.dead_letter_topic.as_deref().unwrap_or_default(),
+        ),
+    ];
+    html! {
+        @if spec.kind() == JobKind::Index { a.button href=(Location::messages(&spec.topic).with("match", "index")) { "Search" } }
+        @if let Some(topic) = &spec.dead_letter_topic { a.button href=(Location::messages(topic)) { "Dead letters" } }
+        (form::open_button("set-job-policy", "Error policy", "", &policy))
+        @if matches!(status.state, JobState::Paused | JobState::Failed) {
+            (form::open_button("resume-job", "Resume", "primary", &[]))
+        } @else {
+            (form::change_button("pause-job", "Pause", "", &identity))
+        }
+        (form::change_button("delete-job", "Delete", "danger", &identity))
+    }
+}

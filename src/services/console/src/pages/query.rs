@@ -1,0 +1,155 @@
+//! SQL queries. A link only fills in the form: running a query takes a POST, so that no other site can start one.
+
+use std::sync::{Arc, Weak};
+
+use maud::{Markup, html};
+use tailwater_analytics_api::{
+    AnalyticsClient, AnalyticsError, Column, QueryEvent, QueryEvents, QueryRequest,
+};
+
+use crate::context::Console;
+use crate::error::{ConsoleError, Result};
+use crate::location::Location;
+use crate::records::render::visible;
+use crate::session::Session;
+use crate::view::layout::Page;
+use crate::view::{card, empty, form, format, problem};
+
+/// The time limit of a query, which is below that of a page.
+const TIMEOUT_MS: u64 = 15_000;
+/// The rows and the HTML at which a result is cut off and its query is cancelled.
+const ROWS_MAX: usize = 1000;
+const HTML_BYTES_MAX: usize = 2 << 20;
+const CELL_CHARS_MAX: usize = 2000;
+const EVENT_BYTES_MAX: u64 = 16 << 20;
+const TABLES_MAX: usize = 200;
+
+/// Shows the form and the tables.
+pub(super) async fn editor(
+    console: &Console,
+    session: &Session,
+    location: &Location,
+) -> Result<Page> {
+    console.check_shows_messages()?;
+    let mut tables = console.analytics(session, AnalyticsClient::tables).await?;
+    tables.retain(|name| !name.starts_with('_'));
+    let select =
+        |name| Location::new("/query").with("sql", format!("SELECT * FROM \"{name}\" LIMIT 100"));
+    let links = html! {
+        div.controls {
+            @for name in tables.iter().take(TABLES_MAX) { a.mono href=(select(name)) { (name) } }
+            @if tables.len() > TABLES_MAX { span.muted { "and " (tables.len() - TABLES_MAX) " more" } }
+        }
+    };
+    Ok(page(
+        session,
+        location,
+        &card("Tables", "Every topic that you may read", &links),
+    ))
+}
+
+/// Runs a submitted query, and shows the form and the result.
+pub(crate) async fn run(console: &Console, session: &Session, fields: &Location) -> Result<Page> {
+    console.check_shows_messages()?;
+    let sql = fields.required("sql")?.replace("\r\n", "\n");
+    let request = QueryRequest {
+        sql: sql.clone(),
+        skip_invalid: fields.get("invalid") == Some("skip"),
+        timeout_ms: Some(TIMEOUT_MS),
+        ..QueryRequest::default()
+    };
+    // This is dropped when the browser disconnects.
+    let connected = Arc::new(());
+    let browser = Arc::downgrade(&connected);
+    let result = console.analytics(session, move |client| {
+        result(client.query(&request)?, &browser)
+    });
+    let result = result.await.unwrap_or_else(|error| html! {
+        section.card {
+            (problem(&error))
+            @if let ConsoleError::Analytics(AnalyticsError::Rejected { position: Some(position), .. }) = &error {
+                pre { (position.excerpt(&sql)) }
+            }
+        }
+    });
+    Ok(page(session, fields, &result))
+}
+
+fn page(session: &Session, fields: &Location, below: &Markup) -> Page {
+    let example = "SELECT item, count(*) FROM orders WHERE _timestamp > now() - interval '1 hour' GROUP BY item";
+    let policies = [("fail", "Fail the query"), ("skip", "Skip them")];
+    let body = html! {
+        form.card.controls #query method="post" action="/query" {
+            (form::hidden("csrf", &session.csrf_token))
+            label.wide {
+                span { "SQL" }
+                textarea name="sql" rows="6" placeholder=(example) spellcheck="false" required autofocus { (fields.get("sql").unwrap_or_default()) }
+            }
+            (form::select("Invalid records", "invalid", &policies, fields.get("invalid")))
+            button.primary title="Ctrl+Enter" { "Run" }
+        }
+        (below)
+    };
+    Page::new("Query", body).without_refresh()
+}
+
+fn result(
+    mut events: QueryEvents,
+    browser: &Weak<()>,
+) -> std::result::Result<Markup, AnalyticsError> {
+    events.event_bytes_max = EVENT_BYTES_MAX;
+    let (mut columns, mut rows, mut html_bytes, mut statistics) = (Vec::new(), Vec::new(), 0, None);
+    'events: for event in events.take_while(|_| browser.strong_count() > 0) {
+        match event? {
+            QueryEvent::Columns(all) => columns = all,
+            QueryEvent::Rows(batch) => {
+                for values in batch {
+                    let row = html! { tr { @for (column, value) in columns.iter().zip(&values) { (cell(column, value.get())) } } };
+                    html_bytes += row.0.len();
+                    if rows.len() == ROWS_MAX || html_bytes > HTML_BYTES_MAX {
+                        break 'events;
+                    }
+                    rows.push(row);
+                }
+            }
+            QueryEvent::Done(last) => statistics = Some(last),
+            _ => {}
+        }
+    }
+    let count = format::counted(rows.len(), "row");
+    let note = statistics.map(|done| {
+        let records = format::counted(done.records_read as usize, "record");
+        format!(
+            "{count} from {records} in {}",
+            format::millis(done.elapsed_ms as f64)
+        )
+    });
+    let body = html! {
+        @match statistics.map(|done| done.records_skipped as usize) {
+            None => { p.banner.warning { "The result is cut off after " (count) ". Use " code { "tailwater query" } " for all of it." } }
+            Some(0) => {}
+            Some(skipped) => { p.banner.warning { "Skipped " (format::counted(skipped, "invalid record")) "." } }
+        }
+        div.scroll { table.rows {
+            thead { tr { @for column in &columns { th.number[column.is_numeric()] scope="col" title=(column.data_type) { (visible(&column.name)) } } } }
+            tbody { @for row in &rows { (row) } }
+        } }
+        @if rows.is_empty() && statistics.is_some() { (empty("The query returned no rows.")) }
+    };
+    Ok(card("Result", &note.unwrap_or_default(), &body))
+}
+
+fn cell(column: &Column, json: &str) -> Markup {
+    let text =
+        serde_json::from_str::<Option<String>>(json).unwrap_or_else(|_| Some(json.to_owned()));
+    html! {
+        td.number[column.is_numeric()] {
+            @if let Some(text) = &text {
+                @match text.char_indices().nth(CELL_CHARS_MAX) {
+                    Some((end, _)) => { (visible(&text[..end])) "…" }
+                    None => { (visible(text)) }
+                }
+            } @else { i.muted { "null" } }
+        }
+    }
+}
