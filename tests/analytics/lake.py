@@ -1,5 +1,6 @@
 """The base class of the sink tests, and each table format with its usual reader."""
-import contextlib
+import atexit
+import functools
 import tempfile
 import urllib.parse
 from pathlib import Path
@@ -62,11 +63,20 @@ class Parquet(Table):
         return duckdb.sql(f"FROM read_parquet('{self.directory}/**/*.parquet', union_by_name = true)").to_arrow_table()
 
 
+@functools.cache
+def shared_server():
+    """Starts one SeaweedFS for all tests, because it delays writes during its first 15 seconds."""
+    work = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
+    atexit.register(work.cleanup)
+    server = Lakehouse(Path(work.name))
+    atexit.register(server.close)
+    return server
+
+
 class LakeCase(harness.Case):
     @classmethod
     def setUpClass(cls):
-        work = Path(cls.enterClassContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-        cls.server = cls.enterClassContext(contextlib.closing(Lakehouse(work)))
+        cls.server = shared_server()
         cls.service_environment = cls.server.environment()
         super().setUpClass()
 

@@ -27,11 +27,6 @@ class Lakehouse(stores.SeaweedFs):
         for identity in config["identities"]:
             identity["actions"] = ["Admin", "Read", "List", "Write"]
         (self.data / "s3.json").write_text(json.dumps(config))
-        # A new master waits 15 s before it creates volumes. An empty one is a superblock of version 3 and an index.
-        for number, bucket in enumerate([stores.BUCKET, WAREHOUSE], 1):
-            if not (volume := self.data / f"{bucket}_{number}.dat").exists():
-                volume.write_bytes(b"\3" + bytes(7))
-                volume.with_suffix(".idx").touch()
         super().start()
 
         def is_ready():
