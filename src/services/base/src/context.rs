@@ -1,10 +1,11 @@
 //! The configuration of a service, and the state that its requests share.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::Router;
+use axum::http::{HeaderMap, header};
 use futures_util::future::select_ok;
 use prometheus_client::registry::Metric;
 use tailwater_client::{Address, Config};
@@ -16,7 +17,8 @@ use crate::logins::{ConnectionAuth, Logins};
 use crate::metrics::Metrics;
 use crate::pipeline::Pipeline;
 use crate::{
-    AuditLog, ConnectionLimits, HostCheck, ServiceError, lock, server, supported_mechanisms,
+    AuditLog, Caller, ConnectionLimits, HostCheck, ServiceError, credentials, lock, server,
+    supported_mechanisms,
 };
 
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(5);
@@ -138,6 +140,36 @@ impl ServiceContext {
     #[must_use]
     pub fn known_brokers(&self) -> &KnownBrokers {
         &self.logins.kafka.known
+    }
+
+    /// Returns whether callers need credentials.
+    #[must_use]
+    pub fn requires_credentials(&self) -> bool {
+        !self.logins.mechanisms.is_empty()
+    }
+
+    /// Authenticates a caller of a protocol other than HTTP, with the same logins and failure limits. The password may
+    /// be a JSON Web Token if the broker accepts those.
+    ///
+    /// # Errors
+    /// Fails if the broker rejects the credentials or is unreachable, or `address` has too many failures.
+    pub async fn authenticate(
+        &self,
+        user: &str,
+        password: &str,
+        address: IpAddr,
+    ) -> Result<Caller, ServiceError> {
+        let authorization = credentials::from_password(user, password, &self.logins.mechanisms)?;
+        let headers = HeaderMap::from_iter([(header::AUTHORIZATION, authorization)]);
+        let login = self
+            .logins
+            .authenticate(&headers, &ConnectionAuth::new(address))
+            .await?;
+        Ok(Caller {
+            login,
+            logins: Arc::clone(&self.logins),
+            address,
+        })
     }
 
     /// Exports a metric as `tailwater_<service>_<name>`. A counter's name gets the suffix `_total`.

@@ -2,9 +2,9 @@
 
 use std::borrow::Cow;
 
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, HeaderValue, header};
 use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use serde_json::Value;
 use tailwater_client::SaslCredentials;
 use tailwater_security::tls::Secret;
@@ -106,6 +106,21 @@ pub(crate) fn authorization(headers: &HeaderMap) -> Result<Cow<'_, str>, Service
     ))?;
     let decoded = from_base64url(encoded).and_then(|bytes| String::from_utf8(bytes).ok());
     decoded.map(Cow::Owned).ok_or(MALFORMED)
+}
+
+/// Returns the `Authorization` header that is equivalent to a user name and a password or JSON Web Token.
+pub(crate) fn from_password(
+    user: &str,
+    password: &str,
+    mechanisms: &[&str],
+) -> Result<HeaderValue, ServiceError> {
+    let authorization = match mechanisms.contains(&BEARER)
+        && claims(password).is_some_and(|claims| claims.is_object())
+    {
+        true => format!("Bearer {password}"),
+        false => format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))),
+    };
+    authorization.try_into().map_err(|_| MALFORMED)
 }
 
 /// Splits the value of an `Authorization` header into its scheme and its encoded credentials.

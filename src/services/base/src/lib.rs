@@ -49,6 +49,7 @@ mod pipeline;
 mod pool;
 mod quota;
 mod server;
+mod state_topic;
 #[cfg(test)]
 mod tests;
 mod timed_stream;
@@ -67,7 +68,8 @@ pub use login::LoginId;
 pub use origin::{HostCheck, header_text, is_same_origin};
 pub use pool::PooledClient;
 pub use quota::{Quota, QuotaPermit};
-pub use server::{ConnectionLimits, ConnectionPermit, Peer, serve_router};
+pub use server::{ConnectionLimits, ConnectionPermit, Peer, limit_key, serve_router};
+pub use state_topic::create_state_topic;
 
 /// Locks `mutex`, also after a panic in another request.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -75,7 +77,8 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Returns the Unix time in milliseconds.
-fn now_ms() -> u64 {
+#[must_use]
+pub fn now_ms() -> u64 {
     let elapsed = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }

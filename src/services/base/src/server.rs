@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::net::{IpAddr, Ipv6Addr};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -59,24 +60,35 @@ pub struct Peer(pub IpAddr);
 /// extension of every request.
 #[derive(Debug, Clone)]
 pub struct ConnectionPermit {
-    _counted: Arc<CountedConnection>,
+    counted: Arc<CountedConnection>,
 }
 
 #[derive(Debug)]
 struct CountedConnection {
     _permit: QuotaPermit<IpAddr>,
     open: Gauge,
+    is_active: AtomicBool,
 }
 
 impl ConnectionPermit {
     fn new(permit: QuotaPermit<IpAddr>, open: Gauge) -> Self {
         open.inc();
         Self {
-            _counted: Arc::new(CountedConnection {
+            counted: Arc::new(CountedConnection {
                 _permit: permit,
                 open,
+                is_active: AtomicBool::new(false),
             }),
         }
+    }
+
+    /// Postpones the idle timeout once, for a response that is still being computed and has nothing to send.
+    pub fn mark_active(&self) {
+        self.counted.is_active.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_active(&self) -> bool {
+        self.counted.is_active.swap(false, Ordering::Relaxed)
     }
 }
 
@@ -87,7 +99,8 @@ impl Drop for CountedConnection {
 }
 
 /// Returns the address by which a client is limited. For IPv6 that is its /64 prefix, all of which one host can use.
-pub(crate) fn limit_key(client: IpAddr) -> IpAddr {
+#[must_use]
+pub fn limit_key(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
         address @ IpAddr::V4(_) => address,

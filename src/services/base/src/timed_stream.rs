@@ -20,7 +20,7 @@ pub(crate) struct TimedStream {
     idle: Pin<Box<Sleep>>,
     /// Set while a write is blocked.
     blocked: Option<Pin<Box<Sleep>>>,
-    _permit: ConnectionPermit,
+    permit: ConnectionPermit,
 }
 
 impl TimedStream {
@@ -36,7 +36,7 @@ impl TimedStream {
             last_active: Instant::now(),
             idle: Box::pin(sleep(limits.idle_timeout)),
             blocked: None,
-            _permit: permit,
+            permit,
         }
     }
 
@@ -72,6 +72,9 @@ impl AsyncRead for TimedStream {
         }
         loop {
             ready!(self.idle.as_mut().poll(cx));
+            if self.permit.take_active() {
+                self.last_active = Instant::now();
+            }
             let deadline = self.last_active + self.idle_timeout;
             if deadline <= Instant::now() {
                 return Poll::Ready(Err(io::Error::new(
