@@ -1,0 +1,201 @@
+//! Errors of queries, with their HTTP and PostgreSQL codes.
+
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use datafusion::arrow::error::ArrowError;
+use datafusion::common::{DataFusionError, SchemaError};
+use datafusion::sql::sqlparser::tokenizer::Location;
+use tailwater_analytics_api::{QueryFailure, SqlPosition};
+use tailwater_service::ServiceError;
+use tailwater_source::SourceError;
+
+/// Messages are cut at this length, because they can quote values and whole plans.
+const MESSAGE_CHARS_MAX: usize = 2000;
+
+pub(crate) type QueryResult<T> = Result<T, QueryError>;
+
+/// A class of errors that clients can tell apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ErrorKind {
+    Protocol,
+    Syntax,
+    InvalidQuery,
+    UnknownColumn,
+    Unsupported,
+    ReadOnly,
+    TooComplex,
+    FailedTransaction,
+    Cancelled,
+    Unauthenticated,
+    Denied,
+    UnknownTable,
+    UnknownStatement,
+    TopicChanged,
+    InvalidValue,
+    InvalidRecord,
+    MemoryLimit,
+    Internal,
+    Busy,
+    Unavailable,
+    TimeLimit,
+}
+
+impl ErrorKind {
+    /// Returns the HTTP API's `error_code` and PostgreSQL's SQLSTATE.
+    pub(crate) fn codes(self) -> (i32, &'static str) {
+        match self {
+            Self::Protocol => (40001, "08P01"),
+            Self::Syntax => (40010, "42601"),
+            Self::InvalidQuery => (40010, "42000"),
+            Self::UnknownColumn => (40010, "42703"),
+            Self::Unsupported => (40011, "0A000"),
+            Self::ReadOnly => (40011, "25006"),
+            Self::TooComplex => (40012, "54001"),
+            Self::FailedTransaction => (40001, "25P02"),
+            Self::Cancelled => (40001, "57014"),
+            Self::Unauthenticated => (40101, "28P01"),
+            Self::Denied => (40301, "42501"),
+            Self::UnknownTable => (40401, "42P01"),
+            Self::UnknownStatement => (40001, "26000"),
+            Self::TopicChanged => (40910, "40001"),
+            Self::InvalidValue => (42210, "22000"),
+            Self::InvalidRecord => (42211, "22P02"),
+            Self::MemoryLimit => (42212, "53200"),
+            Self::Internal => (50000, "XX000"),
+            Self::Busy => (50301, "53000"),
+            Self::Unavailable => (50302, "58000"),
+            Self::TimeLimit => (50401, "57014"),
+        }
+    }
+
+    pub(crate) fn error(self, message: impl ToString) -> QueryError {
+        let message = message
+            .to_string()
+            .chars()
+            .take(MESSAGE_CHARS_MAX)
+            .collect();
+        QueryError {
+            kind: self,
+            message,
+            position: None,
+        }
+    }
+}
+
+/// The reason why a query failed.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct QueryError {
+    pub(crate) kind: ErrorKind,
+    pub(crate) message: String,
+    pub(crate) position: Option<SqlPosition>,
+}
+
+impl QueryError {
+    /// Sets the position, unless `location` is the parser's empty location.
+    pub(crate) fn at(mut self, location: Location) -> Self {
+        if location.line > 0 {
+            self.position = Some(SqlPosition {
+                line: location.line as usize,
+                column: location.column as usize,
+            });
+        }
+        self
+    }
+
+    pub(crate) fn into_failure(self) -> QueryFailure {
+        let message = match self.position {
+            Some(SqlPosition { line, column }) => {
+                format!("line {line}, column {column}: {}", self.message)
+            }
+            None => self.message,
+        };
+        QueryFailure {
+            error_code: self.kind.codes().0,
+            message,
+            position: self.position,
+        }
+    }
+}
+
+impl IntoResponse for QueryError {
+    fn into_response(self) -> Response {
+        let failure = self.into_failure();
+        let status = StatusCode::from_u16((failure.error_code / 100) as u16)
+            .expect("an error code starts with an HTTP status");
+        (status, Json(failure)).into_response()
+    }
+}
+
+impl From<QueryError> for DataFusionError {
+    fn from(error: QueryError) -> Self {
+        Self::External(Box::new(error))
+    }
+}
+
+impl From<DataFusionError> for QueryError {
+    fn from(error: DataFusionError) -> Self {
+        let first = error.iter().next().unwrap_or(&error);
+        let root = first.find_root();
+        let kind = match root {
+            DataFusionError::External(cause) => match cause.downcast_ref::<Self>() {
+                Some(own) => return own.clone(),
+                None => ErrorKind::InvalidValue,
+            },
+            DataFusionError::ResourcesExhausted(_) => {
+                return crate::limits::memory_error("the query");
+            }
+            DataFusionError::SchemaError(cause, _)
+                if matches!(**cause, SchemaError::FieldNotFound { .. }) =>
+            {
+                ErrorKind::UnknownColumn
+            }
+            DataFusionError::SQL(..)
+            | DataFusionError::Plan(_)
+            | DataFusionError::SchemaError(..) => ErrorKind::InvalidQuery,
+            DataFusionError::NotImplemented(_) => return ErrorKind::Unsupported.error(root),
+            DataFusionError::ArrowError(..) | DataFusionError::Execution(_) => {
+                ErrorKind::InvalidValue
+            }
+            _ => ErrorKind::Internal,
+        };
+        let span = first.diagnostic().and_then(|diagnostic| diagnostic.span);
+        kind.error(root.message())
+            .at(span.map_or(Location::empty(), |span| {
+                Location::new(span.start.line, span.start.column)
+            }))
+    }
+}
+
+impl From<ArrowError> for QueryError {
+    fn from(error: ArrowError) -> Self {
+        DataFusionError::from(error).into()
+    }
+}
+
+impl From<ServiceError> for QueryError {
+    fn from(error: ServiceError) -> Self {
+        let kind = match error.status() {
+            StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => ErrorKind::Unauthenticated,
+            StatusCode::FORBIDDEN => ErrorKind::Denied,
+            _ => ErrorKind::Unavailable,
+        };
+        kind.error(error)
+    }
+}
+
+impl From<SourceError> for QueryError {
+    fn from(error: SourceError) -> Self {
+        let kind = match error {
+            SourceError::Kafka(error) => return ServiceError::from(*error).into(),
+            SourceError::UnknownTopic(_) => ErrorKind::UnknownTable,
+            SourceError::Recreated(_)
+            | SourceError::Deleted { .. }
+            | SourceError::Truncated { .. } => ErrorKind::TopicChanged,
+            SourceError::Undecodable(_) => ErrorKind::InvalidRecord,
+            SourceError::Registry(_) => ErrorKind::Unavailable,
+        };
+        kind.error(error)
+    }
+}

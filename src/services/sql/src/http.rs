@@ -1,0 +1,245 @@
+//! The HTTP API: `/v1/query` and `/v1/tables`.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Json, Router};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use serde_json::json;
+use tailwater_analytics_api::{QueryEvent, QueryFormat, QueryRequest, TableDescription};
+use tailwater_service::{Caller, ConnectionPermit};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::catalog::{TopicCatalog, table_names};
+use crate::engine::{QueryEngine, QueryOutput, RunningQuery};
+use crate::error::{ErrorKind, QueryResult};
+use crate::formats::{ResultEncoder, describe_columns};
+use crate::pg_catalog::PgCatalog;
+use crate::planner::QueryPlanner;
+use crate::query::{QueryContext, QueryOptions};
+
+/// A response without events is held back up to this size and time, so that most errors get an error status. The time
+/// must be less than the server's limit for a response head.
+const HOLD_BYTES: usize = 64 << 10;
+const HOLD_TIME: Duration = Duration::from_secs(45);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for the server to send the reason before it aborts a response, which discards unsent bytes.
+const ABORT_DELAY: Duration = Duration::from_millis(250);
+const DATA_EVENT_BYTES: usize = 768 << 10;
+
+pub(crate) fn router(engine: Arc<QueryEngine>) -> Router {
+    Router::new()
+        .route("/v1/query", post(run_query))
+        .route("/v1/tables", get(list_tables))
+        .route("/v1/tables/{name}", get(describe_table))
+        .with_state(engine)
+}
+
+async fn list_tables(Extension(caller): Extension<Caller>) -> QueryResult<Json<Vec<String>>> {
+    table_names(caller).await.map(Json)
+}
+
+async fn describe_table(
+    State(engine): State<Arc<QueryEngine>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> QueryResult<Json<TableDescription>> {
+    let describe = async move |query| {
+        let table = TopicCatalog::new(query).table(&name).await?;
+        Ok(Json(TableDescription {
+            name,
+            columns: describe_columns(table.columns.arrow()),
+        }))
+    };
+    engine.run(caller, describe).await
+}
+
+async fn run_query(
+    State(engine): State<Arc<QueryEngine>>,
+    Extension(caller): Extension<Caller>,
+    Extension(connection): Extension<ConnectionPermit>,
+    body: Bytes,
+) -> QueryResult<Response> {
+    let request = parse_request(&body)?;
+    let has_events = request.events;
+    let content_type = match request.format {
+        _ if has_events => "application/x-ndjson",
+        QueryFormat::Json => "application/json",
+        QueryFormat::Csv => "text/csv; charset=utf-8",
+        QueryFormat::Parquet => "application/vnd.apache.parquet",
+    };
+    let headers = [(header::CONTENT_TYPE, content_type)];
+    let options = QueryOptions {
+        skips_invalid: request.skip_invalid,
+        timeout: request.timeout_ms.map(Duration::from_millis),
+    };
+    let mut running = engine
+        .start(caller, options, async move |query, output| {
+            write_result(&request, query, output).await
+        })
+        .await?;
+
+    let (mut held, deadline) = (Vec::new(), Instant::now() + HOLD_TIME);
+    while held.len() < if has_events { 1 } else { HOLD_BYTES }
+        && let Ok(next) = timeout_at(deadline, running.next()).await
+    {
+        match next? {
+            Some(bytes) => held.extend(bytes),
+            None => return Ok((headers, held).into_response()),
+        }
+    }
+    let body = ResponseBody {
+        running: Some(running),
+        connection,
+        has_events,
+        next_progress: Instant::now() + PROGRESS_INTERVAL,
+    };
+    let rest = stream::try_unfold(body, async |mut body| {
+        Ok::<_, io::Error>(body.next().await?.map(|bytes| (bytes, body)))
+    });
+    Ok((
+        headers,
+        Body::from_stream(stream::iter([Ok(held)]).chain(rest)),
+    )
+        .into_response())
+}
+
+/// Parses a JSON request or bare SQL.
+fn parse_request(body: &[u8]) -> QueryResult<QueryRequest> {
+    let sql = str::from_utf8(body)
+        .map_err(|_| ErrorKind::Protocol.error("the request body is not UTF-8"))?;
+    match sql.trim_start().starts_with('{') {
+        true => serde_json::from_str(sql)
+            .map_err(|error| ErrorKind::Protocol.error(format!("invalid request: {error}"))),
+        false => Ok(QueryRequest {
+            sql: sql.to_owned(),
+            ..QueryRequest::default()
+        }),
+    }
+}
+
+fn event_line(event: &QueryEvent) -> Vec<u8> {
+    let mut line = serde_json::to_vec(event).expect("events have only string keys");
+    line.push(b'\n');
+    line
+}
+
+/// Runs the query, and sends the response body except for the events `Progress`, `Done` and `Error`.
+async fn write_result(
+    request: &QueryRequest,
+    query: Arc<QueryContext>,
+    output: QueryOutput<Vec<u8>>,
+) -> QueryResult<()> {
+    let planner =
+        QueryPlanner::new(Arc::clone(&query), &request.sql, &[], &PgCatalog::default()).await?;
+    let mut rows = planner.execute(&[]).await?;
+    let (mut encoder, memory) = (
+        ResultEncoder::new(request.format, &rows.schema())?,
+        query.reservation("output"),
+    );
+    let (columns, is_json) = (
+        describe_columns(&rows.schema()),
+        request.format == QueryFormat::Json,
+    );
+    if request.events {
+        output
+            .send(event_line(&QueryEvent::Columns(columns)))
+            .await?;
+    } else if is_json {
+        output
+            .send(format!("{{\"columns\":{},\n\"rows\":[", json!(columns)).into())
+            .await?;
+    }
+    let mut separator = "";
+    let mut send = async |bytes: Vec<u8>| match (request.events, is_json) {
+        _ if bytes.is_empty() => Ok(()),
+        (false, false) => output.send(bytes).await,
+        (false, true) => {
+            output
+                .send([std::mem::replace(&mut separator, ",\n").as_bytes(), &bytes].concat())
+                .await
+        }
+        (true, true) => {
+            output
+                .send([b"{\"rows\":[", &bytes[..], b"]}\n"].concat())
+                .await
+        }
+        (true, false) => {
+            for part in bytes.chunks(DATA_EVENT_BYTES) {
+                output
+                    .send(event_line(&QueryEvent::Data(BASE64_STANDARD.encode(part))))
+                    .await?;
+            }
+            Ok(())
+        }
+    };
+    while let Some(batch) = rows.next().await? {
+        send(encoder.encode(&batch)?).await?;
+        memory.try_resize(encoder.memory_bytes())?;
+    }
+    send(encoder.finish()?).await?;
+    if is_json && !request.events {
+        output
+            .send(
+                format!(
+                    "],\n\"statistics\":{}}}\n",
+                    json!(query.current_statistics())
+                )
+                .into(),
+            )
+            .await?;
+    }
+    Ok(())
+}
+
+/// The rest of a response whose status has been sent. The server drops it, and so the query, when the client leaves.
+struct ResponseBody {
+    /// `None` once the query has ended.
+    running: Option<RunningQuery<Vec<u8>>>,
+    connection: ConnectionPermit,
+    has_events: bool,
+    next_progress: Instant,
+}
+
+impl ResponseBody {
+    async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let Some(running) = &mut self.running else {
+            if self.has_events {
+                return Ok(None);
+            }
+            sleep(ABORT_DELAY).await;
+            return Err(io::Error::other("the query failed"));
+        };
+        let last = loop {
+            if Instant::now() >= self.next_progress {
+                self.next_progress = Instant::now() + PROGRESS_INTERVAL;
+                self.connection.mark_active();
+                if self.has_events {
+                    return Ok(Some(event_line(&QueryEvent::Progress(
+                        running.context.current_statistics(),
+                    ))));
+                }
+            }
+            let Ok(next) = timeout_at(self.next_progress, running.next()).await else {
+                continue;
+            };
+            match next {
+                Ok(None) if self.has_events => {
+                    break QueryEvent::Done(running.context.current_statistics());
+                }
+                Ok(bytes) => return Ok(bytes),
+                Err(error) => break QueryEvent::Error(error.into_failure()),
+            }
+        };
+        self.running = None;
+        Ok(Some(event_line(&last)))
+    }
+}

@@ -1,0 +1,96 @@
+//! SQL over topics, through HTTP and the PostgreSQL protocol (docs/sql.md).
+//!
+//! `http` and `postgres` hand each query to the `engine`, which runs it on threads of its own. There, `parser` and
+//! `planner` turn it into a DataFusion plan over the caller's `catalog`, `limits` bounds what DataFusion's memory pool
+//! does not see, and `tables` reads the topics with the caller's login.
+//!
+//! ```no_run
+//! use std::{sync::Arc, time::Duration};
+//! use tailwater_sql::{SqlConfig, SqlService};
+//!
+//! # async fn run(context: Arc<tailwater_service::ServiceContext>) -> std::io::Result<()> {
+//! let config = SqlConfig {
+//!     registry: None,
+//!     search: None,
+//!     query_memory_bytes: 1 << 30,
+//!     query_timeout: Duration::from_secs(300),
+//! };
+//! let listener = tokio::net::TcpListener::bind("127.0.0.1:5433").await?;
+//! SqlService::new(config, &context)?.serve_postgres(listener, None).await;
+//! # Ok(()) }
+//! ```
+
+mod catalog;
+mod engine;
+mod error;
+mod formats;
+mod http;
+mod limits;
+mod parser;
+mod pg_catalog;
+mod planner;
+mod postgres;
+mod query;
+mod tables;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use tailwater_service::ServiceContext;
+use tailwater_source::{RegistryClient, TopicSearch};
+use tokio::net::TcpListener;
+use tokio_rustls::rustls::ServerConfig;
+
+use crate::engine::QueryEngine;
+
+/// Configuration of the SQL service.
+pub struct SqlConfig {
+    /// The schema registry, without authorization.
+    pub registry: Option<RegistryClient>,
+    /// The indexes behind the table function `search`.
+    pub search: Option<Arc<dyn TopicSearch>>,
+    /// The memory limit of one query. All queries together may use four times as much.
+    pub query_memory_bytes: usize,
+    /// The time limit of one query, which includes sending its result.
+    pub query_timeout: Duration,
+}
+
+/// The SQL service. It has no threads while no query is running.
+pub struct SqlService {
+    engine: Arc<QueryEngine>,
+    context: Arc<ServiceContext>,
+}
+
+impl SqlService {
+    /// Creates the service and registers its metrics.
+    ///
+    /// # Errors
+    /// Fails if a limit is zero.
+    pub fn new(config: SqlConfig, context: &Arc<ServiceContext>) -> io::Result<Arc<Self>> {
+        if config.query_memory_bytes == 0 || config.query_timeout.is_zero() {
+            return Err(io::Error::other(
+                "--analytics-query-memory and --analytics-query-timeout must be greater than 0",
+            ));
+        }
+        Ok(Arc::new(Self {
+            engine: Arc::new(QueryEngine::new(config, context)),
+            context: Arc::clone(context),
+        }))
+    }
+
+    /// Returns the routes `/v1/query` and `/v1/tables`.
+    pub fn router(&self) -> Router {
+        http::router(Arc::clone(&self.engine))
+    }
+
+    /// Serves the PostgreSQL protocol until the future is dropped. With `tls`, unencrypted sessions are rejected.
+    pub async fn serve_postgres(
+        self: Arc<Self>,
+        listener: TcpListener,
+        tls: Option<Arc<ServerConfig>>,
+    ) {
+        postgres::serve(self, listener, tls).await;
+    }
+}

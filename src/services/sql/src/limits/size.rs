@@ -1,0 +1,68 @@
+//! The size of values once they are copied. Arrow's own sizes count buffers, which many values can share.
+
+use std::ops::Range;
+
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, OffsetSizeTrait};
+use datafusion::arrow::datatypes::DataType;
+
+/// The size of an offset, and the least that any value counts as.
+const SLOT_BYTES: usize = 8;
+
+/// Returns the size of one row.
+pub(crate) fn row_bytes(columns: &[ArrayRef], row: usize) -> usize {
+    columns
+        .iter()
+        .map(|column| value_bytes(column, row..row + 1))
+        .sum()
+}
+
+/// Returns the size of the values in `rows`.
+pub(super) fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
+    let viewed = |views: &[u128]| {
+        views[rows.clone()]
+            .iter()
+            .map(|view| *view as u32 as usize)
+            .sum()
+    };
+    let content = match array.data_type() {
+        DataType::Utf8 => span(array.as_string::<i32>().offsets(), &rows).len(),
+        DataType::LargeUtf8 => span(array.as_string::<i64>().offsets(), &rows).len(),
+        DataType::Binary => span(array.as_binary::<i32>().offsets(), &rows).len(),
+        DataType::LargeBinary => span(array.as_binary::<i64>().offsets(), &rows).len(),
+        DataType::Utf8View => viewed(array.as_string_view().views()),
+        DataType::BinaryView => viewed(array.as_binary_view().views()),
+        DataType::List(_) => value_bytes(
+            array.as_list::<i32>().values(),
+            span(array.as_list::<i32>().offsets(), &rows),
+        ),
+        DataType::Map(..) => value_bytes(
+            array.as_map().entries(),
+            span(array.as_map().offsets(), &rows),
+        ),
+        DataType::Struct(_) => array
+            .as_struct()
+            .columns()
+            .iter()
+            .map(|column| value_bytes(column, rows.clone()))
+            .sum(),
+        DataType::Union(..) => rows
+            .clone()
+            .map(|row| value_bytes(&array.as_union().value(row), 0..1))
+            .sum(),
+        fixed if fixed.is_primitive() || *fixed == DataType::Boolean => 0,
+        _ => array.get_buffer_memory_size() / array.len().max(1) * rows.len(),
+    };
+    content + SLOT_BYTES * rows.len()
+}
+
+/// Returns the number of elements of a list, or of bytes in another value.
+pub(super) fn value_length(array: &dyn Array, row: usize) -> usize {
+    match array.as_list_opt::<i32>() {
+        Some(lists) => lists.value_length(row) as usize,
+        None => value_bytes(array, row..row + 1) - SLOT_BYTES,
+    }
+}
+
+fn span<O: OffsetSizeTrait>(offsets: &[O], rows: &Range<usize>) -> Range<usize> {
+    offsets[rows.start].as_usize()..offsets[rows.end].as_usize()
+}

@@ -1,0 +1,279 @@
+//! The schema `pg_catalog`, from which PostgreSQL clients list tables and columns.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::{Arc, LazyLock, Mutex};
+
+use async_trait::async_trait;
+use datafusion::arrow::array::{Int32Array, RecordBatch};
+use datafusion::arrow::compute::concat_batches;
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::catalog::{MemTable, SchemaProvider, TableProvider};
+use datafusion::common::Result;
+use datafusion::logical_expr::TableType;
+use datafusion::prelude::SessionContext;
+use datafusion::sql::sqlparser::ast::{
+    BinaryOperator, Expr, Ident, ObjectName, Select, Statement, TableFactor, Visit, Visitor,
+    visit_expressions_mut, visit_relations,
+};
+use datafusion_pg_catalog::pg_catalog::catalog_info::CatalogInfo;
+use datafusion_pg_catalog::pg_catalog::context::EmptyContextProvider;
+use datafusion_pg_catalog::pg_catalog::{
+    PG_CATALOG_TABLES, PgCatalogSchemaProvider, PgCatalogStaticTables,
+};
+use tailwater_service::lock;
+
+use crate::catalog::{DATABASE, SCHEMA};
+use crate::postgres::column_type;
+
+pub(crate) const PG_CATALOG: &str = "pg_catalog";
+
+static STATIC_TABLES: LazyLock<Arc<PgCatalogStaticTables>> = LazyLock::new(|| {
+    Arc::new(PgCatalogStaticTables::try_new().expect("the embedded tables are valid"))
+});
+
+/// Tables with their columns. A table whose columns are not needed has none.
+pub(crate) type TableListing = BTreeMap<String, SchemaRef>;
+
+/// One session's `pg_catalog`. It remembers object IDs, which clients pass from one query to the next.
+#[derive(Debug, Default)]
+pub(crate) struct PgCatalog {
+    listing: SharedListing,
+    provider: tokio::sync::OnceCell<PgCatalogSchemaProvider<SharedListing, EmptyContextProvider>>,
+}
+
+impl PgCatalog {
+    /// Returns the system table `name` for a database that consists of `listing`.
+    pub(crate) async fn table(
+        &self,
+        context: &SessionContext,
+        name: &str,
+        listing: &TableListing,
+    ) -> Result<Option<Arc<dyn TableProvider>>> {
+        let create = async || {
+            PgCatalogSchemaProvider::try_new(
+                self.listing.clone(),
+                Arc::clone(&STATIC_TABLES),
+                EmptyContextProvider,
+            )
+        };
+        let Some(table) = self
+            .provider
+            .get_or_try_init(create)
+            .await?
+            .table(name)
+            .await?
+        else {
+            return Ok(None);
+        };
+        lock(&self.listing.0).clone_from(listing);
+        let scan = table.scan(&context.state(), None, &[], None).await?;
+        let mut rows = concat_batches(
+            &table.schema(),
+            &datafusion::physical_plan::collect(scan, context.task_ctx()).await?,
+        )?;
+        lock(&self.listing.0).clear();
+        if name == "pg_attribute" {
+            // The library reports timestamptz, json and arrays as text.
+            let types = listing
+                .values()
+                .flat_map(|schema| schema.fields())
+                .map(|field| column_type(field.data_type()).oid() as i32);
+            let (schema, mut columns, _) = rows.into_parts();
+            columns[schema.index_of("atttypid")?] = Arc::new(types.collect::<Int32Array>());
+            rows = RecordBatch::try_new(schema, columns)?;
+        }
+        Ok(Some(Arc::new(MemTable::try_new(
+            rows.schema(),
+            vec![vec![rows]],
+        )?)))
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+struct SharedListing(Arc<Mutex<TableListing>>);
+
+#[async_trait]
+impl CatalogInfo for SharedListing {
+    async fn catalog_names(&self) -> Result<Vec<String>> {
+        Ok(vec![DATABASE.to_owned()])
+    }
+
+    async fn schema_names(&self, _: &str) -> Result<Option<Vec<String>>> {
+        Ok(Some(vec![SCHEMA.to_owned(), PG_CATALOG.to_owned()]))
+    }
+
+    async fn table_names(&self, _: &str, schema: &str) -> Result<Option<Vec<String>>> {
+        Ok((schema == SCHEMA).then(|| lock(&self.0).keys().cloned().collect()))
+    }
+
+    async fn table_schema(&self, _: &str, _: &str, table: &str) -> Result<Option<SchemaRef>> {
+        Ok(lock(&self.0).get(table).cloned())
+    }
+
+    async fn table_type(&self, _: &str, _: &str, _: &str) -> Result<Option<TableType>> {
+        Ok(Some(TableType::Base))
+    }
+}
+
+/// Returns a name in lower case and without quotes.
+fn plain_name(name: &ObjectName) -> String {
+    name.to_string().to_lowercase().replace('"', "")
+}
+
+/// Returns whether `statement` reads a table of `pg_catalog`.
+pub(crate) fn is_catalog_query(statement: &Statement) -> bool {
+    let found = visit_relations(statement, |name| {
+        match PG_CATALOG_TABLES.contains(&plain_name(name).trim_start_matches("pg_catalog.")) {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
+        }
+    });
+    found.is_break()
+}
+
+/// Replaces `OPERATOR(pg_catalog.=)` and `OPERATOR(pg_catalog.~~)`, which the JDBC driver uses, with `=` and `LIKE`.
+pub(crate) fn rewrite_operators(statement: &mut Statement) {
+    let _ = visit_expressions_mut(statement, |expr| {
+        if let Expr::BinaryOp { left, op, right } = expr
+            && let BinaryOperator::PGCustomBinaryOperator(name) = op
+        {
+            if *name == [PG_CATALOG, "="] {
+                *op = BinaryOperator::Eq;
+            } else if *name == [PG_CATALOG, "~~"] {
+                *expr = Expr::Like {
+                    negated: false,
+                    any: false,
+                    expr: left.clone(),
+                    pattern: right.clone(),
+                    escape_char: None,
+                };
+            }
+        }
+        ControlFlow::<()>::Continue(())
+    });
+}
+
+/// Returns conditions on `pg_class`, of which one holds for each table whose columns `statement` can list.
+///
+/// Finding a table's columns takes a sample of its topic, which `\d orders` should not do for every topic.
+pub(crate) fn described_tables(statement: &Statement) -> Vec<String> {
+    let mut finder = ColumnListings::default();
+    let _ = statement.visit(&mut finder);
+    finder.conditions
+}
+
+#[derive(Default)]
+struct ColumnListings {
+    /// The table condition of each enclosing `SELECT`.
+    enclosing: Vec<Option<Expr>>,
+    conditions: Vec<String>,
+}
+
+impl Visitor for ColumnListings {
+    type Break = ();
+
+    fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<()> {
+        // In a self-join, a condition may be about another table than the one whose columns are listed.
+        let joined = select.from.iter().flat_map(|from| {
+            from.joins
+                .iter()
+                .map(|join| &join.relation)
+                .chain([&from.relation])
+        });
+        let listings = joined.filter(
+            |table| matches!(table, TableFactor::Table { name, .. } if lists_columns(name)),
+        );
+        let is_single = listings.count() == 1;
+        self.enclosing.push(
+            select
+                .selection
+                .as_ref()
+                .filter(|_| is_single)
+                .and_then(table_condition),
+        );
+        ControlFlow::Continue(())
+    }
+
+    fn post_visit_select(&mut self, _: &Select) -> ControlFlow<()> {
+        self.enclosing.pop();
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_relation(&mut self, name: &ObjectName) -> ControlFlow<()> {
+        if lists_columns(name) {
+            let condition = self.enclosing.last().and_then(Option::as_ref);
+            self.conditions
+                .push(condition.map_or_else(|| "true".to_owned(), Expr::to_string));
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+fn lists_columns(name: &ObjectName) -> bool {
+    let name = plain_name(name);
+    name.ends_with("pg_catalog.pg_attribute") || name.ends_with("information_schema.columns")
+}
+
+/// Finds a conjunct that compares a table's name or object ID with a constant, and rewrites it for `pg_class`.
+fn table_condition(filter: &Expr) -> Option<Expr> {
+    let mut condition = match filter {
+        Expr::Nested(inner) => return table_condition(inner),
+        Expr::BinaryOp {
+            left,
+            op: BinaryOperator::And,
+            right,
+        } => return table_condition(left).or_else(|| table_condition(right)),
+        other => other.clone(),
+    };
+    let (Expr::BinaryOp {
+        left,
+        op: BinaryOperator::Eq,
+        right,
+    }
+    | Expr::Like {
+        expr: left,
+        pattern: right,
+        ..
+    }) = &mut condition
+    else {
+        return None;
+    };
+    let name = match (&**left, &**right) {
+        (Expr::Identifier(name), Expr::Value(_)) => name,
+        (Expr::CompoundIdentifier(parts), Expr::Value(_)) => parts.last()?,
+        _ => return None,
+    };
+    **left = Expr::Identifier(Ident::new(match name.value.to_lowercase().as_str() {
+        "attrelid" => "oid",
+        "relname" | "table_name" => "relname",
+        _ => return None,
+    }));
+    Some(condition)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn describes_only_the_tables_that_a_query_can_list() {
+        let described = |from| {
+            described_tables(&crate::parser::parse(&format!("SELECT 1 FROM {from}")).unwrap())
+                .join(" OR ")
+        };
+        assert_eq!(described("pg_catalog.pg_class"), "");
+        assert_eq!(
+            described("pg_catalog.pg_attribute a WHERE a.attnum > 0 AND a.attrelid = '7'"),
+            "oid = '7'"
+        );
+        assert_eq!(
+            described("information_schema.columns WHERE table_name LIKE $1"),
+            "relname LIKE $1"
+        );
+        assert_eq!(
+            described("information_schema.columns WHERE table_name = 'a' OR true"),
+            "true"
+        );
+    }
+}

@@ -1,0 +1,442 @@
+//! Planning and execution of a statement with DataFusion.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::{Arc, LazyLock};
+
+use datafusion::arrow::array::{AsArray, RecordBatch};
+use datafusion::arrow::datatypes::{Schema, SchemaRef};
+use datafusion::catalog::{
+    CatalogProvider, CatalogProviderList, MemoryCatalogProvider, MemoryCatalogProviderList,
+    MemorySchemaProvider,
+};
+use datafusion::common::{Result, ScalarValue, TableReference};
+use datafusion::datasource::empty::EmptyTable;
+use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
+use datafusion::execution::object_store::ObjectStoreUrl;
+use datafusion::execution::runtime_env::RuntimeEnvBuilder;
+use datafusion::execution::{SendableRecordBatchStream, SessionState, SessionStateBuilder};
+use datafusion::logical_expr::{ColumnarValue, LogicalPlan, ScalarUDF, Volatility, create_udf};
+use datafusion::physical_plan::execute_stream;
+use datafusion::prelude::{SQLOptions, SessionConfig, SessionContext};
+use datafusion::sql::parser::Statement as DataFusionStatement;
+use datafusion::sql::planner::object_name_to_table_reference;
+use datafusion::sql::sqlparser::ast::{
+    Expr, Function, FunctionArguments, Ident, ObjectName, Spanned, Statement, TableFactor, Value,
+    Visit, Visitor, visit_expressions_mut,
+};
+use datafusion::sql::sqlparser::tokenizer::Location;
+use datafusion_pg_catalog::pg_catalog::context::EmptyContextProvider;
+use datafusion_pg_catalog::setup_pg_catalog;
+use datafusion_pg_catalog::sql::PostgresCompatibilityParser;
+use datafusion_pg_catalog::sql::rules::{
+    FixVersionColumnName, SqlStatementRewriteRule, StripCallableQualifier,
+};
+use futures_util::TryStreamExt as _;
+use tailwater_service::lock;
+
+use crate::catalog::{DATABASE, SCHEMA, TopicCatalog, table_names};
+use crate::error::{ErrorKind, QueryResult};
+use crate::pg_catalog::{self, PG_CATALOG, PgCatalog, TableListing};
+use crate::postgres::SERVER_VERSION;
+use crate::query::QueryContext;
+use crate::tables::{LatestFunction, SearchFunction};
+use crate::{limits, parser};
+
+/// The size at which a batch of the result is split, which bounds the encoded data that waits for the client.
+const SLICE_BYTES: usize = 1 << 20;
+const ROW_BYTES_MAX: usize = 32 << 20;
+
+/// The functions and settings that every query starts with.
+static TEMPLATE: LazyLock<SessionState> =
+    LazyLock::new(|| template().expect("the built-in functions are valid"));
+static COMPATIBILITY_PARSER: LazyLock<PostgresCompatibilityParser> =
+    LazyLock::new(PostgresCompatibilityParser::new);
+
+fn template() -> Result<SessionState> {
+    let mut config = SessionConfig::new()
+        .with_default_catalog_and_schema(DATABASE, SCHEMA)
+        .with_information_schema(true)
+        .with_batch_size(limits::BATCH_ROWS)
+        // Scans are parallel already, and small ones stay in offset order this way.
+        .with_round_robin_repartition(false)
+        .with_sort_spill_reservation_bytes(0);
+    let options = config.options_mut();
+    options.execution.time_zone = Some("+00:00".to_owned());
+    options.sql_parser.collect_spans = true;
+    options.sql_parser.map_string_types_to_utf8view = false;
+    // It allocates for the whole LIMIT up front.
+    options.optimizer.enable_topk_aggregation = false;
+    let mut context = SessionContext::new_with_config(config);
+    datafusion_functions_json::register_all(&mut context)?;
+    setup_pg_catalog(&context, DATABASE, EmptyContextProvider).map_err(|error| *error)?;
+    let version = format!(
+        "PostgreSQL {SERVER_VERSION} (Tailwater {})",
+        env!("CARGO_PKG_VERSION")
+    );
+    context.register_udf(constant_function("version", version.into()));
+    context.register_udf(constant_function("current_catalog", DATABASE.into()));
+    Ok(context.state())
+}
+
+fn constant_function(name: &str, value: ScalarValue) -> ScalarUDF {
+    create_udf(
+        name,
+        Vec::new(),
+        value.data_type(),
+        Volatility::Immutable,
+        Arc::new(move |_| Ok(ColumnarValue::Scalar(value.clone()))),
+    )
+}
+
+/// A statement, and a DataFusion session that has only the tables that it reads.
+pub(crate) struct QueryPlanner {
+    query: Arc<QueryContext>,
+    context: SessionContext,
+    catalog: Arc<TopicCatalog>,
+    statement: Statement,
+}
+
+impl QueryPlanner {
+    /// Parses `sql` and loads its tables. `parameters` are the values of `$1`, `$2` and so on, as far as they are known.
+    pub(crate) async fn new(
+        query: Arc<QueryContext>,
+        sql: &str,
+        parameters: &[ScalarValue],
+        system: &PgCatalog,
+    ) -> QueryResult<Self> {
+        let mut statement = parser::parse(sql)?;
+        let calls = limits::check_syntax(&statement)?;
+        // These rewrites can change results, for example by replacing a subquery with NULL, so other queries skip them.
+        if pg_catalog::is_catalog_query(&statement) {
+            let rewritten = COMPATIBILITY_PARSER
+                .parse(sql)
+                .map_err(|error| parser::syntax_error(error, Location::empty()))?;
+            statement = rewritten.into_iter().next().unwrap_or(statement);
+            limits::check_syntax(&statement)?;
+        }
+        pg_catalog::rewrite_operators(&mut statement);
+        let catalog = Arc::new(TopicCatalog::new(Arc::clone(&query)));
+        let planner = Self {
+            context: new_session(&query, &catalog, calls)?,
+            query,
+            catalog,
+            statement: FixVersionColumnName.rewrite(StripCallableQualifier.rewrite(statement)),
+        };
+        Box::pin(planner.register_tables(parameters, system)).await?;
+        Ok(planner)
+    }
+
+    /// Returns the logical plan. Parameters without a value remain placeholders.
+    pub(crate) async fn plan(&self, parameters: &[ScalarValue]) -> QueryResult<LogicalPlan> {
+        self.plan_statement(self.statement.clone(), parameters)
+            .await
+    }
+
+    /// Returns the columns of the result.
+    pub(crate) async fn result_schema(&self, parameters: &[ScalarValue]) -> QueryResult<SchemaRef> {
+        let (plan, state) = (self.plan(parameters).await?, self.context.state());
+        Ok(Arc::clone(
+            state
+                .analyzer()
+                .execute_and_check(plan, state.config_options(), |_, _| {})?
+                .schema()
+                .inner(),
+        ))
+    }
+
+    pub(crate) async fn execute(&self, parameters: &[ScalarValue]) -> QueryResult<ResultRows> {
+        let batches = self.execute_plan(&self.plan(parameters).await?).await?;
+        Ok(ResultRows {
+            query: Arc::clone(&self.query),
+            rest: RecordBatch::new_empty(batches.schema()),
+            batches,
+        })
+    }
+
+    async fn execute_plan(&self, plan: &LogicalPlan) -> QueryResult<SendableRecordBatchStream> {
+        let state = self.context.state();
+        let plan = limits::make_joins_interruptible(state.optimize(plan)?, &self.query)?;
+        limits::check_constants(&plan, self.query.memory_bytes)?;
+        let plan = state
+            .query_planner()
+            .create_physical_plan(&plan, &state)
+            .await?;
+        Ok(execute_stream(
+            limits::limit_operators(plan)?,
+            state.task_ctx(),
+        )?)
+    }
+
+    async fn plan_statement(
+        &self,
+        mut statement: Statement,
+        parameters: &[ScalarValue],
+    ) -> QueryResult<LogicalPlan> {
+        self.bind(&mut statement, parameters)?;
+        let plan = self
+            .context
+            .state()
+            .statement_to_plan(DataFusionStatement::Statement(Box::new(statement)))
+            .await?;
+        let read_only = SQLOptions::new()
+            .with_allow_ddl(false)
+            .with_allow_dml(false)
+            .with_allow_statements(false);
+        read_only.verify_plan(&plan).map_err(|error| {
+            ErrorKind::ReadOnly.error(format!("SQL is read-only: {}", error.message()))
+        })?;
+        limits::check_expansion(&plan)?;
+        Ok(plan)
+    }
+
+    /// Replaces parameters with calls of constant functions. Unlike DataFusion's placeholders, these have their type
+    /// during planning and work as arguments of table functions.
+    fn bind(&self, statement: &mut Statement, parameters: &[ScalarValue]) -> QueryResult<()> {
+        let mut bytes = 0;
+        let _ = visit_expressions_mut(statement, |expr| {
+            if let Expr::Value(literal) = expr
+                && let Value::Placeholder(name) = &literal.value
+                && let Some(value) = parameter_index(name).and_then(|index| parameters.get(index))
+            {
+                bytes += value.size();
+                self.context
+                    .register_udf(constant_function(name, value.clone()));
+                *expr = Expr::Function(Function {
+                    name: vec![Ident::new(name)].into(),
+                    uses_odbc_syntax: false,
+                    parameters: FunctionArguments::None,
+                    args: FunctionArguments::None,
+                    filter: None,
+                    null_treatment: None,
+                    over: None,
+                    within_group: Vec::new(),
+                });
+            }
+            ControlFlow::<()>::Continue(())
+        });
+        Ok(self.query.reservation("parameters").try_grow(bytes)?)
+    }
+
+    async fn register_tables(
+        &self,
+        parameters: &[ScalarValue],
+        system: &PgCatalog,
+    ) -> QueryResult<()> {
+        let statement = DataFusionStatement::Statement(Box::new(self.statement.clone()));
+        let references = self.context.state().resolve_table_references(&statement)?;
+        let mut locations = TableLocations::default();
+        let _ = self.statement.visit(&mut locations);
+        for reference in references
+            .iter()
+            .filter(|reference| reference.schema().is_none_or(|schema| schema == SCHEMA))
+        {
+            let name = TableReference::bare(reference.table());
+            if let Some(location) = locations.tables.get(reference)
+                && !self.context.table_exist(name.clone())?
+            {
+                let table = self
+                    .catalog
+                    .table(name.table())
+                    .await
+                    .map_err(|error| error.at(*location))?;
+                self.context.register_table(name, Arc::new(table))?;
+            }
+        }
+        if !references
+            .iter()
+            .any(|reference| matches!(reference.schema(), Some(PG_CATALOG | "information_schema")))
+        {
+            return Ok(());
+        }
+        let listing = self.list_tables(parameters, system).await?;
+        for reference in references
+            .iter()
+            .filter(|reference| reference.schema() == Some(PG_CATALOG))
+        {
+            self.register_system_table(reference.table(), &listing, system)
+                .await?;
+        }
+        // The statement does not read these. They only appear in information_schema.
+        for (name, schema) in listing {
+            let name = TableReference::bare(name);
+            if !self.context.table_exist(name.clone())? {
+                self.context
+                    .register_table(name, Arc::new(EmptyTable::new(schema)))?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn register_system_table(
+        &self,
+        name: &str,
+        listing: &TableListing,
+        system: &PgCatalog,
+    ) -> Result<()> {
+        if let Some(table) = system.table(&self.context, name, listing).await? {
+            let name = TableReference::partial(PG_CATALOG, name);
+            self.context.deregister_table(name.clone())?;
+            self.context.register_table(name, table)?;
+        }
+        Ok(())
+    }
+
+    /// Lists the caller's tables, with the columns of those that the statement describes.
+    async fn list_tables(
+        &self,
+        parameters: &[ScalarValue],
+        system: &PgCatalog,
+    ) -> QueryResult<TableListing> {
+        let names = self
+            .query
+            .on_service_runtime(table_names(self.query.caller.clone()))
+            .await?;
+        let mut listing: TableListing = names
+            .into_iter()
+            .map(|name| (name, Arc::new(Schema::empty())))
+            .collect();
+        let conditions = pg_catalog::described_tables(&self.statement);
+        if conditions.is_empty() {
+            return Ok(listing);
+        }
+        self.register_system_table("pg_class", &listing, system)
+            .await?;
+        let lookup = parser::parse(&format!(
+            "SELECT relname FROM pg_catalog.pg_class WHERE {}",
+            conditions.join(" OR ")
+        ))?;
+        let mut described = self
+            .execute_plan(&self.plan_statement(lookup, parameters).await?)
+            .await?;
+        self.context.deregister_table("pg_catalog.pg_class")?;
+        while let Some(batch) = described.try_next().await? {
+            for name in batch
+                .column(0)
+                .as_string_opt::<i32>()
+                .into_iter()
+                .flatten()
+                .flatten()
+            {
+                match self.catalog.table(name).await {
+                    Ok(table) => listing.insert(name.to_owned(), Arc::clone(table.columns.arrow())),
+                    Err(error)
+                        if matches!(error.kind, ErrorKind::UnknownTable | ErrorKind::Denied) =>
+                    {
+                        listing.remove(name)
+                    }
+                    Err(error) => return Err(error),
+                };
+            }
+        }
+        Ok(listing)
+    }
+}
+
+/// Returns 0 for `$1`, and so on.
+pub(crate) fn parameter_index(name: &str) -> Option<usize> {
+    usize::from(name.strip_prefix('$')?.parse::<u16>().ok()?).checked_sub(1)
+}
+
+/// Creates a session without tables, object stores or temporary files, for a statement with this many function `calls`.
+fn new_session(
+    query: &QueryContext,
+    topics: &Arc<TopicCatalog>,
+    calls: usize,
+) -> Result<SessionContext> {
+    let runtime = RuntimeEnvBuilder::new()
+        .with_memory_pool(Arc::clone(&query.memory))
+        .with_disk_manager_builder(
+            DiskManagerBuilder::default().with_mode(DiskManagerMode::Disabled),
+        )
+        .build_arc()?;
+    runtime.deregister_object_store(ObjectStoreUrl::local_filesystem().as_ref())?;
+    let (databases, database) = (
+        MemoryCatalogProviderList::new(),
+        MemoryCatalogProvider::new(),
+    );
+    for schema in [SCHEMA, PG_CATALOG] {
+        database.register_schema(schema, Arc::new(MemorySchemaProvider::new()))?;
+    }
+    databases.register_catalog(DATABASE.to_owned(), Arc::new(database));
+    let builder = SessionStateBuilder::new_from_existing(TEMPLATE.clone())
+        .with_runtime_env(runtime)
+        .with_catalog_list(Arc::new(databases))
+        .with_type_planner(Arc::new(limits::BoundedTypePlanner));
+    // The results of all calls can be in memory at the same time.
+    let mut state = limits::FunctionLimiter {
+        result_bytes_max: query.memory_bytes / calls.max(8),
+    }
+    .apply(builder)?;
+    state.config_mut().options_mut().execution.target_partitions = query.threads;
+    let context = SessionContext::new_with_state(state);
+    context.register_udf(
+        constant_function("session_user", query.caller.name().into())
+            .with_aliases(["current_user"]),
+    );
+    context.register_udtf("latest", Arc::new(LatestFunction(Arc::clone(topics))));
+    context.register_udtf("search", Arc::new(SearchFunction(Arc::clone(topics))));
+    Ok(context)
+}
+
+/// The first position of each table name in a statement. DataFusion's own list also has the names of table functions.
+#[derive(Default)]
+struct TableLocations {
+    tables: BTreeMap<TableReference, Location>,
+    is_in_call: bool,
+}
+
+impl Visitor for TableLocations {
+    type Break = ();
+
+    fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
+        self.is_in_call = matches!(table, TableFactor::Table { args: Some(_), .. });
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_relation(&mut self, name: &ObjectName) -> ControlFlow<()> {
+        if !self.is_in_call
+            && let Ok(reference) = object_name_to_table_reference(name.clone(), true)
+        {
+            self.tables.entry(reference).or_insert(name.span().start);
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+/// The result of a query, in batches of limited size.
+pub(crate) struct ResultRows {
+    query: Arc<QueryContext>,
+    batches: SendableRecordBatchStream,
+    rest: RecordBatch,
+}
+
+impl ResultRows {
+    pub(crate) fn schema(&self) -> SchemaRef {
+        self.batches.schema()
+    }
+
+    /// Returns the next batch, which is not empty.
+    pub(crate) async fn next(&mut self) -> QueryResult<Option<RecordBatch>> {
+        while self.rest.num_rows() == 0 {
+            match self.batches.try_next().await? {
+                Some(batch) => self.rest = batch,
+                None => return Ok(None),
+            }
+        }
+        let (mut rows, mut bytes) = (0, 0);
+        while rows < self.rest.num_rows().min(limits::BATCH_ROWS) && bytes < SLICE_BYTES {
+            bytes += limits::row_bytes(self.rest.columns(), rows);
+            rows += 1;
+        }
+        if bytes > ROW_BYTES_MAX + SLICE_BYTES {
+            return Err(ErrorKind::MemoryLimit.error(format!(
+                "a row of the result exceeds the limit of {ROW_BYTES_MAX} bytes"
+            )));
+        }
+        let slice = self.rest.slice(0, rows);
+        self.rest = self.rest.slice(rows, self.rest.num_rows() - rows);
+        lock(&self.query.statistics).rows += rows as u64;
+        Ok(Some(slice))
+    }
+}

@@ -1,0 +1,124 @@
+//! Splitting of SQL text into statements, and recognition of those that only concern the session.
+//!
+//! This works on tokens, because the parser may only run on a query's threads.
+
+use std::sync::Arc;
+
+use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan};
+use tailwater_analytics_api::SqlPosition;
+
+use crate::error::QueryResult;
+use crate::parser::{is_whitespace, tokenize};
+use crate::planner::parameter_index;
+
+/// What a statement does.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum Command {
+    #[default]
+    Empty,
+    Query,
+    Begin,
+    Commit,
+    Rollback,
+    /// Changes a setting, or resets it if there is no value.
+    Set(String, Option<String>),
+    Show(String),
+    /// Removes one prepared statement, or all.
+    Deallocate(Option<String>),
+    DiscardAll,
+}
+
+/// One statement of a message.
+#[derive(Debug, Clone, Default)]
+pub(super) struct StatementText {
+    pub(super) command: Command,
+    pub(super) sql: Arc<str>,
+    /// The characters before `sql` in the message.
+    pub(super) start: usize,
+    pub(super) parameter_count: usize,
+}
+
+impl StatementText {
+    /// Converts a position in the statement to a character number in the message.
+    pub(super) fn character_at(&self, position: SqlPosition) -> usize {
+        let lines = self.sql.split_inclusive('\n').take(position.line - 1);
+        self.start + lines.map(|line| line.chars().count()).sum::<usize>() + position.column
+    }
+}
+
+/// Returns the statements in `sql`, or a single empty one.
+pub(super) fn split(sql: &str) -> QueryResult<Vec<StatementText>> {
+    let (mut characters, mut location, mut start) = (sql.chars(), Location::new(1, 1), 0);
+    let mut statements = Vec::new();
+    for tokens in tokenize(sql)?.split_inclusive(|token| token.token == Token::SemiColon) {
+        let mut text = String::new();
+        while location < tokens[tokens.len() - 1].span.end
+            && let Some(character) = characters.next()
+        {
+            text.push(character);
+            location = if character == '\n' {
+                Location::new(location.line + 1, 1)
+            } else {
+                Location::new(location.line, location.column + 1)
+            };
+        }
+        let parameters = tokens.iter().filter_map(|token| match &token.token {
+            Token::Placeholder(name) => Some(parameter_index(name)? + 1),
+            _ => None,
+        });
+        statements.push(StatementText {
+            command: classify(tokens),
+            sql: text.as_str().into(),
+            start,
+            parameter_count: parameters.max().unwrap_or(0),
+        });
+        start += text.chars().count();
+    }
+    statements.retain(|statement| statement.command != Command::Empty);
+    statements.resize_with(statements.len().max(1), StatementText::default);
+    Ok(statements)
+}
+
+fn classify(tokens: &[TokenWithSpan]) -> Command {
+    let significant = tokens
+        .iter()
+        .filter(|token| !is_whitespace(token) && token.token != Token::SemiColon);
+    let words = significant.map(|token| match &token.token {
+        Token::Word(word) if word.quote_style.is_none() => word.value.to_lowercase(),
+        Token::Word(word) => word.value.clone(),
+        Token::SingleQuotedString(text) => text.clone(),
+        other => other.to_string(),
+    });
+    let words: Vec<String> = words.collect();
+    let set = |name: &str, value: &[&str]| {
+        Command::Set(
+            name.to_owned(),
+            (value != ["default"]).then(|| value.concat()),
+        )
+    };
+    match words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        [] => Command::Empty,
+        ["begin", ..] | ["start", "transaction", ..] => Command::Begin,
+        ["commit" | "end"] | ["commit" | "end", "work" | "transaction"] => Command::Commit,
+        ["rollback" | "abort"] | ["rollback" | "abort", "work" | "transaction"] => {
+            Command::Rollback
+        }
+        ["set", "transaction", ..] | ["set", "session", "characteristics", ..] => {
+            Command::Set("transaction_isolation".to_owned(), None)
+        }
+        ["set", "time", "zone", ref value @ ..] => set("timezone", value),
+        ["set", name, "=" | "to", ref value @ ..]
+        | ["set", "session", name, "=" | "to", ref value @ ..] => set(name, value),
+        ["reset", name] => Command::Set(name.to_owned(), None),
+        ["show", "transaction", "isolation", "level"] => {
+            Command::Show("transaction_isolation".to_owned())
+        }
+        ["show", "time", "zone"] => Command::Show("timezone".to_owned()),
+        ["show", name] if name != "tables" => Command::Show(name.to_owned()),
+        ["deallocate", name] | ["deallocate", "prepare", name] => {
+            Command::Deallocate((name != "all").then(|| name.to_owned()))
+        }
+        ["discard", "all"] => Command::DiscardAll,
+        _ => Command::Query,
+    }
+}

@@ -1,0 +1,224 @@
+//! The PostgreSQL protocol, version 3.0: accepting connections, TLS, authentication and cancel requests.
+//!
+//! The messages and value encodings are pgwire's. Its server loop is not used, because it accepts messages of 1 GiB,
+//! keeps any number of statements, and does not notice a client that leaves during a query.
+
+mod command;
+mod portal;
+mod session;
+mod settings;
+mod socket;
+mod values;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use pgwire::messages::cancel::CancelRequest;
+use pgwire::messages::startup::{
+    Authentication, BackendKeyData, GssEncRequest, NegotiateProtocolVersion, Password, SecretKey,
+    SslRequest, Startup,
+};
+use prometheus_client::metrics::gauge::Gauge;
+use tailwater_security::random_bytes;
+use tailwater_service::{Caller, Quota, limit_key, lock};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+
+use self::session::Session;
+use self::settings::Settings;
+use self::socket::{MessageSocket, decode};
+pub(crate) use self::values::column_type;
+use crate::SqlService;
+use crate::error::{ErrorKind, QueryResult};
+
+/// The version that clients see. They choose their catalog queries by it.
+pub(crate) const SERVER_VERSION: &str = "16.6";
+/// Maximum open connections. Further ones are closed at once.
+const CONNECTIONS_MAX: usize = 256;
+const CONNECTIONS_PER_ADDRESS_MAX: usize = 128;
+/// Time allowed for TLS and authentication.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const PROTOCOL_3_0: i32 = 3 << 16;
+
+struct PostgresServer {
+    service: Arc<SqlService>,
+    tls: Option<TlsAcceptor>,
+    /// The cancel signal of each session, by its process ID and secret key, which are both random.
+    sessions: Mutex<BTreeMap<(i32, i32), Weak<Notify>>>,
+}
+
+pub(crate) async fn serve(
+    service: Arc<SqlService>,
+    listener: TcpListener,
+    tls: Option<Arc<ServerConfig>>,
+) {
+    let open: Gauge = Gauge::default();
+    service.context.register_metric(
+        "postgres_connections",
+        "Open PostgreSQL connections",
+        open.clone(),
+    );
+    let tls = tls.map(Arc::unwrap_or_clone).map(|mut config| {
+        config.alpn_protocols = vec![b"postgresql".to_vec()];
+        TlsAcceptor::from(Arc::new(config))
+    });
+    let server = Arc::new(PostgresServer {
+        service,
+        tls,
+        sessions: Mutex::default(),
+    });
+    let (quota, mut connections) = (
+        Quota::new(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX),
+        JoinSet::new(),
+    );
+    loop {
+        open.set(connections.len() as i64);
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            Some(_) = connections.join_next() => continue,
+        };
+        let Ok((stream, client)) = accepted.inspect_err(
+            |error| tracing::debug!(%error, "failed to accept a PostgreSQL connection"),
+        ) else {
+            sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+        let Some(permit) = quota.try_acquire(limit_key(client.ip())) else {
+            tracing::debug!(%client, "PostgreSQL connection rejected at the connection limit");
+            continue;
+        };
+        let server = Arc::clone(&server);
+        connections.spawn(async move {
+            if let Err(error) =
+                Box::pin(server.serve_connection(stream, client.ip().to_canonical())).await
+            {
+                tracing::debug!(%client, %error, "PostgreSQL connection failed");
+            }
+            drop(permit);
+        });
+    }
+}
+
+impl PostgresServer {
+    async fn serve_connection(&self, stream: TcpStream, address: IpAddr) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let Some((mut socket, startup)) =
+            timeout(STARTUP_TIMEOUT, self.negotiate(MessageSocket::new(stream))).await??
+        else {
+            return Ok(());
+        };
+        let served = async {
+            let authenticated = timeout(
+                STARTUP_TIMEOUT,
+                self.authenticate(&mut socket, &startup, address),
+            )
+            .await;
+            let caller = authenticated
+                .map_err(|_| ErrorKind::Protocol.error("authentication timed out"))??;
+            let settings = Settings::new(&startup.parameters)?;
+            socket.queue(Authentication::Ok)?;
+            settings.report(&mut socket)?;
+            self.register(&mut socket)?;
+            let mut session = Session::new(&self.service.engine, &caller, &mut socket, settings);
+            tokio::select! {
+                ended = session.run() => ended,
+                () = caller.revoked() => Err(ErrorKind::Unauthenticated.error("the credentials are no longer valid")),
+            }
+        };
+        if let Err(error) = served.await {
+            socket
+                .queue_error("FATAL", &error, None)
+                .map_err(io::Error::other)?;
+        }
+        socket.close().await.map_err(io::Error::other)
+    }
+
+    /// Handles the packets up to the startup message. Returns `None` after a cancel request.
+    async fn negotiate(
+        &self,
+        mut socket: MessageSocket,
+    ) -> io::Result<Option<(MessageSocket, Startup)>> {
+        loop {
+            let packet = socket
+                .read_startup_packet()
+                .await
+                .map_err(io::Error::other)?;
+            if CancelRequest::is_cancel_request_packet(&packet) {
+                if let ([_, _, pid, key], []) = packet.as_chunks() {
+                    let session = lock(&self.sessions)
+                        .get(&(i32::from_be_bytes(*pid), i32::from_be_bytes(*key)))
+                        .and_then(Weak::upgrade);
+                    session.inspect(|cancel| cancel.notify_one());
+                }
+                return socket
+                    .close()
+                    .await
+                    .map(|()| None)
+                    .map_err(io::Error::other);
+            }
+            let wants_tls = SslRequest::is_ssl_request_packet(&packet);
+            if !wants_tls && !GssEncRequest::is_gss_enc_request_packet(&packet) {
+                return Ok(Some((socket, decode(packet).map_err(io::Error::other)?)));
+            }
+            let tls = self
+                .tls
+                .as_ref()
+                .filter(|_| wants_tls && !socket.is_encrypted);
+            socket = socket.negotiate_encryption(tls).await?;
+        }
+    }
+
+    async fn authenticate(
+        &self,
+        socket: &mut MessageSocket,
+        startup: &Startup,
+        address: IpAddr,
+    ) -> QueryResult<Caller> {
+        if self.tls.is_some() && !socket.is_encrypted {
+            return Err(ErrorKind::Unauthenticated
+                .error("this server requires TLS; connect with sslmode=verify-full"));
+        }
+        let extensions: Vec<_> = startup
+            .parameters
+            .keys()
+            .filter(|name| name.starts_with("_pq_."))
+            .cloned()
+            .collect();
+        if startup.protocol_number_minor > 0 || !extensions.is_empty() {
+            socket.queue(NegotiateProtocolVersion::new(PROTOCOL_3_0, extensions))?;
+        }
+        let mut password = String::new();
+        // The service logs in to the broker with the password, so it cannot use a challenge-response method.
+        if self.service.context.requires_credentials() {
+            socket.queue(Authentication::CleartextPassword)?;
+            socket.flush().await?;
+            password = decode::<Password>(socket.read_password_frame().await?)?.password;
+        }
+        let user = startup.parameters.get("user").map_or("", String::as_str);
+        Ok(self
+            .service
+            .context
+            .authenticate(user, &password, address)
+            .await?)
+    }
+
+    /// Gives the session its key for cancel requests.
+    fn register(&self, socket: &mut MessageSocket) -> QueryResult<()> {
+        let (pid, key) = (
+            i32::from_be_bytes(random_bytes()) & i32::MAX,
+            i32::from_be_bytes(random_bytes()),
+        );
+        let mut sessions = lock(&self.sessions);
+        sessions.retain(|_, cancel| cancel.strong_count() > 0);
+        sessions.insert((pid, key), Arc::downgrade(&socket.cancel));
+        socket.queue(BackendKeyData::new(pid, SecretKey::I32(key)))
+    }
+}

@@ -1,0 +1,129 @@
+//! The settings of a session: `SET`, `RESET` and `SHOW`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use pgwire::messages::startup::ParameterStatus;
+
+use super::SERVER_VERSION;
+use super::socket::MessageSocket;
+use crate::catalog::SCHEMA;
+use crate::error::{ErrorKind, QueryError, QueryResult};
+use crate::query::QueryOptions;
+
+/// The settings that cannot be changed. Drivers set many of them when they connect, so an attempt is not an error.
+const FIXED: [(&str, &str); 14] = [
+    ("application_name", ""),
+    ("client_encoding", "UTF8"),
+    ("client_min_messages", "notice"),
+    ("DateStyle", "ISO, MDY"),
+    ("extra_float_digits", "3"),
+    ("integer_datetimes", "on"),
+    ("IntervalStyle", "postgres"),
+    ("search_path", SCHEMA),
+    ("server_encoding", "UTF8"),
+    ("server_version", SERVER_VERSION),
+    ("standard_conforming_strings", "on"),
+    ("TimeZone", "UTC"),
+    ("transaction_isolation", "read committed"),
+    ("transaction_read_only", "on"),
+];
+
+/// The settings that can be changed: `skip_invalid` and `statement_timeout`.
+#[derive(Default)]
+pub(super) struct Settings {
+    pub(super) options: QueryOptions,
+    /// The values after startup, which `RESET` restores.
+    initial: QueryOptions,
+}
+
+impl Settings {
+    /// Applies the startup parameter `options`, which has the form `-c name=value ...`.
+    pub(super) fn new(startup: &BTreeMap<String, String>) -> QueryResult<Self> {
+        let mut settings = Self::default();
+        let words = startup
+            .get("options")
+            .into_iter()
+            .flat_map(|options| options.split_whitespace());
+        for (name, value) in words.filter_map(|word| {
+            word.trim_start_matches("-c")
+                .trim_start_matches("--")
+                .split_once('=')
+        }) {
+            settings.set(name, Some(value))?;
+        }
+        settings.initial = settings.options;
+        Ok(settings)
+    }
+
+    pub(super) fn report(&self, socket: &mut MessageSocket) -> QueryResult<()> {
+        FIXED.into_iter().try_for_each(|(name, value)| {
+            socket.queue(ParameterStatus::new(name.to_owned(), value.to_owned()))
+        })
+    }
+
+    pub(super) fn get(&self, name: &str) -> QueryResult<String> {
+        match name {
+            "skip_invalid" => Ok(if self.options.skips_invalid {
+                "on"
+            } else {
+                "off"
+            }
+            .to_owned()),
+            "statement_timeout" => Ok(format!(
+                "{}ms",
+                self.options.timeout.unwrap_or_default().as_millis()
+            )),
+            _ => fixed_value(name).map(str::to_owned),
+        }
+    }
+
+    /// Changes or resets a setting. Returns a warning if the value has no effect although results could depend on it.
+    pub(super) fn set(&mut self, name: &str, value: Option<&str>) -> QueryResult<Option<String>> {
+        let invalid =
+            |value| ErrorKind::InvalidValue.error(format!("invalid value for {name}: {value}"));
+        match (name, value) {
+            ("all", None) => self.options = self.initial,
+            ("skip_invalid", None) => self.options.skips_invalid = self.initial.skips_invalid,
+            ("skip_invalid", Some("on" | "true" | "1")) => self.options.skips_invalid = true,
+            ("skip_invalid", Some("off" | "false" | "0")) => self.options.skips_invalid = false,
+            ("skip_invalid", Some(value)) => return Err(invalid(value)),
+            ("statement_timeout", None) => self.options.timeout = self.initial.timeout,
+            ("statement_timeout", Some(value)) => {
+                let timeout = parse_duration(value).ok_or_else(|| invalid(value))?;
+                self.options.timeout = (!timeout.is_zero()).then_some(timeout);
+            }
+            ("application_name" | "extra_float_digits", _) => {}
+            _ => {
+                let fixed = fixed_value(name)?;
+                return Ok(value
+                    .filter(|value| !value.eq_ignore_ascii_case(fixed))
+                    .map(|_| format!("{name} is always {fixed}")));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn fixed_value(name: &str) -> Result<&'static str, QueryError> {
+    let found = FIXED
+        .into_iter()
+        .find(|(fixed, _)| fixed.eq_ignore_ascii_case(name));
+    found.map(|(_, value)| value).ok_or_else(|| {
+        ErrorKind::InvalidQuery.error(format!("unrecognized configuration parameter \"{name}\""))
+    })
+}
+
+fn parse_duration(text: &str) -> Option<Duration> {
+    let number = text.trim_end_matches(char::is_alphabetic);
+    let unit_ms = match &text[number.len()..] {
+        "" | "ms" => 1,
+        "s" => 1000,
+        "min" => 60_000,
+        "h" => 3_600_000,
+        _ => return None,
+    };
+    Some(Duration::from_millis(
+        number.trim().parse::<u64>().ok()?.checked_mul(unit_ms)?,
+    ))
+}

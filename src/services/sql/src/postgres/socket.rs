@@ -1,0 +1,249 @@
+//! A connection as a sequence of messages, with limits on their size and on time.
+
+use std::io;
+use std::ops::RangeInclusive;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, BytesMut};
+use futures_util::FutureExt as _;
+use pgwire::error::ErrorInfo;
+use pgwire::messages::response::ErrorResponse;
+use pgwire::messages::{DecodeContext, Message, PgWireFrontendMessage, ProtocolVersion};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use crate::error::{ErrorKind, QueryError, QueryResult};
+
+/// Maximum size of a message before and after authentication.
+const STARTUP_BYTES_MAX: usize = 10_000;
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
+const BUFFER_BYTES: usize = 64 << 10;
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_hours(1);
+
+pub(super) trait Transport: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> Transport for T {}
+
+/// A buffered connection. Its errors have the kind [`ErrorKind::Protocol`], and end the session.
+pub(super) struct MessageSocket {
+    stream: Box<dyn Transport>,
+    input: BytesMut,
+    output: BytesMut,
+    pub(super) is_encrypted: bool,
+    /// Notified by a cancel request.
+    pub(super) cancel: Arc<Notify>,
+}
+
+fn protocol_error(error: impl ToString) -> QueryError {
+    ErrorKind::Protocol.error(error)
+}
+
+pub(super) fn decode<M: Message>(mut frame: BytesMut) -> QueryResult<M> {
+    let message = M::decode(
+        &mut frame,
+        &DecodeContext::new(ProtocolVersion::PROTOCOL3_0),
+    );
+    message
+        .map_err(protocol_error)?
+        .ok_or_else(|| protocol_error("malformed message"))
+}
+
+impl MessageSocket {
+    pub(super) fn new(stream: impl Transport) -> Self {
+        Self {
+            stream: Box::new(stream),
+            input: BytesMut::new(),
+            output: BytesMut::new(),
+            is_encrypted: false,
+            cancel: Arc::default(),
+        }
+    }
+
+    /// Responds to a request for encryption, which is declined without `tls`.
+    pub(super) async fn negotiate_encryption(
+        mut self,
+        tls: Option<&TlsAcceptor>,
+    ) -> io::Result<Self> {
+        self.stream
+            .write_all(if tls.is_some() { b"S" } else { b"N" })
+            .await?;
+        let Some(tls) = tls else { return Ok(self) };
+        // Input that arrived before the handshake is discarded, because anyone could have injected it (CVE-2021-23214).
+        Ok(Self {
+            is_encrypted: true,
+            ..Self::new(Box::pin(tls.accept(self.stream)).await?)
+        })
+    }
+
+    pub(super) async fn read_startup_packet(&mut self) -> QueryResult<BytesMut> {
+        self.read_frame(0, 8..=STARTUP_BYTES_MAX).await
+    }
+
+    pub(super) async fn read_password_frame(&mut self) -> QueryResult<BytesMut> {
+        let frame = self.read_frame(1, 4..=STARTUP_BYTES_MAX).await?;
+        (frame[0] == b'p')
+            .then_some(frame)
+            .ok_or_else(|| protocol_error("expected a password"))
+    }
+
+    pub(super) async fn read_message(&mut self) -> QueryResult<PgWireFrontendMessage> {
+        let was_idle = self.input.is_empty();
+        let frame = timeout(IDLE_TIMEOUT, self.read_frame(1, 4..=MESSAGE_BYTES_MAX)).await;
+        let mut frame =
+            frame.map_err(|_| protocol_error("the connection was idle for an hour"))??;
+        if was_idle {
+            // A cancel request that came too late must not affect the next query.
+            self.cancel.notified().now_or_never();
+        }
+        let malformed = || protocol_error("malformed or unsupported message");
+        check_body(frame[0], &frame[5..]).ok_or_else(malformed)?;
+        let mut context = DecodeContext::new(ProtocolVersion::PROTOCOL3_0);
+        (
+            context.awaiting_frontend_ssl,
+            context.awaiting_frontend_startup,
+        ) = (false, false);
+        PgWireFrontendMessage::decode(&mut frame, &context)
+            .map_err(protocol_error)?
+            .ok_or_else(malformed)
+    }
+
+    /// Reads a frame whose length follows `tag_bytes` bytes.
+    async fn read_frame(
+        &mut self,
+        tag_bytes: usize,
+        lengths: RangeInclusive<usize>,
+    ) -> QueryResult<BytesMut> {
+        while self.input.len() < tag_bytes + 4 {
+            self.fill().await?;
+        }
+        let length = (&self.input[tag_bytes..]).get_u32() as usize;
+        if !lengths.contains(&length) {
+            return Err(protocol_error(format!(
+                "invalid message length {length}; the limit is {} bytes",
+                lengths.end()
+            )));
+        }
+        while self.input.len() < tag_bytes + length {
+            self.fill().await?;
+        }
+        Ok(self.input.split_to(tag_bytes + length))
+    }
+
+    async fn fill(&mut self) -> QueryResult<()> {
+        self.input.reserve(4096);
+        match self
+            .stream
+            .read_buf(&mut (&mut self.input).limit(BUFFER_BYTES))
+            .await
+            .map_err(protocol_error)?
+        {
+            0 => Err(protocol_error("the client has closed the connection")),
+            _ => Ok(()),
+        }
+    }
+
+    /// Waits for `work`, unless the client cancels it or leaves. Pipelined messages are read ahead to detect that, up
+    /// to the size of one message.
+    pub(super) async fn interruptible<T>(
+        &mut self,
+        work: impl Future<Output = QueryResult<T>>,
+    ) -> QueryResult<T> {
+        let (mut work, cancel) = (pin!(work), Arc::clone(&self.cancel));
+        loop {
+            tokio::select! {
+                biased;
+                () = cancel.notified() => return Err(ErrorKind::Cancelled.error("canceling statement due to user request")),
+                outcome = &mut work => return outcome,
+                filled = self.fill(), if self.input.len() < MESSAGE_BYTES_MAX => filled?,
+            }
+        }
+    }
+
+    /// Adds a message to the output buffer.
+    pub(super) fn queue(&mut self, message: impl Message) -> QueryResult<()> {
+        let length = self.output.len();
+        message
+            .encode(&mut self.output)
+            .map_err(protocol_error)
+            .inspect_err(|_| self.output.truncate(length))
+    }
+
+    /// Queues an error. `position` counts characters from 1.
+    pub(super) fn queue_error(
+        &mut self,
+        severity: &str,
+        error: &QueryError,
+        position: Option<usize>,
+    ) -> QueryResult<()> {
+        let mut info = ErrorInfo::new(
+            severity.to_owned(),
+            error.kind.codes().1.to_owned(),
+            error.message.replace('\0', "\\0"),
+        );
+        info.position = position.map(|position| position.to_string());
+        self.queue(ErrorResponse::from(info))
+    }
+
+    pub(super) async fn flush_if_full(&mut self) -> QueryResult<()> {
+        if self.output.len() < BUFFER_BYTES {
+            Ok(())
+        } else {
+            self.flush().await
+        }
+    }
+
+    pub(super) async fn flush(&mut self) -> QueryResult<()> {
+        let write = async {
+            self.stream.write_all_buf(&mut self.output).await?;
+            self.stream.flush().await
+        };
+        timeout(WRITE_TIMEOUT, write)
+            .await
+            .map_err(|_| protocol_error("the client does not read"))?
+            .map_err(protocol_error)?;
+        // An idle connection should not keep the memory of a large row.
+        self.output = BytesMut::new();
+        Ok(())
+    }
+
+    pub(super) async fn close(mut self) -> QueryResult<()> {
+        self.flush().await?;
+        timeout(WRITE_TIMEOUT, self.stream.shutdown())
+            .await
+            .map_err(protocol_error)?
+            .map_err(protocol_error)
+    }
+}
+
+/// Checks that a message has all of its fields, because pgwire's decoders panic at a truncated one.
+fn check_body(tag: u8, mut body: &[u8]) -> Option<()> {
+    fn string(body: &[u8]) -> Option<&[u8]> {
+        body.get(body.iter().position(|byte| *byte == 0)? + 1..)
+    }
+    fn array(mut body: &[u8], element_bytes: usize) -> Option<&[u8]> {
+        let count = usize::from(body.try_get_u16().ok()?);
+        body.get(count * element_bytes..)
+    }
+    let rest = match tag {
+        b'S' | b'H' | b'X' => body,
+        b'Q' => string(body)?,
+        b'P' => array(string(string(body)?)?, 4)?,
+        b'D' | b'C' => string(body.get(1..)?)?,
+        b'E' => string(body)?.get(4..)?,
+        b'B' => {
+            body = array(string(string(body)?)?, 2)?;
+            for _ in 0..body.try_get_u16().ok()? {
+                let length = body.try_get_i32().ok()?;
+                body = body.get(length.max(0) as usize..)?;
+            }
+            array(body, 2)?
+        }
+        _ => return None,
+    };
+    rest.is_empty().then_some(())
+}

@@ -1,0 +1,196 @@
+//! Conversion of filters on partition, offset and timestamp into the offset ranges to read.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use datafusion::arrow::array::{AsArray, Int32Array, RecordBatch};
+use datafusion::arrow::datatypes::DataType;
+use datafusion::catalog::Session;
+use datafusion::common::tree_node::TreeNode;
+use datafusion::common::{DFSchema, Result, ScalarValue};
+use datafusion::logical_expr::{BinaryExpr, Expr, Operator, TableProviderFilterPushDown};
+use tailwater_client::OffsetQuery;
+use tailwater_service::ServiceError;
+use tailwater_table::{OFFSET, PARTITION, TIMESTAMP};
+
+use super::TopicTable;
+use crate::error::QueryResult;
+
+const UNBOUNDED: Range<i64> = i64::MIN..i64::MAX;
+
+/// Partitions, each with offsets to read.
+pub(super) type OffsetRanges = Vec<(i32, Range<i64>)>;
+
+/// Returns how far [`offset_ranges`] applies a filter. DataFusion pushes a limit down only past exact filters.
+pub(super) fn support(filter: &Expr) -> TableProviderFilterPushDown {
+    if is_partition_filter(filter) || comparison(filter, OFFSET).is_some() {
+        TableProviderFilterPushDown::Exact
+    } else if bounds(filter, OFFSET) != UNBOUNDED || bounds(filter, TIMESTAMP).start > 0 {
+        TableProviderFilterPushDown::Inexact
+    } else {
+        TableProviderFilterPushDown::Unsupported
+    }
+}
+
+/// Returns the non-empty ranges that can contain records that match all filters.
+pub(super) async fn offset_ranges(
+    table: &TopicTable,
+    session: &dyn Session,
+    filters: &[Expr],
+) -> QueryResult<OffsetRanges> {
+    let combined = |column| {
+        filters
+            .iter()
+            .map(|filter| bounds(filter, column))
+            .fold(UNBOUNDED, intersection)
+    };
+    let offsets = combined(OFFSET);
+    let partitions = table.topic.partitions.iter();
+    let mut ranges: OffsetRanges = partitions
+        .map(|(partition, range)| (*partition, intersection(range.clone(), offsets.clone())))
+        .collect();
+    for filter in filters.iter().filter(|filter| is_partition_filter(filter)) {
+        retain_partitions(&mut ranges, session, filter)?;
+    }
+    // An upper bound is of no use: timestamps are not ordered, so an older record can follow at any offset.
+    let from_ms = combined(TIMESTAMP).start;
+    if from_ms > 0 && !ranges.is_empty() {
+        let lookups: Vec<_> = ranges
+            .iter()
+            .map(|(partition, _)| {
+                (
+                    Arc::clone(&table.topic.name),
+                    *partition,
+                    OffsetQuery::At(from_ms),
+                )
+            })
+            .collect();
+        let mut client = table.query.caller.connect().await?;
+        let starts = Box::pin(client.offsets_or_end(&lookups))
+            .await
+            .map_err(ServiceError::from)?;
+        for ((_, range), start) in ranges.iter_mut().zip(starts) {
+            range.start = range.start.max(start);
+        }
+    }
+    ranges.retain(|(_, range)| !range.is_empty());
+    Ok(ranges)
+}
+
+fn is_partition_filter(filter: &Expr) -> bool {
+    let needs_more = filter.exists(|expr| {
+        Ok(match expr {
+            Expr::Column(column) => column.name != PARTITION,
+            other => !matches!(
+                other,
+                Expr::Literal(..)
+                    | Expr::BinaryExpr(_)
+                    | Expr::InList(_)
+                    | Expr::Cast(_)
+                    | Expr::Not(_)
+            ),
+        })
+    });
+    matches!(needs_more, Ok(false))
+}
+
+fn retain_partitions(
+    ranges: &mut OffsetRanges,
+    session: &dyn Session,
+    filter: &Expr,
+) -> Result<()> {
+    let partitions = Int32Array::from_iter_values(ranges.iter().map(|(partition, _)| *partition));
+    let batch = RecordBatch::try_from_iter([(PARTITION, Arc::new(partitions) as _)])?;
+    let predicate =
+        session.create_physical_expr(filter.clone(), &DFSchema::try_from(batch.schema())?)?;
+    let matches = predicate
+        .evaluate(&batch)?
+        .cast_to(&DataType::Boolean, None)?
+        .into_array(batch.num_rows())?;
+    let mut matches = matches.as_boolean().iter();
+    ranges.retain(|_| matches.next() == Some(Some(true)));
+    Ok(())
+}
+
+/// Returns a range that contains `column` in every row that matches. For timestamps, only its start is valid.
+fn bounds(filter: &Expr, column: &str) -> Range<i64> {
+    match filter {
+        Expr::BinaryExpr(BinaryExpr {
+            left,
+            op: Operator::And,
+            right,
+        }) => intersection(bounds(left, column), bounds(right, column)),
+        Expr::BinaryExpr(BinaryExpr {
+            left,
+            op: Operator::Or,
+            right,
+        }) => hull(bounds(left, column), bounds(right, column)),
+        Expr::InList(list) if !list.negated && is_column(&list.expr, column) => {
+            let points = list.list.iter().map(|item| {
+                constant(item).map_or(UNBOUNDED, |value| value..value.saturating_add(1))
+            });
+            points.reduce(hull).unwrap_or(UNBOUNDED)
+        }
+        _ => comparison(filter, column).unwrap_or(UNBOUNDED),
+    }
+}
+
+/// Returns the matching values if `filter` compares `column` with a constant.
+fn comparison(filter: &Expr, column: &str) -> Option<Range<i64>> {
+    let Expr::BinaryExpr(BinaryExpr { left, op, right }) = filter else {
+        return None;
+    };
+    let (operator, value) = match (is_column(left, column), is_column(right, column)) {
+        (true, _) => (*op, constant(right)?),
+        (_, true) => (op.swap()?, constant(left)?),
+        _ => return None,
+    };
+    let next = value.saturating_add(1);
+    match operator {
+        Operator::Eq => Some(value..next),
+        Operator::Gt => Some(next..i64::MAX),
+        Operator::GtEq => Some(value..i64::MAX),
+        Operator::Lt => Some(i64::MIN..value),
+        Operator::LtEq => Some(i64::MIN..next),
+        _ => None,
+    }
+}
+
+fn is_column(expr: &Expr, name: &str) -> bool {
+    match expr {
+        Expr::Column(column) => column.name == name,
+        // Such a cast can only round down, so a lower bound on its result also holds for the column.
+        Expr::Cast(cast)
+            if name == TIMESTAMP
+                && matches!(
+                    cast.field.data_type(),
+                    DataType::Timestamp(..) | DataType::Date32
+                ) =>
+        {
+            cast.expr
+                .try_as_col()
+                .is_some_and(|column| column.name == name)
+        }
+        _ => false,
+    }
+}
+
+/// Returns an integer, or a time rounded down to Unix milliseconds.
+fn constant(expr: &Expr) -> Option<i64> {
+    match *expr.as_literal()? {
+        ScalarValue::Int64(value) | ScalarValue::TimestampMillisecond(value, _) => value,
+        ScalarValue::Date32(days) => Some(i64::from(days?) * 86_400_000),
+        ScalarValue::TimestampSecond(seconds, _) => seconds?.checked_mul(1000),
+        ScalarValue::TimestampMicrosecond(us, _) => Some(us?.div_euclid(1000)),
+        ScalarValue::TimestampNanosecond(ns, _) => Some(ns?.div_euclid(1_000_000)),
+        _ => None,
+    }
+}
+
+fn intersection(a: Range<i64>, b: Range<i64>) -> Range<i64> {
+    a.start.max(b.start)..a.end.min(b.end)
+}
+
+fn hull(a: Range<i64>, b: Range<i64>) -> Range<i64> {
+    a.start.min(b.start)..a.end.max(b.end)
+}

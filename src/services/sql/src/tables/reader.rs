@@ -1,0 +1,318 @@
+//! One reader of a scan: it fetches records and decodes them into batches.
+
+#![expect(
+    clippy::disallowed_types,
+    reason = "producers choose the keys, so their hashes must be unpredictable"
+)]
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use datafusion::arrow::array::{Float32Array, RecordBatch, RecordBatchOptions};
+use datafusion::common::Result;
+use datafusion::execution::memory_pool::MemoryReservation;
+use tailwater_analytics_api::SearchRequest;
+use tailwater_client::Header;
+use tailwater_service::lock;
+use tailwater_source::{Record, TopicReader};
+use tailwater_table::{AppendError, BatchBuilder, UnknownFields};
+use tokio::sync::mpsc::Sender;
+
+use super::pushdown::OffsetRanges;
+use super::scan::ScanSpec;
+use super::{RecordSelection, TopicTable};
+use crate::error::{ErrorKind, QueryResult};
+use crate::limits::BATCH_ROWS;
+use crate::query::QueryContext;
+
+/// The memory that `latest` needs for a key besides its record: hash table slots and allocation headers.
+const KEY_OVERHEAD_BYTES: usize = 256;
+
+/// Sends the table's rows in `ranges` to `output`.
+pub(super) async fn read(
+    spec: &ScanSpec,
+    ranges: OffsetRanges,
+    output: Sender<Result<RecordBatch>>,
+) -> QueryResult<()> {
+    let mut rows = RowWriter::new(spec, output);
+    match &spec.table.selection {
+        RecordSelection::Search(request) => {
+            read_matches(&spec.table.query, SearchRequest::clone(request), &mut rows).await?
+        }
+        _ if ranges.is_empty() => {}
+        RecordSelection::All => read_all(&spec.table, ranges, &mut rows).await?,
+        RecordSelection::Latest => read_latest(&spec.table, ranges, &mut rows).await?,
+    }
+    rows.flush().await
+}
+
+async fn read_all(
+    table: &TopicTable,
+    ranges: OffsetRanges,
+    rows: &mut RowWriter<'_>,
+) -> QueryResult<()> {
+    let mut fetcher = RangeFetcher::connect(table).await?;
+    for (partition, mut range) in ranges {
+        // With a limit, the first fetches ask for little. The window grows in case most offsets have no record.
+        let mut window = rows.remaining as u64;
+        while !range.is_empty() && rows.remaining > 0 {
+            let end = range.end.min(range.start.saturating_add_unsigned(window));
+            fetcher.assign(partition, range.start..end);
+            while rows.remaining > 0
+                && let Some(records) = fetcher.next().await?
+            {
+                for record in &records {
+                    if rows.append(partition, record, None)? {
+                        rows.flush().await?;
+                    }
+                }
+                rows.flush().await?;
+            }
+            (range.start, window) = (end, window.saturating_mul(16));
+        }
+    }
+    Ok(())
+}
+
+/// Reads the newest record of each key: by offset within a partition, and by timestamp between partitions. Records
+/// that have been replaced are never decoded.
+async fn read_latest(
+    table: &TopicTable,
+    ranges: OffsetRanges,
+    rows: &mut RowWriter<'_>,
+) -> QueryResult<()> {
+    let mut fetcher = RangeFetcher::connect(table).await?;
+    let (memory, mut bytes) = (table.query.reservation("latest"), 0);
+    let entry_bytes = |record: &Record| memory_bytes(record) + KEY_OVERHEAD_BYTES;
+    let mut latest = HashMap::<Bytes, (i32, Record)>::new();
+    for (partition, range) in ranges {
+        let mut in_partition = HashMap::new();
+        fetcher.assign(partition, range);
+        while let Some(records) = fetcher.next().await? {
+            for record in records.into_iter().map(detach) {
+                let Some(key) = record.key.clone() else {
+                    continue;
+                };
+                bytes += entry_bytes(&record);
+                bytes -= in_partition
+                    .insert(key, record)
+                    .as_ref()
+                    .map_or(0, entry_bytes);
+            }
+            memory.try_resize(bytes)?;
+        }
+        for (key, record) in in_partition {
+            if latest
+                .get(&key)
+                .is_none_or(|(_, other)| other.timestamp <= record.timestamp)
+            {
+                latest.insert(key, (partition, record));
+            }
+        }
+    }
+    let mut current: Vec<_> = latest
+        .into_values()
+        .filter(|(_, record)| record.value.is_some())
+        .collect();
+    current.sort_unstable_by_key(|(partition, record)| (*partition, record.offset));
+    for (partition, record) in current {
+        memory.shrink(entry_bytes(&record));
+        if rows.append(partition, &record, None)? {
+            rows.flush().await?;
+        }
+    }
+    Ok(())
+}
+
+async fn read_matches(
+    query: &QueryContext,
+    request: SearchRequest,
+    rows: &mut RowWriter<'_>,
+) -> QueryResult<()> {
+    let search = query
+        .search
+        .clone()
+        .ok_or_else(|| ErrorKind::Unsupported.error("search is not enabled"))?;
+    let caller = query.caller.clone();
+    let found = async move {
+        search
+            .search(caller, request)
+            .await
+            .map_err(|message| ErrorKind::InvalidQuery.error(message))
+    };
+    let hits = query.on_service_runtime(found).await?;
+    let memory = query.reservation("search");
+    account(query, &memory, hits.iter().map(|hit| &hit.record))?;
+    for hit in &hits {
+        if rows.append(hit.partition, &hit.record, Some(hit.score))? {
+            rows.flush().await?;
+        }
+    }
+    Ok(())
+}
+
+/// Copies a record's bytes, so that keeping it does not keep its whole fetch response.
+fn detach(mut record: Record) -> Record {
+    let headers = record
+        .headers
+        .iter_mut()
+        .flat_map(|header| [Some(&mut header.key), header.value.as_mut()]);
+    for bytes in headers
+        .chain([record.key.as_mut(), record.value.as_mut()])
+        .flatten()
+    {
+        *bytes = Bytes::copy_from_slice(bytes);
+    }
+    record
+}
+
+fn payload_bytes(record: &Record) -> usize {
+    record.key.as_ref().map_or(0, Bytes::len) + record.value.as_ref().map_or(0, Bytes::len)
+}
+
+fn memory_bytes(record: &Record) -> usize {
+    let header_bytes = |header: &Header| {
+        size_of::<Header>() + header.key.len() + header.value.as_ref().map_or(0, Bytes::len)
+    };
+    size_of::<Record>()
+        + payload_bytes(record)
+        + record.headers.iter().map(header_bytes).sum::<usize>()
+}
+
+/// Adds fetched records to the statistics, and resizes `memory` to hold them.
+fn account<'a>(
+    query: &QueryContext,
+    memory: &MemoryReservation,
+    records: impl ExactSizeIterator<Item = &'a Record>,
+) -> QueryResult<()> {
+    let count = records.len();
+    let (payload, held) = records.fold((0, 0), |(payload, held), record| {
+        (payload + payload_bytes(record), held + memory_bytes(record))
+    });
+    let mut statistics = lock(&query.statistics);
+    statistics.records_read += count as u64;
+    statistics.bytes_read += payload as u64;
+    Ok(memory.try_resize(held)?)
+}
+
+/// A reader of one offset range at a time, which accounts for what it fetches.
+struct RangeFetcher<'a> {
+    query: &'a QueryContext,
+    reader: TopicReader,
+    position: i64,
+    memory: MemoryReservation,
+}
+
+impl<'a> RangeFetcher<'a> {
+    async fn connect(table: &'a TopicTable) -> QueryResult<Self> {
+        let reader = TopicReader::new(table.query.caller.connect().await?, &table.topic);
+        Ok(Self {
+            query: &table.query,
+            reader,
+            position: 0,
+            memory: table.query.reservation("fetch"),
+        })
+    }
+
+    fn assign(&mut self, partition: i32, range: Range<i64>) {
+        self.position = range.start;
+        self.reader.assign(partition, range);
+    }
+
+    async fn next(&mut self) -> QueryResult<Option<Vec<Record>>> {
+        let Some(chunk) = self.reader.next().await? else {
+            self.memory.free();
+            return Ok(None);
+        };
+        lock(&self.query.statistics).offsets_read += chunk.next_offset.abs_diff(self.position);
+        self.position = chunk.next_offset;
+        account(self.query, &self.memory, chunk.records.iter())?;
+        Ok(Some(chunk.records))
+    }
+}
+
+/// A converter of records to batches, which applies the scan's limit and the policy for invalid records.
+struct RowWriter<'a> {
+    spec: &'a ScanSpec,
+    builder: BatchBuilder,
+    /// The position of `_score` in the output, and its values.
+    score_index: Option<usize>,
+    scores: Vec<f32>,
+    /// The rows until the limit.
+    remaining: usize,
+    output: Sender<Result<RecordBatch>>,
+}
+
+impl<'a> RowWriter<'a> {
+    fn new(spec: &'a ScanSpec, output: Sender<Result<RecordBatch>>) -> Self {
+        let TopicTable { columns, query, .. } = &spec.table;
+        let is_score = |index: &usize| *index == columns.arrow().fields().len();
+        let projection: Vec<_> = spec
+            .projection
+            .iter()
+            .copied()
+            .filter(|index| !is_score(index))
+            .collect();
+        Self {
+            spec,
+            builder: BatchBuilder::new(
+                columns,
+                Some(&projection),
+                UnknownFields::Ignore,
+                query.registry.clone(),
+            ),
+            score_index: spec.projection.iter().position(is_score),
+            scores: Vec::new(),
+            remaining: spec.limit.unwrap_or(usize::MAX),
+            output,
+        }
+    }
+
+    /// Adds a row. Returns whether the batch is full and must be flushed.
+    fn append(&mut self, partition: i32, record: &Record, score: Option<f32>) -> QueryResult<bool> {
+        let TopicTable { topic, query, .. } = &self.spec.table;
+        if self.remaining == 0 {
+            return Ok(false);
+        }
+        match self.builder.append(partition, record) {
+            Ok(()) => {
+                self.remaining -= 1;
+                self.scores.extend(score);
+            }
+            Err(AppendError::Source(error)) => return Err(error.into()),
+            Err(_) if query.skips_invalid => lock(&query.statistics).records_skipped += 1,
+            Err(reason) => {
+                return Err(ErrorKind::InvalidRecord.error(format!(
+                    "invalid record in topic {}, partition {partition}, offset {}: {reason}. To skip such records, use \
+                     --skip-invalid, \"skip_invalid\": true, or SET skip_invalid = on",
+                    topic.name, record.offset
+                )));
+            }
+        }
+        Ok(self.builder.len() >= BATCH_ROWS || self.builder.is_full())
+    }
+
+    async fn flush(&mut self) -> QueryResult<()> {
+        if self.builder.is_empty() {
+            return Ok(());
+        }
+        let (_, mut columns, rows) = self.builder.finish().into_parts();
+        // Sorts and joins keep batches, and are charged for their capacity.
+        columns
+            .iter_mut()
+            .for_each(datafusion::arrow::array::Array::shrink_to_fit);
+        let scores = std::mem::take(&mut self.scores);
+        if let Some(index) = self.score_index {
+            columns.insert(index, Arc::new(Float32Array::from(scores)));
+        }
+        let options = RecordBatchOptions::new().with_row_count(Some(rows));
+        let batch =
+            RecordBatch::try_new_with_options(Arc::clone(&self.spec.schema), columns, &options)?;
+        self.output
+            .send(Ok(batch))
+            .await
+            .map_err(|_| ErrorKind::Cancelled.error("the scan is no longer needed"))
+    }
+}
