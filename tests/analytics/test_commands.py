@@ -63,6 +63,12 @@ class Commands(harness.Case):
         self.cli.run("sinks", "create", "s", "--topic", "orders", status=2, says="--iceberg.*--delta.*--parquet")
         self.cli.run("indexes", "status", "missing", status=1, says="index missing does not exist")
 
+    def test_common_sql_mistakes_are_explained(self):
+        self.cli.run("query", "SELECT * FROM page-views", status=1, says="double quotes")
+        self.cli.run("query", "SELECT * FROM web.views", status=1, says="double quotes")
+        self.cli.run("query", 'SELECT userId FROM (SELECT 1 AS "userId")', status=1, says="double quotes")
+        self.cli.run("query", "SELECT sum(item) FROM orders", status=1, says="tailwater: No function matches")
+
     def test_incomplete_result_leaves_no_file_and_credentials_stay_confidential(self):
         credentials = []
 
@@ -88,6 +94,8 @@ class Commands(harness.Case):
         [hit] = self.cli.rows("search", "orders", "customer:alice AND status:failed", "--from", "-1h")
         self.assertEqual((hit["offset"], json.loads(hit["value"])), (0, ORDERS[0]))
         self.assertEqual(self.cli.rows("search", "orders", "alice", "--to", "-1h"), [])
+        self.cli.run("search", "orders", "alice and failed", says="upper case")
+        self.cli.run("search", "orders", "customer=alice", says="field:value")
         self.cli.run("indexes", "alter", "by-field", "--field", "")
         self.cli.run("indexes", "status", "by-field", "--wait")
         self.assertEqual(self.cli.text("search", "orders", "item:lamp", "-n", 1).count("alice"), 1)

@@ -130,7 +130,7 @@ impl Replay {
         self.output.print(&COLUMNS, rows.collect())?;
         if ignored > 0 {
             notice!(
-                "ignored {} with another origin or none",
+                "ignored {} from another topic or without dead-letter headers",
                 counted(ignored, "record")
             );
         }

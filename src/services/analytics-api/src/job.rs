@@ -41,10 +41,10 @@ pub struct JobSpec {
     pub name: String,
     /// The topic that the job reads.
     pub topic: String,
-    /// Where the job starts to read.
+    /// The position at which the job starts to read.
     #[serde(default)]
     pub start: StartPosition,
-    /// What happens to a record that cannot be processed.
+    /// The policy for a record that cannot be processed.
     #[serde(default)]
     pub on_error: ErrorPolicy,
     /// The topic for [`ErrorPolicy::DeadLetter`], which requires it.
@@ -53,7 +53,7 @@ pub struct JobSpec {
     /// The secret with the client properties that the job logs in with. By default it uses a delegation token of its owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials_secret: Option<String>,
-    /// What the job writes, under the key `sink` or `index`.
+    /// The job's output, under the key `sink` or `index`.
     #[serde(flatten)]
     pub output: JobOutput,
 }

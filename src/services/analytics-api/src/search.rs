@@ -17,7 +17,7 @@ pub struct SearchRequest {
     pub index: Option<String>,
     /// A query such as `customer:alice AND price:>10` in text mode, and natural language in the other modes.
     pub query: String,
-    /// How records are matched.
+    /// The method of matching records.
     pub mode: SearchMode,
     /// A query in the syntax of text mode that every hit must match. It does not affect scores.
     pub filter: Option<String>,

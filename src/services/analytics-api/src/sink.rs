@@ -39,7 +39,7 @@ pub struct SinkSpec {
     pub compression: SinkCompression,
     /// The time between commits, from 100 ms to a day. The default is a minute.
     pub commit_interval_ms: u64,
-    /// What happens to a record with a field for which the table has no column.
+    /// The policy for a record with a field for which the table has no column.
     pub schema_mode: SchemaMode,
 }
 

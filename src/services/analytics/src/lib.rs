@@ -1,6 +1,6 @@
 //! The analytics service: SQL, lakehouse sinks and search behind one address (docs/analytics.md).
 //!
-//! This crate only connects the parts. `tailwater-sql` answers queries, and `tailwater-jobs` runs the job types of
+//! This crate only connects the parts. `tailwater-sql` executes queries, and `tailwater-jobs` runs the job types of
 //! `tailwater-lake` and `tailwater-search`. All of them read topics through `tailwater-source`.
 //!
 //! ```no_run

@@ -1,4 +1,4 @@
-//! What a caller may do with jobs.
+//! Authorization of requests about jobs.
 
 use tailwater_analytics_api::JobSpec;
 use tailwater_security::Operation;

@@ -1,4 +1,4 @@
-//! What a kind of job implements, and what the runtime gives it.
+//! The interface between the runtime and each kind of job.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ pub struct Rejection {
     pub reason: String,
 }
 
-/// What a job's output is opened with.
+/// The settings and clients with which a job opens its output.
 #[derive(Debug, Clone)]
 pub struct JobContext {
     /// The job's ID.

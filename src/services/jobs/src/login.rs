@@ -104,7 +104,13 @@ async fn token(runtime: &JobRuntime, owner: &str) -> Result<DelegationToken, Job
     if let Some(token) = client.tokens().await?.into_iter().find(is_usable) {
         return Ok(token);
     }
-    client.create_token_for(owner, &[], None).await.map_err(|error| {
-        JobError::Unavailable(format!("the service cannot act as {owner}, for which its own user needs CreateTokens on User:{owner}: {error}"))
-    })
+    client
+        .create_token_for(owner, &[], None)
+        .await
+        .map_err(|error| {
+            JobError::Unavailable(format!(
+                "the service cannot act as {owner} ({error}); its user needs CreateTokens: \
+             `tailwater acls allow SERVICE_USER create-tokens user:User:{owner}`"
+            ))
+        })
 }

@@ -87,7 +87,7 @@ impl RunningJob {
     }
 }
 
-/// What a job's task shares with the scheduler.
+/// The state that a job's task shares with the scheduler.
 pub(crate) struct Runner {
     pub(crate) runtime: Arc<JobRuntime>,
     pub(crate) job: StoredJob,

@@ -35,7 +35,7 @@ pub(crate) trait Entry: Serialize + DeserializeOwned {
     }
 }
 
-/// What is fixed when a job is created. Of two jobs with the same name, the one with the lower offset exists.
+/// The immutable part of a job. Of two jobs with the same name, the one with the lower offset exists.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Definition {
     /// The name of a principal of type `User`.
@@ -46,7 +46,7 @@ pub(crate) struct Definition {
     pub(crate) initial: Arc<Settings>,
 }
 
-/// What can be changed about a job.
+/// The mutable part of a job.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Settings {
     pub(crate) spec: JobSpec,

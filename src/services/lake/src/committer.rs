@@ -1,4 +1,4 @@
-//! What a table format implements.
+//! The interface of a table format.
 
 use arrow::datatypes::SchemaRef;
 use async_trait::async_trait;
@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::files::DataFile;
 use crate::partitioning::Partitioning;
 
-/// How often a commit is tried while unrelated commits, such as compactions, get in first.
+/// Maximum attempts of a commit that conflicts with unrelated ones, such as compactions.
 pub(crate) const COMMIT_ATTEMPTS_MAX: usize = 5;
 
 /// The commit protocol of a table format. A committer is not used again after an error or a cancelled call.

@@ -41,7 +41,7 @@ pub(crate) struct DataFile {
     pub columns: Vec<ColumnStatistics>,
 }
 
-/// What lets readers skip a file, for one top-level column.
+/// The statistics of one top-level column, which let readers skip a file.
 #[derive(Debug, Clone)]
 pub(crate) struct ColumnStatistics {
     pub field: FieldRef,

@@ -100,7 +100,7 @@ impl Partitioning {
             },
         };
         Err(JobError::Fatal(format!(
-            "cannot partition by column {}: {reason}",
+            "cannot partition by column {}: {reason}; delete the sink, and create it with --partition-by hour, day, month or another column",
             self.column
         )))
     }

@@ -27,7 +27,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// A record's document, or the reason why the record is rejected.
 type Converted = Result<RecordDocument, String>;
 
-/// How far a chunk has been written.
+/// The progress of writing a chunk.
 #[derive(Default)]
 pub(crate) struct ChunkProgress {
     next_record: usize,

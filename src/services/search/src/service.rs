@@ -425,7 +425,7 @@ fn not_built(job: &Job) -> SearchError {
         _ => "retry later",
     };
     SearchError::Unavailable(format!(
-        "index {} has to be built first ({}); {advice}",
+        "index {} is not ready ({}); {advice}",
         job.spec.name,
         describe_state(job)
     ))

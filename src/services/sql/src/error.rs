@@ -161,10 +161,32 @@ impl From<DataFusionError> for QueryError {
             _ => ErrorKind::Internal,
         };
         let span = first.diagnostic().and_then(|diagnostic| diagnostic.span);
-        kind.error(root.message())
+        kind.error(reword(kind, &root.message()))
             .at(span.map_or(Location::empty(), |span| {
                 Location::new(span.start.line, span.start.column)
             }))
+    }
+}
+
+/// Corrects the messages of DataFusion that mislead after a common mistake.
+fn reword(kind: ErrorKind, message: &str) -> String {
+    // For a wrong argument type, the text before this reports an internal error and asks for a bug report.
+    if let Some(start) = message.find("No function matches the given name") {
+        return message[start..].replace('\t', "  ");
+    }
+    if message.starts_with("table '") && message.ends_with("' not found") {
+        return format!("{message}: put a topic name with dots in double quotes");
+    }
+    match message.split_once("Did you mean") {
+        Some((_, name))
+            if kind == ErrorKind::UnknownColumn && name.contains(char::is_uppercase) =>
+        {
+            format!(
+                "{} Put a column name with capitals in double quotes.",
+                message.trim_end_matches('.')
+            )
+        }
+        _ => message.to_owned(),
     }
 }
 

@@ -67,6 +67,9 @@ pub(crate) fn parse(sql: &str) -> QueryResult<Statement> {
         TokenWithSpan {
             token: Token::EOF, ..
         } => Ok(statement),
+        extra if extra.token == Token::Minus => Err(ErrorKind::Syntax
+            .error("unexpected hyphen: put such a name in double quotes, as in \"page-views\"")
+            .at(extra.span.start)),
         extra => Err(ErrorKind::Syntax
             .error(format!(
                 "Expected: the end of a single statement, found: {extra}"

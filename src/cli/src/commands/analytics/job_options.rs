@@ -40,10 +40,10 @@ pub(crate) struct SourceOptions {
 
 #[derive(Debug, Args, Serialize)]
 struct CommonOptions {
-    /// What to do with a record that cannot be processed [default: stop]
+    /// Policy for a record that cannot be processed [default: stop]
     #[arg(long, value_name = "POLICY", value_parser = ["stop", "skip", "dead-letter"])]
     on_error: Option<String>,
-    /// Topic for such records; implies --on-error dead-letter
+    /// Topic for records that cannot be processed; implies --on-error dead-letter
     #[arg(long, value_name = "TOPIC", required_if_eq("on_error", "dead-letter"))]
     dead_letter_topic: Option<String>,
     /// File in the service's secrets directory with the job's Kafka credentials [default: the owner's permissions]
@@ -57,13 +57,13 @@ pub(crate) struct TableOptions {
     #[command(flatten)]
     #[serde(flatten)]
     source: SourceOptions,
-    /// Write an Iceberg table in this REST catalog
+    /// Write an Iceberg table in the REST catalog at this URL, without /v1
     #[arg(long, value_name = "URL", group = "destination", requires = "table")]
     iceberg: Option<String>,
     /// Write a Delta Lake table to a directory on the service's host, or to an s3://, gs:// or az:// URL
     #[arg(long, value_name = "LOCATION", group = "destination")]
     delta: Option<String>,
-    /// Write plain Parquet files to such a location
+    /// Write plain Parquet files to a directory or URL, as with --delta
     #[arg(long, value_name = "LOCATION", group = "destination")]
     parquet: Option<String>,
     /// Iceberg table, which is created if it does not exist
@@ -72,7 +72,7 @@ pub(crate) struct TableOptions {
     /// Warehouse to request from the Iceberg catalog
     #[arg(long, conflicts_with_all = ["delta", "parquet"])]
     warehouse: Option<String>,
-    /// hour, day or month of the record's timestamp, 'day(COLUMN)' and so on, or a column
+    /// Partition by the record's timestamp (hour, day or month), a time column ('day(COLUMN)'), or a column's value (COLUMN)
     #[arg(long, value_name = "PARTITIONING")]
     partition_by: Option<String>,
 }

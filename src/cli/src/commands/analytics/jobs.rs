@@ -1,6 +1,6 @@
 //! `sinks` and `indexes`, which differ only in their settings.
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -62,6 +62,8 @@ enum Action<O: JobOptions> {
         wait: bool,
     },
     /// Change the given settings, which also restarts a failed job. An empty value removes a setting
+    ///
+    /// To change a setting that only `create` has, delete the job and create it again.
     Alter {
         /// Job name
         name: String,
@@ -143,7 +145,7 @@ impl<O: JobOptions> Jobs<O> {
             }
             Action::List => self.list(&self.client()?.jobs(kind)?),
             Action::Status { name, wait: true } => {
-                self.status(&catch_up(&self.client()?, kind, name)?)
+                self.status(&catch_up(&self.client()?, kind, name, Vec::new())?)
             }
             Action::Status { name, .. } => self.status(&self.client()?.job(kind, name)?),
             Action::Create {
@@ -152,14 +154,18 @@ impl<O: JobOptions> Jobs<O> {
                 options,
                 wait,
             } => {
+                // Records that arrive after the job has started would wait for a whole commit interval.
+                let mut backlog = Vec::new();
                 self.change(name, "created", |client| {
                     let mut settings = JobSettings::new();
                     merge(&mut settings, immutable)?;
                     merge(&mut settings, options)?;
-                    Ok(client.create_job(&JobSpec::from_settings(kind, name, settings)?)?)
+                    let job = client.create_job(&JobSpec::from_settings(kind, name, settings)?)?;
+                    backlog.clone_from(&job.status.partitions);
+                    Ok(job)
                 })?;
                 if *wait && !self.output.is_help() {
-                    catch_up(&self.client()?, kind, name)?;
+                    catch_up(&self.client()?, kind, name, backlog)?;
                 }
                 Ok(())
             }
@@ -262,10 +268,16 @@ fn warn_of_error(job: &Job) {
     }
 }
 
-/// Waits until a job has committed the records that its topic has now. Fails if it stops before that.
-fn catch_up(client: &AnalyticsClient, kind: JobKind, name: &str) -> anyhow::Result<Job> {
+/// Waits until a job has committed the end offsets in `goal`, or the current ones if that is empty. Fails if the job stops.
+fn catch_up(
+    client: &AnalyticsClient,
+    kind: JobKind,
+    name: &str,
+    mut goal: Vec<PartitionProgress>,
+) -> anyhow::Result<Job> {
     let progress = Progress::waiting("waiting for a commit");
-    let mut goal: Vec<PartitionProgress> = Vec::new();
+    // A terminal shows errors in the progress line. Elsewhere, the first one explains the wait.
+    let mut is_explained = std::io::stderr().is_terminal();
     loop {
         let job = client.job(kind, name)?;
         let status = &job.status;
@@ -284,6 +296,10 @@ fn catch_up(client: &AnalyticsClient, kind: JobKind, name: &str) -> anyhow::Resu
                 kind.plural(),
                 shell_word(name)
             ),
+            JobState::Retrying if !is_explained => {
+                notice!("waiting while {kind} {name} retries: {error}");
+                is_explained = true;
+            }
             state => progress.set_status(&format!("{state}, lag {} {error}", status.lag())),
         }
         std::thread::sleep(POLL_INTERVAL);

@@ -71,7 +71,7 @@ pub(super) fn hint(error: &AnalyticsError) -> Option<&'static str> {
              or select another one with --analytics-url URL",
         ),
         AnalyticsError::Rejected { status: 401, .. } => Some(
-            "the service takes your Kafka credentials, which are sent only if you name it with --analytics-url URL",
+            "check your Kafka credentials, which are sent only to a service named with --analytics-url, such as http://127.0.0.1:8084",
         ),
         _ => None,
     }
@@ -88,7 +88,7 @@ fn one_of<T: DeserializeOwned + Clone + Send + Sync + 'static>(
 fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
     let duration = text.parse::<jiff::SignedDuration>().ok();
     let millis = duration.and_then(|duration| u64::try_from(duration.as_millis()).ok());
-    millis.ok_or("expected a duration such as 500ms, 30s or 5m")
+    millis.ok_or("expected a duration such as 500ms, 30s, 5m or 24h")
 }
 
 /// Formats Unix milliseconds as in RFC 3339.

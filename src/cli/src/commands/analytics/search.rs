@@ -112,6 +112,11 @@ impl Search {
         for warning in &response.warnings {
             notice!("warning: {warning}");
         }
+        if response.total == Some(0)
+            && let Some(hint) = syntax_hint(&request.query)
+        {
+            notice!("no matches; {hint}");
+        }
         if std::io::stderr().is_terminal() {
             let matches = match response.total {
                 Some(total) => format!("{} of {}", response.hits.len(), counted(total, "match")),
@@ -145,4 +150,15 @@ impl Search {
         ];
         [record, details].concat()
     }
+}
+
+/// Returns a hint if a query looks like SQL, which is valid but searches for the operators and field names as words.
+fn syntax_hint(query: &str) -> Option<&'static str> {
+    query.split_whitespace().find_map(|word| match word {
+        "and" | "or" | "not" => Some("AND, OR and NOT are operators only in upper case"),
+        _ if word.contains(['=', '<', '>']) && !word.contains(':') => {
+            Some("to compare a field, write field:value or field:>10")
+        }
+        _ => None,
+    })
 }

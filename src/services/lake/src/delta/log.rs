@@ -116,7 +116,7 @@ pub(crate) async fn clean_up(location: &Location, before_ms: i64) -> Result<()> 
     Ok(())
 }
 
-/// What an appending writer needs to know of a table. It does not include the data files.
+/// The table state that an appending writer needs. It does not include the data files.
 #[derive(Clone, Default)]
 pub(super) struct LogState {
     /// The start of the `appId` of this sink's `txn` actions. The partition's number follows.

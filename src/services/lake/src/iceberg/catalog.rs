@@ -30,7 +30,7 @@ pub(crate) struct RestCatalog {
     table: TableIdent,
     credentials: BTreeMap<String, String>,
     token: Option<String>,
-    /// What the catalog wants after `/v1/`. It is empty or ends in a slash.
+    /// The catalog's path prefix after `/v1/`. It is empty or ends in a slash.
     prefix: String,
 }
 

@@ -42,7 +42,7 @@ pub(super) struct SnapshotWriter {
     location: Location,
     table: Arc<TableMetadata>,
     schema: SchemaRef,
-    /// Where the `iceberg` crate encodes files before they are uploaded.
+    /// The storage in which the `iceberg` crate encodes files before they are uploaded.
     memory: FileIO,
 }
 
