@@ -1,13 +1,16 @@
 """What all jobs have in common: their life cycle, failures, dead letters, assignment and permissions."""
 import collections
+import contextlib
+import os
 import time
+from pathlib import Path
 from unittest import mock
 
 import brokers
 import duckdb
 import harness
 from confluent_kafka.admin import NewPartitions
-from stack import unique
+from stack import request, unique
 from waiting import wait_until
 
 
@@ -107,6 +110,92 @@ class Jobs(JobsCase):
         self.assertEqual([value for key, value in headers if key == "tailwater.dlq.topic"], [topic.encode()])
         self.assertIn(b"schema 32639", dict(headers)["tailwater.dlq.error"])
 
+    def produce_compressed(self, topic, value):
+        producer = self.producer({"compression.type": "zstd", "message.max.bytes": 100 << 20, "enable.idempotence": False})
+        producer.produce(topic, value)
+        self.assertEqual(producer.flush(120), 0)
+
+    def test_dead_letters_that_exceed_a_batch_are_written_and_replayed(self):
+        topic, dead = self.topic(configs={"max.message.bytes": "20000"}), unique("dead")
+        values = [UNDECODABLE + os.urandom(15_000) for _ in range(4)] + [UNDECODABLE + bytes(100_000)]
+        self.produce(topic, orders(1))
+        for value in values:
+            self.produce_compressed(topic, value)
+        name = self.create(self.sink_spec(topic, on_error="dead-letter", dead_letter_topic=dead))
+        self.assert_delivered(name, [0])
+        self.act(name, "pause")
+        wait_until("the dead letters are committed", lambda: len(self.consume(dead)) == 5)
+        self.cli.run("dlq", "replay", dead, "--origin", topic)
+        wait_until("the records are replayed", lambda: [record.value() for record in self.consume(topic)[6:]] == values)
+
+    def test_dead_letter_of_a_record_that_does_not_fit_has_only_its_origin(self):
+        topic, dead, copy = self.topic(), self.topic(configs={"max.message.bytes": "5000"}), self.topic()
+        self.produce(topic, [*orders(1), UNDECODABLE, ("key", UNDECODABLE + os.urandom(10_000)), UNDECODABLE])
+        self.produce_compressed(topic, b"a" * (33 << 20))
+        name = self.create(self.index_spec(topic, on_error="dead-letter", dead_letter_topic=dead))
+        self.assertIn("exceeds 32 MiB", self.service.wait_until_caught_up("indexes", name)["status"]["warning"])
+        letters = wait_until("the dead letters are committed", lambda: len(found := self.consume(dead)) > 3 and found)
+        origins = [(dict(letter.headers())["tailwater.dlq.offset"], letter.value()) for letter in letters]
+        self.assertEqual(origins, [(b"1", UNDECODABLE), (b"2", None), (b"3", UNDECODABLE), (b"4", None)])
+        self.cli.run("dlq", "replay", dead, "--to", copy, says="cannot replay 2 records")
+        wait_until("the others are replayed", lambda: [record.value() for record in self.consume(copy)] == [UNDECODABLE] * 2)
+
+    @harness.slow
+    def test_status_shows_that_a_transaction_blocks_the_dead_letter_topic(self):
+        topic, dead = self.topic(), self.topic()
+        producer = self.producer({"transactional.id": dead, "transaction.timeout.ms": 600_000})
+        producer.init_transactions()
+        producer.begin_transaction()
+        producer.produce(dead, "open")
+        producer.flush()
+        self.produce(topic, [*orders(2), UNDECODABLE])
+        name = self.create(self.sink_spec(topic, on_error="dead-letter", dead_letter_topic=dead))
+        self.service.wait_for_state("sinks", name, "retrying", "open transaction")
+        producer.abort_transaction()
+        self.assert_delivered(name, range(2))
+
+    def test_deleted_index_stops_decoding_expensive_records(self):
+        def has_no_writer():
+            with contextlib.suppress(OSError):
+                return not any("tantivy" in path.read_text() for path in Path(f"/proc/{self.service.process.pid}/task").glob("*/comm"))
+
+        topic = self.topic()
+        schema = request("POST", f"{self.service.registry}/subjects/{topic}-value/versions", {"schema": '{"type": "array", "items": "null"}'}).ok()
+        # Each is an Avro array of two billion nulls.
+        self.produce(topic, [b"\0" + schema["id"].to_bytes(4, "big") + b"\xfe\xff\xff\xff\x0f\0"] * 2000)
+        name = self.create(self.index_spec(topic, on_error="skip"))
+        self.service.wait_for_state("indexes", name, "running")
+        self.service.request("DELETE", f"/v1/indexes/{name}")
+        wait_until("the writer's threads have ended", has_no_writer, 60)
+
+    def test_new_sink_of_an_existing_table_reads_added_partitions_from_their_start(self):
+        topic = self.topic()
+        self.produce(topic, orders(2))
+        name = self.create(spec := self.sink_spec(topic))
+        self.assert_delivered(name, range(2))
+        self.act(name, "pause")
+        self.service.request("DELETE", f"/v1/sinks/{name}")
+        self.admin.create_partitions([NewPartitions(topic, 2)])[topic].result()
+        wait_until("the partition exists", lambda: len(self.admin.list_topics(topic).topics[topic].partitions) == 2)
+        self.produce(topic, orders(2, 4), partition=1)
+        self.assert_delivered(self.create({**spec, "start": "latest"}), range(4))
+
+    def test_sink_waits_for_a_record_with_its_partition_column(self):
+        spec = self.sink_spec(topic := self.topic())
+        spec["sink"]["partition_by"] = "id"
+        self.produce(topic, [("key", None)])
+        self.service.wait_for_state("sinks", self.create(spec), "retrying", "no such column")
+        self.produce(topic, orders(2))
+        self.assertEqual(self.service.wait_until_caught_up("sinks", spec["name"])["status"]["records_written"], 3)
+
+    def test_index_that_started_at_the_end_does_not_hide_older_records(self):
+        topic = self.topic()
+        self.produce(topic, orders(2))
+        for start, total, warnings in ("latest", 0, 1), ("earliest", 2, 0):
+            self.service.wait_until_caught_up("indexes", self.create(self.index_spec(topic, start=start)))
+            found = self.service.request("POST", "/v1/search", {"topic": topic, "query": ""}).ok()
+            self.assertEqual((found["total"], sum("--start latest" in text for text in found["warnings"])), (total, warnings))
+
     def test_each_loss_to_retention_must_be_accepted(self):
         topic = self.topic()
         self.produce(topic, orders(2))
@@ -146,6 +235,7 @@ class Jobs(JobsCase):
             ({"on_error": "dead-letter"}, 40002, "needs a dead-letter topic"),
             ({"on_error": "dead-letter", "dead_letter_topic": topic}, 40002, "must differ"),
             ({"on_error": "dead-letter", "dead_letter_topic": "_tailwater_jobs"}, 40002, "internal topic"),
+            ({"on_error": "dead-letter", "dead_letter_topic": self.topic(configs={"cleanup.policy": "compact"})}, 40002, "is compacted"),
             ({"topic": "x" * 40_000}, 41301, "exceeds the limit"),
         ]:
             self.service.request("POST", "/v1/indexes", {**spec, "name": "other", **change}).rejected(code, says)

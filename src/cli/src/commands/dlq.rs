@@ -15,8 +15,8 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_analytics_api::dead_letter;
 use tailwater_client::{
-    Client, Committed, Config, GroupMetadata, Record, Tokio, Topic, TransactionConfig,
-    TransactionalProducer,
+    Client, Codec, Committed, Compression, Config, GroupMetadata, Record, Tokio, Topic,
+    TransactionConfig, TransactionalProducer,
 };
 use tailwater_source::{RecordChunk, TopicReader, TopicSnapshot};
 
@@ -32,6 +32,8 @@ use crate::progress::Progress;
 const ID_PREFIX: &str = "tailwater-replay";
 /// Maximum combinations of job and origin in one run.
 const SOURCES_MAX: usize = 256;
+/// The Java producer's default `batch.size`, so that batches fit a topic with a low `max.message.bytes`.
+const BATCH_BYTES_MAX: usize = 16 << 10;
 /// The first transaction in a cluster waits until the coordinator's topic is created.
 const TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
@@ -110,6 +112,8 @@ struct Selection {
     sources: BTreeMap<Source, (Committed, u64)>,
     /// Records without valid headers, or from an origin that is not selected.
     ignored: u64,
+    /// Selected records that have only their origin and error.
+    omitted: u64,
 }
 
 impl Replay {
@@ -123,7 +127,11 @@ impl Replay {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let Selection { sources, ignored } = runtime.block_on(Box::pin(self.replay()))?;
+        let Selection {
+            sources,
+            ignored,
+            omitted,
+        } = runtime.block_on(Box::pin(self.replay()))?;
         let rows = sources.iter().map(|(source, (_, count))| {
             vec![json!(source.job), json!(source.origin), json!(count)]
         });
@@ -132,6 +140,12 @@ impl Replay {
             notice!(
                 "ignored {} from another topic or without dead-letter headers",
                 counted(ignored, "record")
+            );
+        }
+        if omitted > 0 {
+            notice!(
+                "cannot replay {} whose content did not fit the dead-letter topic",
+                counted(omitted, "record")
             );
         }
         let records = counted(
@@ -184,7 +198,11 @@ impl Replay {
             if !self.dry_run {
                 // This fences an earlier run and completes its transaction, so the progress is read only afterwards.
                 config.timeout = config.timeout.max(TIMEOUT_MIN);
-                let transactions = TransactionConfig::new(format!("{ID_PREFIX}:{}", self.topic));
+                let mut transactions =
+                    TransactionConfig::new(format!("{ID_PREFIX}:{}", self.topic));
+                // A record may have fit its topic only because it was compressed.
+                transactions.producer.compression = Compression::of(Codec::Zstd);
+                transactions.producer.batch_bytes_max = BATCH_BYTES_MAX;
                 let producer = TransactionalProducer::init(
                     Client::connect(Tokio, config).await?,
                     transactions,
@@ -236,6 +254,11 @@ impl Replay {
                     continue;
                 }
             };
+            // Its null value would be a tombstone.
+            if header(&record, dead_letter::OMITTED).is_some() {
+                selection.omitted += 1;
+                continue;
+            }
             let (is_new, known) = (
                 !selection.sources.contains_key(&source),
                 selection.sources.len(),

@@ -9,8 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_analytics_api::dead_letter as header;
-use tailwater_client::{Config, Header, Record, TransactionConfig, TransactionalProducer};
+use tailwater_client::{
+    Codec, Compression, Config, Error, ErrorCode, Header, Record, TransactionConfig,
+    TransactionalProducer,
+};
 use tailwater_source::{Offsets, RecordChunk, TopicReader, TopicSnapshot};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use crate::job_type::connect;
@@ -20,6 +24,8 @@ use crate::{JobContext, JobError, Rejection, now_ms, shorten};
 const SENT_MAX: usize = 4_000_000;
 /// Time allowed for a transaction's requests. The first one in a cluster waits until the coordinator's topic is created.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time allowed for the next chunk of earlier dead letters.
+const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) struct DeadLetters {
     topic: Arc<str>,
@@ -52,25 +58,69 @@ impl DeadLetters {
         chunk: &RecordChunk,
         rejections: &[Rejection],
     ) -> Result<(), JobError> {
-        let transaction = async {
-            self.producer.begin()?;
-            for rejection in rejections {
-                if !self
-                    .sent
-                    .remove(&(chunk.partition, chunk.records[rejection.index].offset))
-                {
-                    // The commit reports failed deliveries.
-                    let _delivery = self
-                        .producer
-                        .send(&self.topic, None, dead_letter(context, chunk, rejection))
-                        .await?;
-                }
+        let mut letters = Vec::new();
+        for rejection in rejections {
+            let origin = (chunk.partition, chunk.records[rejection.index].offset);
+            if !self.sent.remove(&origin) {
+                letters.push(dead_letter(context, chunk, rejection));
             }
-            self.producer.commit().await
-        };
-        let committed = transaction.await;
-        committed.map_err(|error| unusable(&self.topic, error))
+        }
+        let sent = self.send_splitting(&letters).await;
+        sent.map_err(|error| unusable(&self.topic, error))
     }
+
+    /// Sends records in order. A transaction with too large a batch is halved, down to one record, which loses its content.
+    async fn send_splitting(&mut self, letters: &[Record]) -> Result<(), Error> {
+        let mut pending = vec![letters];
+        while let Some(letters) = pending.pop().filter(|letters| !letters.is_empty()) {
+            match self.commit(letters).await {
+                Ok(()) => continue,
+                Err(error) if is_too_large(&error) => self.producer.abort().await?,
+                Err(error) => return Err(error),
+            }
+            if let [letter] = letters {
+                self.commit(&[without_content(letter.clone())]).await?;
+            } else {
+                let (first, second) = letters.split_at(letters.len() / 2);
+                pending.extend([second, first]);
+            }
+        }
+        Ok(())
+    }
+
+    async fn commit(&mut self, letters: &[Record]) -> Result<(), Error> {
+        self.producer.begin()?;
+        for letter in letters {
+            // The commit reports failed deliveries.
+            let _delivery = self
+                .producer
+                .send(&self.topic, None, letter.clone())
+                .await?;
+        }
+        self.producer.commit().await
+    }
+}
+
+fn is_too_large(error: &Error) -> bool {
+    // `Usage` is the error for a record that exceeds the producer's buffer.
+    matches!(error, Error::Usage(_))
+        || matches!(
+            error.error_code(),
+            Some(ErrorCode::MessageTooLarge | ErrorCode::RecordListTooLarge)
+        )
+}
+
+/// Reduces a dead letter to its origin and error.
+fn without_content(mut letter: Record) -> Record {
+    (letter.key, letter.value) = (None, None);
+    letter
+        .headers
+        .retain(|one| one.key.starts_with(header::PREFIX.as_bytes()));
+    letter.headers.push(Header {
+        key: header::OMITTED.into(),
+        value: Some("true".into()),
+    });
+    letter
 }
 
 fn unusable(topic: &str, error: impl std::fmt::Display) -> JobError {
@@ -89,11 +139,10 @@ pub(crate) async fn start_producer(
     })
     .await?;
     let prefix = format!("tailwater-dlq-{topic}-");
-    let started = Box::pin(TransactionalProducer::init(
-        client,
-        TransactionConfig::new(format!("{prefix}{job}")),
-    ))
-    .await;
+    let mut config = TransactionConfig::new(format!("{prefix}{job}"));
+    // A record may have fit its topic only because it was compressed.
+    config.producer.compression = Compression::of(Codec::Zstd);
+    let started = Box::pin(TransactionalProducer::init(client, config)).await;
     started.map_err(|error| match error.is_unauthorized() {
         true => JobError::Forbidden(format!(
             "the job's user needs Write on the transactional IDs with the prefix {prefix}"
@@ -132,9 +181,12 @@ async fn read_sent(
         .then_some((partition, offset))
     };
     let mut sent = BTreeSet::new();
-    while let Some(chunk) = reader
-        .next()
+    let stalled = |_| {
+        JobError::Unavailable("reading it timed out; check it for an open transaction".to_owned())
+    };
+    while let Some(chunk) = timeout(READ_TIMEOUT, reader.next())
         .await
+        .map_err(stalled)?
         .map_err(|error| JobError::Unavailable(error.to_string()))?
     {
         sent.extend(chunk.records.iter().filter_map(origin));

@@ -7,7 +7,7 @@ use tailwater_client::{Config, Producer, ProducerConfig, Record, Tokio};
 use tailwater_service::{KnownBrokers, create_state_topic, lock};
 use tailwater_source::{SourceError, TopicReader, TopicSnapshot};
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use crate::job_type::connect;
@@ -33,6 +33,8 @@ struct LogClients {
     producer: Producer<Tokio>,
     /// `None` while the topic does not exist.
     reader: Option<TopicReader>,
+    /// When the last read began.
+    read_at: Instant,
 }
 
 impl JobLog {
@@ -63,12 +65,22 @@ impl JobLog {
     }
 
     async fn try_append(&self, records: &[Record]) -> Result<(), JobError> {
+        let called_at = Instant::now();
         let mut slot = self.clients.lock().await;
+        // Waiting calls share one read. Any user could otherwise delay the heartbeats with concurrent requests.
+        if records.is_empty()
+            && slot
+                .as_ref()
+                .is_some_and(|clients| clients.read_at > called_at)
+        {
+            return Ok(());
+        }
         let mut clients = match slot.take() {
             Some(clients) => clients,
             None => LogClients {
                 producer: Producer::new(connect(&self.config()).await?, ProducerConfig::default()),
                 reader: None,
+                read_at: called_at,
             },
         };
         if !records.is_empty() {
@@ -93,6 +105,7 @@ impl JobLog {
     }
 
     async fn read(&self, clients: &mut LogClients) -> Result<(), JobError> {
+        clients.read_at = Instant::now();
         let topic = match TopicSnapshot::load(clients.producer.client(), TOPIC).await {
             Err(SourceError::UnknownTopic(_)) => {
                 clients.reader = None;

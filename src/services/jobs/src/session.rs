@@ -144,13 +144,15 @@ impl<'a> Session<'a> {
     /// Starts to read new partitions, and moves past deleted records where that is allowed.
     async fn follow(&mut self, topic: &TopicSnapshot) -> Result<(), JobError> {
         let job = &self.runner.job;
-        let is_original = topic.id == job.definition.topic_id;
+        // A sink commits all partitions, so one that its table lacks was added later and must be read from offset 0.
+        let continues_table = !self.mirrors_topic && !self.committed.is_empty();
+        let uses_start = topic.id == job.definition.topic_id && !continues_table;
         for (&partition, available) in &topic.partitions {
             let start = job
                 .definition
                 .start_offsets
                 .get(&partition)
-                .filter(|_| is_original);
+                .filter(|_| uses_start);
             let committed = *self
                 .committed
                 .entry(partition)

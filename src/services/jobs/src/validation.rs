@@ -101,6 +101,17 @@ async fn require(
     }
 }
 
+/// Rejects a compacted dead-letter topic. Without `DescribeConfigs` on it, the check passes.
+async fn check_not_compacted(client: &mut Client<Tokio>, name: &str) -> Result<(), JobError> {
+    let policies = client.topic_config_values(&[name], "cleanup.policy").await;
+    match policies.unwrap_or_default().get(name) {
+        Some(policy) if policy.contains("compact") => Err(JobError::Invalid(format!(
+            "dead-letter topic {name} is compacted, so it would lose records: set cleanup.policy=delete, or name another"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 /// Creates the topic unless it exists, with room for the largest record of `source`.
 async fn create_dead_letter_topic(
     client: &mut Client<Tokio>,
@@ -110,7 +121,8 @@ async fn create_dead_letter_topic(
     const SIZE: &str = "max.message.bytes";
     match TopicSnapshot::load(client, name).await {
         Err(SourceError::UnknownTopic(_)) => {}
-        loaded => return Ok(loaded.map(drop)?),
+        Err(error) => return Err(error.into()),
+        Ok(_) => return check_not_compacted(client, name).await,
     }
     let mut configs = vec![("cleanup.policy".to_owned(), "delete".to_owned())];
     // Without DescribeConfigs on the source, the broker's default applies.

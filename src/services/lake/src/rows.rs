@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use arrow::array::RecordBatch;
 use arrow::datatypes::{Schema, SchemaRef};
 use tailwater_analytics_api::SchemaMode;
-use tailwater_jobs::Rejection;
+use tailwater_jobs::{JobError, Rejection};
 use tailwater_source::{Record, RecordChunk, RegistryClient};
 use tailwater_table::{AppendError, BatchBuilder, Layout, TableSchema, UnknownFields};
 
@@ -147,7 +147,13 @@ impl RowDecoder {
             .check_names(&discover(&[records, &self.sample].concat())?)
             .unwrap_or(narrow);
         if let Some(partitioning) = &options.partitioning {
-            partitioning.column_index(&schema)?;
+            // A later attempt has a new sample, which may have the column.
+            partitioning.column_index(&schema).map_err(|error| {
+                match schema.column_with_name(&partitioning.column) {
+                    Some(_) => error,
+                    None => JobError::Unavailable(format!("{error} in the records so far")),
+                }
+            })?;
         }
         Ok(Ok(schema))
     }

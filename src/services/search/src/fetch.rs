@@ -96,7 +96,7 @@ async fn fetch_part(
     Ok(found)
 }
 
-fn size_bytes(record: &Record) -> usize {
+pub(crate) fn size_bytes(record: &Record) -> usize {
     let headers = record
         .headers
         .iter()

@@ -11,14 +11,18 @@ use crate::decoder::RecordDecoder;
 use crate::document::{DIMENSIONS_MAX, RecordDocument};
 use crate::embedder::Embedder;
 use crate::error::{Result, invalid};
+use crate::fetch::size_bytes;
 use crate::index::{CommitPayload, TopicIndex};
 use crate::retention::BelowLogStart;
 use crate::schema::{FIELDS, compaction_term};
 
 /// The limits of a batch. A job can be cancelled only between batches.
 const BATCH_RECORDS_MAX: usize = 2048;
+const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
 const BATCH_TEXTS_MAX: usize = 32;
 const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Larger records are rejected before they are converted, which can take several times their size.
+const RECORD_BYTES_MAX: usize = 32 << 20;
 /// Tantivy limits its queue by the number of documents, so it is drained after this many bytes.
 const QUEUED_BYTES_MAX: usize = 48 << 20;
 /// The time between commits within a chunk, which can take minutes with a model.
@@ -113,8 +117,10 @@ impl Indexer {
     /// Converts as many of the records as fit in a batch.
     fn convert(&mut self, partition: i32, records: &[Record]) -> Result<Vec<Converted>> {
         let (mut batch, mut bytes, mut texts) = (Vec::new(), 0, 0);
+        // A record of a few bytes can take long to decode, and then add nothing to the batch.
+        let deadline = Instant::now() + BATCH_TIME_MAX;
         for record in records.iter().take(BATCH_RECORDS_MAX) {
-            let converted = match self.decoder.value(record) {
+            let converted = match check_size(record).and_then(|()| self.decoder.value(record)) {
                 Ok(value) => RecordDocument::new(
                     &self.payload.identity.spec,
                     partition,
@@ -131,7 +137,11 @@ impl Indexer {
             }
             let stops = converted.is_err() && self.stops_at_rejection;
             batch.push(converted);
-            if stops || bytes >= BATCH_BYTES_MAX || texts >= BATCH_TEXTS_MAX {
+            if stops
+                || bytes >= BATCH_BYTES_MAX
+                || texts >= BATCH_TEXTS_MAX
+                || Instant::now() >= deadline
+            {
                 break;
             }
         }
@@ -241,5 +251,15 @@ impl Indexer {
         self.payload.log_start.extend(&deleted.0);
         self.writer.delete_query(Box::new(deleted))?;
         self.commit(&Offsets::new())
+    }
+}
+
+fn check_size(record: &Record) -> Result<(), SourceError> {
+    match size_bytes(record) {
+        ..=RECORD_BYTES_MAX => Ok(()),
+        _ => Err(SourceError::Undecodable(format!(
+            "the record exceeds {} MiB",
+            RECORD_BYTES_MAX >> 20
+        ))),
     }
 }

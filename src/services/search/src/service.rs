@@ -12,7 +12,7 @@ use axum::{Extension, Json, Router};
 use futures_util::future::BoxFuture;
 use tailwater_analytics_api::{
     AnalyticsClient, Job, JobKind, JobState, SEARCH_LIMIT_MAX, SearchMode, SearchRequest,
-    SearchResponse, SearchSort,
+    SearchResponse, SearchSort, StartPosition,
 };
 use tailwater_embeddings::normalize;
 use tailwater_jobs::{JobDirectory, JobError, PlacedJob, Secrets};
@@ -272,6 +272,7 @@ impl Search<'_> {
         };
         let drawbacks = |placed: &PlacedJob| {
             (
+                placed.job.spec.start == StartPosition::Latest,
                 placed.job.status.state != JobState::Running,
                 !index_spec(&placed.job.spec).fields.is_empty(),
             )
@@ -384,7 +385,7 @@ impl Search<'_> {
             index: job.spec.name.clone(),
             total,
             lag,
-            warnings: Vec::from_iter(warning),
+            warnings: warning.into_iter().chain(start_warning(job)).collect(),
             elapsed_ms: 0,
             hits,
         })
@@ -417,6 +418,12 @@ impl Search<'_> {
         self.blocking(move || Ok(embedder.embed(&[&text])?.concat()))
             .await
     }
+}
+
+fn start_warning(job: &Job) -> Option<String> {
+    let name = &job.spec.name;
+    (job.spec.start == StartPosition::Latest)
+        .then(|| format!("index {name} was created with --start latest, and has no older records"))
 }
 
 fn not_built(job: &Job) -> SearchError {

@@ -177,7 +177,10 @@ impl TopicReader {
     }
 
     async fn fetch(&mut self, wait: Duration) -> Result<(), SourceError> {
-        let all = match self.consumer.poll(wait).await {
+        let polled = self.consumer.poll(wait).await;
+        // One compressed record can grow the buffers to 128 MiB, which a job would otherwise keep.
+        self.consumer.release_buffers();
+        let all = match polled {
             Ok(all) if all.is_empty() => return Ok(()),
             Ok(all) => all,
             Err(error) => return Err(self.explain(error).await),
