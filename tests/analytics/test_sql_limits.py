@@ -19,6 +19,10 @@ def nested(template, innermost, levels):
     return innermost
 
 
+def listed(template, count, separator=", "):
+    return separator.join(template.format(n) for n in range(count))
+
+
 def chained(first, step, levels):
     """Returns a query in which each common table expression reads the one before it."""
     return f"WITH t0 AS ({first})" + "".join(f", t{n + 1} AS ({step.format(f't{n}')})" for n in range(levels)) + f" SELECT * FROM t{levels}"
@@ -71,6 +75,9 @@ class Limits(SqlCase):
             "SELECT (SELECT _value FROM wide LIMIT 1) FROM range(100000)",
             "SELECT _value, unnest(range(_offset + 100000)) FROM wide WHERE _offset = 0",
             "SELECT min(v) OVER () FROM (SELECT _value v FROM wide WHERE _offset = 0 UNION ALL SELECT 'y' FROM range(100000))",
+            "SELECT unnest(a), unnest(unnest(a)) FROM (SELECT ARRAY[range(100000 + _offset)] a FROM orders)",
+            "SELECT max(repeat('x', 15000)) OVER () FROM range(400000)",
+            f"SELECT {listed('max(substr(_value, {}))', 100)} FROM wide",
             "SELECT sum(value) OVER () FROM range(100000000000)",
             "SELECT " + ", ".join(f"substr(_value, {n})" for n in range(1, 200)) + " FROM wide",
         )
@@ -83,6 +90,9 @@ class Limits(SqlCase):
             "rpad(item, 2000000000, 'ab')",
             "range(100000000000)",
             "generate_series(timestamp '2000-01-01', timestamp '2100-01-01', interval '1 millisecond')",
+            "range('2000-01-01'::timestamp(0), '2100-01-01'::timestamp(0), interval '1 second')",
+            f"array_resize(ARRAY[({listed('_offset', 100)})], 100000)",
+            "array_has_all(range(100000), range(100000))",
             "list_repeat(item, 100000000000)",
             "array_resize(ARRAY[1], 100000000000)",
             f"replace({text}, 'x', {text})",
@@ -121,6 +131,33 @@ class Limits(SqlCase):
             chained("SELECT _offset a FROM orders", "SELECT a + a a FROM {}", 40) + " WHERE a > 0",
         )
         self.assertEqual(self.column("SELECT _offset" + "+1" * 200 + " FROM orders"), [200])
+
+    def test_limits_what_the_planner_copies(self):
+        text = "x" * 100_000
+        self.assert_rejected(
+            TOO_COMPLEX,
+            f"SELECT 1 FROM (SELECT repeat('x', 2000000) a, item FROM orders) WHERE item IN ({listed('a', 1000)})",
+            f"SELECT item || '{text}' FROM orders GROUP BY {listed('1', 1000)}",
+            f"SELECT item || '{text}' a FROM orders GROUP BY 1 HAVING 'x' IN ({listed('a', 1000)})",
+            f"SELECT {listed('rank() OVER w c{}', 500)} FROM orders WINDOW w AS (ORDER BY item || '{text}')",
+            f"SELECT {listed('*', 1000)} FROM orders",
+            f"SELECT * FROM orders {text}",
+            f"SELECT named_struct('{text}', item) FROM orders",
+            f"SELECT CASE {listed('WHEN _offset = {} THEN true', 500, ' ')} END FROM orders",
+            "SELECT " + nested("(floor({}::int::double) = 1)", "_offset", 20) + " FROM orders",
+            "SELECT _value" + "->'a'" * 40 + " FROM orders",
+            "SELECT string_agg(item, repeat('x', 15000) ORDER BY item) FROM orders",
+        )
+        self.assert_rejected(MEMORY_LIMIT, f"SELECT repeat('x', 2000000) a FROM orders GROUP BY item HAVING item IN ({listed('a', 1000)})")
+        self.assert_rejected(UNSUPPORTED, "EXPLAIN VERBOSE SELECT 1", r"SELECT 'a' ~ ('\w{100}' || value) FROM range(1024)")
+
+    def test_interrupts_windows_and_semi_joins(self):
+        self.assert_rejected(
+            TIME_LIMIT,
+            "SELECT median(value) OVER (ROWS BETWEEN 100000 PRECEDING AND UNBOUNDED FOLLOWING) FROM range(300000)",
+            "SELECT count(*) FROM range(200000) WHERE value % 2 IN (SELECT value % 2 FROM range(100000000))",
+            timeout_ms=1000,
+        )
 
     def test_stops_at_the_time_limit(self):
         self.assert_rejected(TIME_LIMIT, *ENDLESS_QUERIES, timeout_ms=400)

@@ -258,6 +258,7 @@ impl QueryEngine {
                 Arc::clone(&self.memory),
             )),
             memory_bytes: config.query_memory_bytes,
+            folded_bytes: Mutex::default(),
             readers: AtomicUsize::new(0),
             statistics: Mutex::default(),
             service_runtime: Handle::current(),

@@ -21,6 +21,7 @@
 //! ```
 
 mod catalog;
+mod corrections;
 mod engine;
 mod error;
 mod formats;

@@ -10,7 +10,7 @@ use datafusion::sql::sqlparser::parser::{Parser, ParserError};
 use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan, Tokenizer};
 
 use crate::error::{ErrorKind, QueryError, QueryResult};
-use crate::limits::check_count;
+use crate::limits::{NAME_BYTES_MAX, check_count};
 
 const SQL_BYTES_MAX: usize = 256 << 10;
 /// This also bounds the depth of the syntax tree, since the parser's recursion limit does not cover `1+1+1+...`.
@@ -94,6 +94,7 @@ fn check_nesting(tokens: &[TokenWithSpan]) -> QueryResult<()> {
             {
                 keywords += 1
             }
+            Token::Word(word) => check_count(word.value.len(), NAME_BYTES_MAX, "bytes in a name")?,
             _ => {}
         }
         check_count(depth, PARENTHESES_DEPTH_MAX, "levels of parentheses")?;

@@ -41,7 +41,7 @@ use crate::pg_catalog::{self, PG_CATALOG, PgCatalog, TableListing};
 use crate::postgres::SERVER_VERSION;
 use crate::query::QueryContext;
 use crate::tables::{LatestFunction, SearchFunction};
-use crate::{limits, parser};
+use crate::{corrections, limits, parser};
 
 /// The size at which a batch of the result is split, which bounds the encoded data that waits for the client.
 const SLICE_BYTES: usize = 1 << 20;
@@ -65,6 +65,8 @@ fn template() -> Result<SessionState> {
     options.execution.time_zone = Some("+00:00".to_owned());
     options.sql_parser.collect_spans = true;
     options.sql_parser.map_string_types_to_utf8view = false;
+    // As in PostgreSQL, a LIMIT on a sorted subquery returns its first rows.
+    options.sql_parser.enable_subquery_sort_elimination = false;
     // It allocates for the whole LIMIT up front.
     options.optimizer.enable_topk_aggregation = false;
     let mut context = SessionContext::new_with_config(config);
@@ -107,6 +109,7 @@ impl QueryPlanner {
     ) -> QueryResult<Self> {
         let mut statement = parser::parse(sql)?;
         let calls = limits::check_syntax(&statement)?;
+        corrections::check_clauses(&statement)?;
         // These rewrites can change results, for example by replacing a subquery with NULL, so other queries skip them.
         if pg_catalog::is_catalog_query(&statement) {
             let rewritten = COMPATIBILITY_PARSER
@@ -156,7 +159,8 @@ impl QueryPlanner {
 
     async fn execute_plan(&self, plan: &LogicalPlan) -> QueryResult<SendableRecordBatchStream> {
         let state = self.context.state();
-        let plan = limits::make_joins_interruptible(state.optimize(plan)?, &self.query)?;
+        let plan = limits::optimize(plan, &state, &self.query)?;
+        let plan = limits::make_interruptible(plan, &self.query)?;
         limits::check_constants(&plan, self.query.memory_bytes)?;
         let plan = state
             .query_planner()
@@ -186,6 +190,8 @@ impl QueryPlanner {
         read_only.verify_plan(&plan).map_err(|error| {
             ErrorKind::ReadOnly.error(format!("SQL is read-only: {}", error.message()))
         })?;
+        limits::check_expansion(&plan)?;
+        let plan = corrections::correct_plan(plan)?;
         limits::check_expansion(&plan)?;
         Ok(plan)
     }
@@ -340,7 +346,7 @@ pub(crate) fn parameter_index(name: &str) -> Option<usize> {
 
 /// Creates a session without tables, object stores or temporary files, for a statement with this many function `calls`.
 fn new_session(
-    query: &QueryContext,
+    query: &Arc<QueryContext>,
     topics: &Arc<TopicCatalog>,
     calls: usize,
 ) -> Result<SessionContext> {
@@ -365,9 +371,10 @@ fn new_session(
         .with_type_planner(Arc::new(limits::BoundedTypePlanner));
     // The results of all calls can be in memory at the same time.
     let mut state = limits::FunctionLimiter {
+        query: Arc::clone(query).into(),
         result_bytes_max: query.memory_bytes / calls.max(8),
     }
-    .apply(builder)?;
+    .apply(limits::limit_optimizer(builder, query))?;
     state.config_mut().options_mut().execution.target_partitions = query.threads;
     let context = SessionContext::new_with_state(state);
     context.register_udf(

@@ -36,6 +36,8 @@ pub(crate) struct QueryContext {
     pub(crate) threads: usize,
     pub(crate) memory: Arc<dyn MemoryPool>,
     pub(crate) memory_bytes: usize,
+    /// The size of the function results that the optimizer has computed, or `None` if it is not running.
+    pub(crate) folded_bytes: Mutex<Option<usize>>,
     /// The number of readers in the plan so far. Each has its own Kafka client.
     pub(crate) readers: AtomicUsize,
     pub(crate) statistics: Mutex<QueryStatistics>,

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, AsArray};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, new_null_array};
 use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DataType, FieldRef, Int64Type, IntervalMonthDayNanoType};
+use datafusion::arrow::datatypes::{
+    DataType, FieldRef, Int64Type, IntervalMonthDayNanoType, TimeUnit,
+};
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
 use datafusion::common::{DFSchema, Result, not_impl_err};
@@ -13,14 +15,17 @@ use datafusion::functions::core::{named_struct, r#struct};
 use datafusion::functions_nested::make_array::make_array_udf;
 use datafusion::logical_expr::expr_rewriter::FunctionRewrite;
 use datafusion::logical_expr::planner::{ExprPlanner, PlannerResult};
+use datafusion::logical_expr::ptr_eq::PtrEq;
 use datafusion::logical_expr::{
     ColumnarValue, Expr, ExprSchemable, Operator, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF,
     ScalarUDFImpl, Signature, Volatility, create_udf,
 };
+use tailwater_service::lock;
 
 use super::memory_error;
 use super::size::{value_bytes, value_length};
 use super::types::check_type;
+use crate::query::QueryContext;
 
 const DAY_NS: f64 = 86_400e9;
 
@@ -32,7 +37,7 @@ fn growth_estimate(function: &str) -> Option<GrowthEstimate> {
         "repeat" => |row| Ok(row.length(0) * row.integer(1)),
         "array_repeat" => |row| Ok(row.bytes(0) * row.integer(1)),
         "lpad" | "rpad" => |row| Ok(4.0 * row.integer(1)),
-        "array_resize" => |row| Ok(row.integer(1) * (16.0 + row.bytes(2))),
+        "array_resize" => |row| Ok(row.integer(1) * (row.null_element_bytes(0) + row.bytes(2))),
         "range" | "generate_series" => |row| Ok(8.0 * row.series_length()?),
         "replace" => |row| Ok((row.length(0) + 1.0) / row.length(1).max(1.0) * row.length(2)),
         "regexp_replace" => |row| Ok((row.length(0) + 1.0) * row.length(2)),
@@ -44,8 +49,11 @@ fn growth_estimate(function: &str) -> Option<GrowthEstimate> {
         "string_to_array" => |row| Ok(8.0 * row.length(0)),
         "to_char" => |row| Ok(16.0 * row.length(1)),
         "encode" | "quote_ident" | "translate" => |row| Ok(3.0 * row.length(0)),
-        // This bounds its time instead, because a call cannot be cancelled.
+        // These bound the time instead, because a call cannot be cancelled.
         "levenshtein" => |row| Ok(row.length(0) * row.length(1)),
+        "btrim" | "ltrim" | "rtrim" | "array_has_all" | "array_has_any" => {
+            |row| Ok(row.length(0) * row.length(1) / 64.0)
+        }
         "||" | "concat" | "overlay" | "make_array" | "array_concat" | "array_append"
         | "array_prepend" | "array_union" | "arrays_zip" | "struct" | "named_struct" | "map" => {
             |_| Ok(0.0)
@@ -77,6 +85,16 @@ impl ArgumentRow<'_> {
             .map_or(0, |(array, row)| value_length(array, row)) as f64
     }
 
+    /// Returns the size of a null in a list. A null struct has all of its fields.
+    fn null_element_bytes(&self, index: usize) -> f64 {
+        match self.arguments[index].data_type() {
+            DataType::List(element) => {
+                2.0 * value_bytes(&new_null_array(element.data_type(), 1), 0..1) as f64
+            }
+            _ => 16.0,
+        }
+    }
+
     fn integer(&self, index: usize) -> f64 {
         let integer = self.get(index).and_then(|(array, row)| {
             let value = cast(&array.slice(row, 1), &DataType::Int64).ok()?;
@@ -106,12 +124,17 @@ impl ArgumentRow<'_> {
         if parts.iter().any(|part| *part < 0.0) && parts.iter().any(|part| *part > 0.0) {
             return not_impl_err!("a series whose step has both positive and negative parts");
         }
-        let unit_ns = if *self.arguments[0].data_type() == DataType::Date32 {
-            DAY_NS
-        } else {
-            1.0
+        let unix_ns = |index: usize| {
+            self.integer(index)
+                * match self.arguments[index].data_type() {
+                    DataType::Date32 => DAY_NS,
+                    DataType::Timestamp(TimeUnit::Second, _) => 1e9,
+                    DataType::Timestamp(TimeUnit::Millisecond, _) | DataType::Date64 => 1e6,
+                    DataType::Timestamp(TimeUnit::Microsecond, _) => 1e3,
+                    _ => 1.0,
+                }
         };
-        Ok(distance * unit_ns / parts.iter().sum::<f64>().abs().max(1.0))
+        Ok((unix_ns(1) - unix_ns(0)).abs() / parts.iter().sum::<f64>().abs().max(1.0))
     }
 }
 
@@ -119,7 +142,7 @@ impl ArgumentRow<'_> {
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct LimitedFunction {
     inner: Arc<ScalarUDF>,
-    result_bytes_max: usize,
+    limiter: FunctionLimiter,
 }
 
 impl ScalarUDFImpl for LimitedFunction {
@@ -150,6 +173,8 @@ impl ScalarUDFImpl for LimitedFunction {
     }
 
     fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
+        let query = &self.limiter.query;
+        query.check_running()?;
         let growth =
             growth_estimate(self.name()).expect("only functions with an estimate are wrapped");
         let arguments = call
@@ -173,7 +198,15 @@ impl ScalarUDFImpl for LimitedFunction {
                     .map(|index| row.bytes(index))
                     .sum::<f64>();
         }
-        if bytes > self.result_bytes_max as f64 {
+        let exceeds_total = |folded: &mut usize| {
+            *folded += bytes as usize;
+            *folded > query.memory_bytes
+        };
+        if bytes > self.limiter.result_bytes_max as f64
+            || lock(&query.folded_bytes)
+                .as_mut()
+                .is_some_and(exceeds_total)
+        {
             return Err(memory_error(&format!("the result of {}", self.name())).into());
         }
         self.inner.invoke_with_args(call)
@@ -182,8 +215,9 @@ impl ScalarUDFImpl for LimitedFunction {
 
 /// A limit on the result of each call, for one batch. It is also a planner and a rewrite, because `ARRAY[a, b]`, `(a, b)`
 /// and `a || b` do not go through the function registry.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct FunctionLimiter {
+    pub(crate) query: PtrEq<Arc<QueryContext>>,
     pub(crate) result_bytes_max: usize,
 }
 
@@ -193,7 +227,7 @@ impl FunctionLimiter {
         builder
             .expr_planners()
             .get_or_insert_default()
-            .insert(0, Arc::new(self));
+            .insert(0, Arc::new(self.clone()));
         let functions = builder.scalar_functions().get_or_insert_default();
         // These build types of any size and depth from a string.
         functions.retain(|function| !matches!(function.name(), "arrow_cast" | "arrow_try_cast"));
@@ -205,14 +239,14 @@ impl FunctionLimiter {
         Ok(state)
     }
 
-    fn wrap(self, inner: Arc<ScalarUDF>) -> Arc<ScalarUDF> {
+    fn wrap(&self, inner: Arc<ScalarUDF>) -> Arc<ScalarUDF> {
         if growth_estimate(inner.name()).is_none() || inner.inner().is::<LimitedFunction>() {
             return inner;
         }
         Arc::new(
             LimitedFunction {
                 inner,
-                result_bytes_max: self.result_bytes_max,
+                limiter: self.clone(),
             }
             .into(),
         )

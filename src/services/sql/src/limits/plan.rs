@@ -2,28 +2,95 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::DataType;
 use datafusion::common::tree_node::{Transformed, TreeNode, TreeNodeRecursion};
 use datafusion::common::{Result, ScalarValue, not_impl_err};
-use datafusion::logical_expr::{ColumnarValue, Expr, LogicalPlan, Volatility, create_udf};
+use datafusion::execution::{SessionState, SessionStateBuilder};
+use datafusion::logical_expr::{Expr, LogicalPlan, Operator};
+use datafusion::optimizer::{Optimizer, OptimizerConfig, OptimizerRule};
+use tailwater_service::lock;
 
 use super::size::value_bytes;
 use super::{BATCH_ROWS, check_count, memory_error};
 use crate::query::QueryContext;
 
 const EXPANDED_NODES_MAX: usize = 100_000;
+/// The bytes of a constant or a name that count as one node of an expression.
+const NODE_BYTES: usize = 256;
+/// The limit for all operators together, each of which counts as `OPERATOR_NODES` besides its expressions.
+const PLAN_NODES_MAX: usize = 500_000;
+const OPERATOR_NODES: usize = 200;
 const CENTROIDS_MAX: usize = 10_000;
+const SEPARATOR_BYTES_MAX: usize = 64;
+
+/// Makes the optimizer check the plan whenever it has folded constants, before other rules copy them.
+pub(crate) fn limit_optimizer(
+    builder: SessionStateBuilder,
+    query: &Arc<QueryContext>,
+) -> SessionStateBuilder {
+    let mut rules = Vec::new();
+    for rule in Optimizer::new().rules {
+        rules.push(Arc::clone(&rule));
+        if rule.name() == "simplify_expressions" {
+            rules.push(Arc::new(ExpansionCheck(Arc::clone(query))));
+        }
+    }
+    builder.with_optimizer_rules(rules)
+}
+
+/// Optimizes a plan, with a limit on the total size of the constants that this computes.
+pub(crate) fn optimize(
+    plan: &LogicalPlan,
+    state: &SessionState,
+    query: &QueryContext,
+) -> Result<LogicalPlan> {
+    *lock(&query.folded_bytes) = Some(0);
+    let optimized = state.optimize(plan);
+    *lock(&query.folded_bytes) = None;
+    optimized
+}
+
+#[derive(Debug)]
+struct ExpansionCheck(Arc<QueryContext>);
+
+impl OptimizerRule for ExpansionCheck {
+    fn name(&self) -> &str {
+        "check_expansion"
+    }
+
+    fn rewrite(
+        &self,
+        plan: LogicalPlan,
+        _: &dyn OptimizerConfig,
+    ) -> Result<Transformed<LogicalPlan>> {
+        self.0.check_running()?;
+        // The optimizer ignores the errors of the calls that it folds.
+        if *lock(&self.0.folded_bytes) > Some(self.0.memory_bytes) {
+            return Err(memory_error("the size of the query's constants").into());
+        }
+        check_expansion(&plan)?;
+        Ok(Transformed::no(plan))
+    }
+}
 
 /// Checks the size that expressions can reach in the optimizer, which replaces columns with their definitions and
-/// copies some operands. Both can double the size at each level. Returns that size for each output column.
-pub(crate) fn check_expansion(plan: &LogicalPlan) -> Result<Vec<usize>> {
+/// copies some operands. Both can double the size at each level.
+pub(crate) fn check_expansion(plan: &LogicalPlan) -> Result<()> {
+    column_sizes(plan, &mut 0).map(drop)
+}
+
+/// Returns the expanded size of each output column, and adds the size of the plan to `total`.
+fn column_sizes(plan: &LogicalPlan, total: &mut usize) -> Result<Vec<usize>> {
+    // It keeps the text of the plan after every rule.
+    if matches!(plan, LogicalPlan::Explain(explain) if explain.verbose) {
+        return not_impl_err!("EXPLAIN VERBOSE");
+    }
     let inputs = plan
         .inputs()
         .into_iter()
-        .map(|input| Ok((input, check_expansion(input)?)))
+        .map(|input| Ok((input, column_sizes(input, total)?)))
         .collect::<Result<Vec<_>>>()?;
     plan.apply_subqueries(|subquery| {
-        check_expansion(subquery).map(|_| TreeNodeRecursion::Continue)
+        column_sizes(subquery, total).map(|_| TreeNodeRecursion::Continue)
     })?;
     let sizes = plan
         .expressions()
@@ -35,6 +102,8 @@ pub(crate) fn check_expansion(plan: &LogicalPlan) -> Result<Vec<usize>> {
         EXPANDED_NODES_MAX,
         "expressions after expansion",
     )?;
+    *total += OPERATOR_NODES + sizes.iter().sum::<usize>();
+    check_count(*total, PLAN_NODES_MAX, "expressions after expansion")?;
     let columns = plan.schema().columns().into_iter();
     match plan {
         LogicalPlan::Projection(_) | LogicalPlan::Aggregate(_) if sizes.len() == columns.len() => {
@@ -68,15 +137,32 @@ fn expanded_size(expr: &Expr, inputs: &[(&LogicalPlan, Vec<usize>)]) -> Result<u
             let defined = inputs.iter().find_map(|(input, sizes)| {
                 sizes.get(input.schema().maybe_index_of_column(column)?)
             });
-            return Ok(defined.copied().unwrap_or(1));
+            return Ok(defined
+                .copied()
+                .unwrap_or(1)
+                .max(column.name.len() / NODE_BYTES));
         }
+        Expr::Literal(value, _) => value.size() / NODE_BYTES,
         Expr::Between(_) => children[0],
         Expr::InList(_) => 2 * children[0],
-        Expr::Case(case) if case.expr.is_none() => children
-            .iter()
-            .step_by(2)
-            .take(case.when_then_expr.len())
-            .sum(),
+        Expr::Case(case) if case.expr.is_none() => {
+            // For a branch that returns true, the conditions before it are repeated.
+            let branches = &case.when_then_expr;
+            let repeats = branches
+                .iter()
+                .filter(|(_, result)| matches!(result.as_literal(), Some(ScalarValue::Boolean(_))))
+                .count();
+            children
+                .iter()
+                .step_by(2)
+                .take(branches.len())
+                .sum::<usize>()
+                * (1 + repeats / 2)
+        }
+        // A comparison of their result becomes two comparisons of their argument.
+        Expr::ScalarFunction(call) if matches!(call.name(), "floor" | "date_part") => {
+            children.iter().sum()
+        }
         Expr::ScalarFunction(call) if matches!(call.name(), "coalesce" | "nvl") => {
             children.iter().rev().skip(1).sum()
         }
@@ -99,6 +185,34 @@ pub(crate) fn check_constants(plan: &LogicalPlan, memory_bytes: usize) -> Result
             Expr::Literal(value, _) if !value.data_type().is_primitive() => {
                 bytes += value_bytes(&value.to_array()?, 0..1)
             }
+            // The separator is not reserved from the pool with ORDER BY or DISTINCT.
+            Expr::AggregateFunction(call) if call.func.name() == "string_agg" => {
+                let separator = call
+                    .params
+                    .args
+                    .get(1)
+                    .and_then(|argument| argument.as_literal()?.try_as_str()?);
+                check_count(
+                    separator.map_or(0, str::len),
+                    SEPARATOR_BYTES_MAX,
+                    "bytes in a separator",
+                )?
+            }
+            Expr::ScalarFunction(call) if call.name().starts_with("regexp_") => {
+                call.args.get(1).map_or(Ok(()), check_pattern)?
+            }
+            Expr::BinaryExpr(binary)
+                if matches!(
+                    binary.op,
+                    Operator::RegexMatch
+                        | Operator::RegexIMatch
+                        | Operator::RegexNotMatch
+                        | Operator::RegexNotIMatch
+                ) =>
+            {
+                check_pattern(&binary.right)?
+            }
+            Expr::SimilarTo(like) => check_pattern(&like.pattern)?,
             Expr::AggregateFunction(call) => check_centroids(call.func.name(), &call.params.args)?,
             Expr::WindowFunction(call) => check_centroids(call.fun.name(), &call.params.args)?,
             _ => {}
@@ -130,29 +244,10 @@ fn check_centroids(function: &str, arguments: &[Expr]) -> Result<()> {
     Ok(check_count(centroids, CENTROIDS_MAX, "centroids")?)
 }
 
-/// Makes the filter of each join fail once the query has been stopped. A join that finds no match can otherwise compare
-/// billions of pairs without yielding.
-pub(crate) fn make_joins_interruptible(
-    plan: LogicalPlan,
-    query: &Arc<QueryContext>,
-) -> Result<LogicalPlan> {
-    let query = Arc::clone(query);
-    let identity = move |arguments: &[ColumnarValue]| {
-        query.check_running()?;
-        Ok(arguments[0].clone())
-    };
-    let check = create_udf(
-        "interruptible",
-        vec![DataType::Boolean],
-        DataType::Boolean,
-        Volatility::Immutable,
-        Arc::new(identity),
-    );
-    let rewritten = plan.transform_up_with_subqueries(|mut node| {
-        if let LogicalPlan::Join(join) = &mut node {
-            join.filter = join.filter.take().map(|filter| check.call(vec![filter]));
-        }
-        Ok(Transformed::yes(node))
-    })?;
-    Ok(rewritten.data)
+/// Rejects a regular expression that varies by row. Those of a batch are all kept, at up to 10 MiB each.
+fn check_pattern(pattern: &Expr) -> Result<()> {
+    match pattern.any_column_refs() || pattern.is_volatile() {
+        true => not_impl_err!("a regular expression that is not a constant"),
+        false => Ok(()),
+    }
 }

@@ -39,11 +39,13 @@ pub(super) fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
             array.as_map().entries(),
             span(array.as_map().offsets(), &rows),
         ),
-        DataType::Struct(_) => array
-            .as_struct()
-            .columns()
+        // JSON repeats the names in each row. They count at an eighth, which is about what escaping can do to text.
+        DataType::Struct(fields) => fields
             .iter()
-            .map(|column| value_bytes(column, rows.clone()))
+            .zip(array.as_struct().columns())
+            .map(|(field, column)| {
+                field.name().len() / 8 * rows.len() + value_bytes(column, rows.clone())
+            })
             .sum(),
         DataType::Union(..) => rows
             .clone()

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
-    BinaryOperator, Expr, Query, Select, Statement, TableFactor, Visit, Visitor,
+    BinaryOperator, Expr, GroupByExpr, Query, Select, SelectItem, Statement, TableFactor, Visit,
+    Visitor, visit_expressions,
 };
 
-use super::check_count;
+use super::{NAME_BYTES_MAX, check_count};
 use crate::error::{QueryError, QueryResult};
 
 const DEPTH_MAX: usize = 256;
@@ -17,6 +18,8 @@ const RELATIONS_MAX: usize = 256;
 const CALLS_MAX: usize = 1000;
 const EXPRESSIONS_MAX: usize = 50_000;
 const CUBE_COLUMNS_MAX: usize = 8;
+const WILDCARDS_MAX: usize = 32;
+const COPIED_BYTES_MAX: usize = 1 << 20;
 
 /// Checks the size of a statement, counting a common table expression at each use. Returns its number of function calls.
 pub(crate) fn check_syntax(statement: &Statement) -> QueryResult<usize> {
@@ -45,6 +48,7 @@ impl SyntaxSize {
 #[derive(Default)]
 struct SyntaxCounter {
     depth: usize,
+    copied_bytes: usize,
     /// The depth of each enclosing call of a table function.
     table_calls: Vec<usize>,
     /// The size so far of the innermost query, and of those around it.
@@ -78,8 +82,59 @@ fn levels(expr: &Expr) -> usize {
     match expr {
         Expr::AnyOp { .. } | Expr::AllOp { .. } => DEPTH_MAX / 4,
         Expr::Subquery(_) | Expr::InSubquery { .. } | Expr::Exists { .. } => DEPTH_MAX / 8,
+        // Finding the type of these visits their operands twice.
+        Expr::BinaryOp {
+            op: BinaryOperator::Arrow | BinaryOperator::LongArrow | BinaryOperator::Question,
+            ..
+        }
+        | Expr::Case { .. }
+        | Expr::Between { .. }
+        | Expr::InList { .. }
+        | Expr::Like { .. }
+        | Expr::ILike { .. }
+        | Expr::SimilarTo { .. } => DEPTH_MAX / 16,
         _ => 1,
     }
+}
+
+/// Returns the size of the SQL that the planner copies for references to aliases, positions and named windows.
+fn copied_bytes(select: &Select) -> usize {
+    let mut definitions = BTreeMap::<String, usize>::new();
+    let mut longest = 0;
+    for item in &select.projection {
+        let bytes = item.to_string().len();
+        longest = bytes.max(longest);
+        if let SelectItem::ExprWithAlias { alias, .. } = item {
+            *definitions.entry(alias.value.to_lowercase()).or_default() += bytes;
+        }
+    }
+    let window_bytes: usize = select
+        .named_window
+        .iter()
+        .map(|window| window.to_string().len())
+        .sum();
+    let mut bytes = window_bytes * select.named_window.len();
+    let _ = visit_expressions(select, |expr| {
+        bytes += match expr {
+            Expr::Identifier(name) => definitions
+                .get(&name.value.to_lowercase())
+                .map_or(0, |bytes| bytes + window_bytes),
+            Expr::Function(call) if call.over.is_some() => window_bytes,
+            _ => 0,
+        };
+        ControlFlow::<()>::Continue(())
+    });
+    if let GroupByExpr::Expressions(keys, _) = &select.group_by {
+        let position = |key: &Expr| {
+            key.to_string()
+                .trim_matches(['(', '+', ')'])
+                .parse::<usize>()
+                .ok()
+        };
+        // A wildcard shifts the positions, so any item may be the one.
+        bytes += keys.iter().filter_map(position).count() * longest;
+    }
+    bytes
 }
 
 fn is_call(table: &TableFactor) -> bool {
@@ -119,10 +174,36 @@ impl Visitor for SyntaxCounter {
         self.check()
     }
 
+    fn post_visit_select(&mut self, select: &Select) -> ControlFlow<QueryError> {
+        let wildcards = select.projection.iter().filter(|item| {
+            matches!(
+                item,
+                SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..)
+            )
+        });
+        limit(wildcards.count(), WILDCARDS_MAX, "wildcards in a SELECT")?;
+        self.copied_bytes += copied_bytes(select);
+        limit(
+            self.copied_bytes,
+            COPIED_BYTES_MAX,
+            "bytes after expanding its aliases",
+        )
+    }
+
     fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<QueryError> {
         self.size.relations += 1;
         self.table_calls
             .extend(is_call(table).then_some(self.depth));
+        // An alias can also be a string, which the check of the tokens does not cover.
+        if let TableFactor::Table {
+            alias: Some(alias), ..
+        }
+        | TableFactor::Derived {
+            alias: Some(alias), ..
+        } = table
+        {
+            limit(alias.name.value.len(), NAME_BYTES_MAX, "bytes in a name")?;
+        }
         if let TableFactor::Table { name, .. } = table {
             // DataFusion matches `a.b` with an expression named "a.b".
             let parts: Vec<_> = name

@@ -6,7 +6,7 @@ use datafusion::logical_expr::planner::TypePlanner;
 use datafusion::sql::sqlparser::ast::{self, ArrayElemTypeDef};
 use datafusion_pg_catalog::pg_catalog::oid_type_planner::PgOidTypePlanner;
 
-use super::check_count;
+use super::{NAME_BYTES_MAX, check_count};
 
 const TYPE_DEPTH_MAX: usize = 16;
 const TYPE_FIELDS_MAX: usize = 2000;
@@ -20,7 +20,10 @@ pub(super) fn check_type(data_type: &DataType) -> Result<()> {
         check_count(depth, TYPE_DEPTH_MAX, "levels in a type")?;
         match data_type {
             DataType::Struct(children) => {
-                pending.extend(children.iter().map(|child| (child.data_type(), depth + 1)))
+                for child in children {
+                    check_count(child.name().len(), NAME_BYTES_MAX, "bytes in a name")?;
+                    pending.push((child.data_type(), depth + 1));
+                }
             }
             DataType::List(child) | DataType::Map(child, _) => {
                 pending.push((child.data_type(), depth + 1))

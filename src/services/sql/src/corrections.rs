@@ -1,0 +1,261 @@
+//! Workarounds for queries to which DataFusion 54 returns wrong results.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use datafusion::common::tree_node::{Transformed, TreeNode};
+use datafusion::common::{Result, ScalarValue, TableReference, not_impl_err};
+use datafusion::logical_expr::expr::{Exists, InSubquery};
+use datafusion::logical_expr::expr_rewriter::NamePreserver;
+use datafusion::logical_expr::{
+    BinaryExpr, Expr, LogicalPlan, LogicalPlanBuilder, Operator, Subquery, TableSource, ident, lit,
+};
+use datafusion::sql::sqlparser::ast::{
+    JoinConstraint, JoinOperator, Query, Select, SelectItem, SetExpr, SetOperator, SetQuantifier,
+    Statement, TableFactor, Visit, Visitor,
+};
+
+use crate::error::{ErrorKind, QueryResult};
+
+const COMPARED: &str = "#compared";
+
+/// Rejects the clauses that DataFusion accepts but ignores or evaluates incorrectly.
+pub(crate) fn check_clauses(statement: &Statement) -> QueryResult<()> {
+    match statement.visit(&mut UnsupportedClauses) {
+        ControlFlow::Continue(()) => Ok(()),
+        ControlFlow::Break(clause) => {
+            Err(ErrorKind::Unsupported.error(format!("not supported: {clause}")))
+        }
+    }
+}
+
+struct UnsupportedClauses;
+
+impl Visitor for UnsupportedClauses {
+    type Break = String;
+
+    fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<String> {
+        let mut pending = vec![&query.body];
+        while let Some(body) = pending.pop() {
+            if let SetExpr::SetOperation {
+                op,
+                set_quantifier,
+                left,
+                right,
+            } = &**body
+            {
+                if *op != SetOperator::Union && *set_quantifier == SetQuantifier::All {
+                    return ControlFlow::Break(format!("{op} ALL"));
+                }
+                pending.extend([left, right]);
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Rejects the outer joins whose shared column DataFusion can take from the side that has no row.
+    fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<String> {
+        use JoinConstraint::{Natural, Using};
+        use JoinOperator::{FullOuter, Left, LeftOuter, Right, RightOuter};
+        let has_wildcard = select
+            .projection
+            .iter()
+            .any(|item| matches!(item, SelectItem::Wildcard(_)));
+        let mut pending: Vec<_> = select.from.iter().collect();
+        while let Some(from) = pending.pop() {
+            for join in &from.joins {
+                let (constraint, clause) = match &join.join_operator {
+                    Left(on) | LeftOuter(on) if has_wildcard => (on, "SELECT * from a left join"),
+                    Right(on) | RightOuter(on) | FullOuter(on) => (on, "a right or full join"),
+                    _ => continue,
+                };
+                if matches!(constraint, Using(_) | Natural) {
+                    return ControlFlow::Break(format!("{clause} with USING or NATURAL; use ON"));
+                }
+            }
+            for table in from
+                .joins
+                .iter()
+                .map(|join| &join.relation)
+                .chain([&from.relation])
+            {
+                if let TableFactor::NestedJoin {
+                    table_with_joins, ..
+                } = table
+                {
+                    pending.push(table_with_joins);
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<String> {
+        let clause = match table {
+            TableFactor::Table {
+                sample: Some(_), ..
+            }
+            | TableFactor::Derived {
+                sample: Some(_), ..
+            } => "TABLESAMPLE",
+            TableFactor::Table {
+                with_ordinality: true,
+                ..
+            } => "WITH ORDINALITY",
+            _ => return ControlFlow::Continue(()),
+        };
+        ControlFlow::Break(clause.to_owned())
+    }
+}
+
+/// Rewrites an unoptimized plan into an equivalent one that the optimizer handles correctly.
+pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
+    let mut sources = BTreeMap::<TableReference, Vec<Arc<dyn TableSource>>>::new();
+    let corrected = plan.transform_up_with_subqueries(|node| {
+        if let LogicalPlan::TableScan(scan) = &node {
+            // Scans are compared by name, and all calls of a table function have the same one. A subquery on
+            // `latest('a')` would be reused for `latest('b')`.
+            let earlier = sources.entry(scan.table_name.clone()).or_default();
+            earlier.push(Arc::clone(&scan.source));
+            if !Arc::ptr_eq(&earlier[0], &scan.source) {
+                let name = TableReference::bare(format!("{}#{}", scan.table_name, earlier.len()));
+                let renamed = LogicalPlanBuilder::scan(name, Arc::clone(&scan.source), None)?;
+                return Ok(Transformed::yes(
+                    renamed.alias(scan.table_name.clone())?.build()?,
+                ));
+            }
+        }
+        let (names, is_filter) = (
+            NamePreserver::new(&node),
+            matches!(node, LogicalPlan::Filter(_)),
+        );
+        node.map_expressions(|expr| {
+            let name = names.save(&expr);
+            let corrected = if is_filter {
+                correct_filter(expr)
+            } else {
+                correct_expr(expr, false)
+            };
+            Ok(corrected?.update_data(|expr| name.restore(expr)))
+        })
+    })?;
+    Ok(corrected.data)
+}
+
+/// Corrects each conjunct of a filter, except a plain `NOT IN`, for which DataFusion has a correct and faster join.
+fn correct_filter(filter: Expr) -> Result<Transformed<Expr>> {
+    match &filter {
+        Expr::BinaryExpr(binary) if binary.op == Operator::And => {
+            filter.map_children(correct_filter)
+        }
+        Expr::InSubquery(test)
+            if test.subquery.outer_ref_columns.is_empty() && test.expr.any_column_refs() =>
+        {
+            filter.map_children(|operand| correct_expr(operand, false))
+        }
+        _ => correct_expr(filter, true),
+    }
+}
+
+/// Corrects `IN`, `ANY` and `ALL`. `null_is_false` is whether a null result has the same effect as false.
+fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
+    let is_and_or = matches!(
+        expr,
+        Expr::BinaryExpr(BinaryExpr {
+            op: Operator::And | Operator::Or,
+            ..
+        })
+    );
+    let is_null = |item: &Expr| item.as_literal().is_some_and(ScalarValue::is_null);
+    let expr = expr.map_children(|child| correct_expr(child, null_is_false && is_and_or))?;
+    expr.transform_data(|expr| {
+        Ok(Transformed::yes(match expr {
+            // The left operand moves into the subquery, where a column of the same table would capture it.
+            Expr::SetComparison(mut comparison) => {
+                check_correlation(&comparison.subquery)?;
+                rename_column(&mut comparison.subquery)?;
+                Expr::SetComparison(comparison)
+            }
+            Expr::Exists(test) => {
+                check_correlation(&test.subquery)?;
+                Expr::Exists(test)
+            }
+            Expr::InSubquery(test) if test.negated || !null_is_false => null_aware_in(test)?,
+            // The optimizer merges lists as if null were an ordinary value.
+            Expr::InList(mut test)
+                if test.list.iter().any(is_null) && !test.list.iter().all(is_null) =>
+            {
+                test.list.retain(|item| !is_null(item));
+                match test.negated {
+                    true => Expr::InList(test).and(unknown()),
+                    false => Expr::InList(test).or(unknown()),
+                }
+            }
+            other => return Ok(Transformed::no(other)),
+        }))
+    })
+}
+
+/// Adds the cases in which `IN (subquery)` is null. DataFusion's mark join returns only true or false.
+fn null_aware_in(mut test: InSubquery) -> Result<Expr> {
+    let is_negated = std::mem::take(&mut test.negated);
+    check_correlation(&test.subquery)?;
+    rename_column(&mut test.subquery)?;
+    let subquery = &test.subquery;
+    let exists = |rows: LogicalPlanBuilder| -> Result<Expr> {
+        // Without a correlation this becomes a nested loop join, for which one row is enough.
+        let rows = if subquery.outer_ref_columns.is_empty() {
+            rows.limit(0, Some(1))?
+        } else {
+            rows
+        };
+        let subquery = Subquery {
+            subquery: Arc::new(rows.build()?),
+            ..subquery.clone()
+        };
+        Ok(Expr::Exists(Exists::new(subquery, false)))
+    };
+    let rows = LogicalPlanBuilder::from(Arc::clone(&subquery.subquery));
+    let value = ident(COMPARED);
+    let has_null = exists(rows.clone().filter(value.is_null())?)?;
+    let is_unknown = has_null.or(test.expr.clone().is_null().and(exists(rows)?));
+    // Without IS TRUE, the optimizer would turn the negation back into NOT IN.
+    let result = Expr::InSubquery(test)
+        .is_true()
+        .or(is_unknown.and(unknown()));
+    Ok(if is_negated { !result } else { result })
+}
+
+/// Rejects a subquery that would have other rows once DataFusion has converted it to a join.
+fn check_correlation(subquery: &Subquery) -> Result<()> {
+    let is_affected = subquery.subquery.exists(|node| {
+        let changes_rows = match node {
+            LogicalPlan::Aggregate(aggregate) => aggregate.group_expr.is_empty(),
+            LogicalPlan::Limit(limit) => limit.skip.is_some(),
+            _ => false,
+        };
+        Ok(changes_rows && !node.all_out_ref_exprs().is_empty())
+    })?;
+    match is_affected {
+        true => not_impl_err!(
+            "OFFSET or an aggregate without GROUP BY in a correlated EXISTS, NOT IN, ANY or ALL"
+        ),
+        false => Ok(()),
+    }
+}
+
+/// Gives the single column of a subquery a name that the outer query does not use.
+fn rename_column(subquery: &mut Subquery) -> Result<()> {
+    let rows = LogicalPlanBuilder::from(Arc::clone(&subquery.subquery));
+    let columns = rows.schema().columns().into_iter();
+    subquery.subquery = Arc::new(
+        rows.project(columns.map(|column| Expr::Column(column).alias(COMPARED)))?
+            .build()?,
+    );
+    Ok(())
+}
+
+fn unknown() -> Expr {
+    lit(ScalarValue::Boolean(None))
+}
