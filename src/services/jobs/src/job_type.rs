@@ -57,9 +57,9 @@ pub trait JobWriter: Send {
     /// must fail with [`JobError::Unavailable`] if another writer has moved the offsets.
     async fn commit(&mut self, offsets: &Offsets) -> Result<(), JobError>;
 
-    /// Reports the topic's log start offsets. It is called every few seconds, also while the job is idle, and may be
-    /// called while records are uncommitted.
-    async fn trim(&mut self, _log_start: &Offsets) -> Result<(), JobError> {
+    /// Does periodic work, given the topic's log start offsets. It is called every few seconds, also while the job is
+    /// idle or records are uncommitted.
+    async fn maintain(&mut self, _log_start: &Offsets) -> Result<(), JobError> {
         Ok(())
     }
 }

@@ -117,6 +117,8 @@ impl Runner {
         }
         let spec = &self.job.settings.spec;
         match &error {
+            // An error can have another text at each retry. The status has the latest.
+            _ if status.state == state => {}
             Some(error) => {
                 tracing::warn!(kind = %spec.kind(), name = spec.name, %state, error, "job stopped")
             }

@@ -186,7 +186,7 @@ impl<'a> Session<'a> {
         set_end_offsets(&mut lock(&self.runner.status), topic, &self.committed);
         self.report_committed();
         self.refresh_due = Instant::now() + REFRESH_INTERVAL;
-        self.writer.trim(&topic.start_offsets()).await
+        self.writer.maintain(&topic.start_offsets()).await
     }
 
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<(), JobError> {

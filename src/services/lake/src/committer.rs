@@ -31,6 +31,11 @@ pub(crate) trait Committer: Send + Sync {
     /// Atomically adds uploaded files and stores `offsets`, if the table still has [`Self::offsets`]. After an error the
     /// commit may or may not take effect, so the files must not be deleted.
     async fn commit(&mut self, files: Vec<DataFile>, offsets: &Offsets) -> Result<()>;
+
+    /// Checks that the table has kept the last commit. Only a catalog can acknowledge one and then overwrite it.
+    async fn verify(&mut self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// The settings that all committers need.

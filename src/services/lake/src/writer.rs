@@ -22,6 +22,8 @@ use crate::rows::RowDecoder;
 const BUFFER_BYTES_MAX: usize = 64 << 20;
 /// The number of files at which the writer asks for a commit.
 const FILES_MAX: usize = 1000;
+/// How often a commit is verified. The first time may be too soon to see a simultaneous commit.
+const VERIFICATIONS: u8 = 2;
 
 /// The writer of one sink. One thread encodes a batch while another decodes the next.
 pub(crate) struct SinkWriter {
@@ -33,6 +35,8 @@ pub(crate) struct SinkWriter {
     encoding: Option<BoxFuture<'static, Result<FileSet>>>,
     uploaded: Vec<DataFile>,
     is_full: bool,
+    /// The calls of [`JobWriter::maintain`] that will still verify the last commit.
+    verifications_left: u8,
 }
 
 impl SinkWriter {
@@ -55,6 +59,7 @@ impl SinkWriter {
             encoding: None,
             uploaded: Vec::new(),
             is_full: false,
+            verifications_left: 0,
         };
         writer.use_table_schema()?;
         Ok(writer)
@@ -163,6 +168,16 @@ impl JobWriter for SinkWriter {
         self.committer
             .commit(std::mem::take(&mut self.uploaded), offsets)
             .await?;
+        self.verifications_left = VERIFICATIONS;
         self.use_table_schema()
+    }
+
+    /// Notices a lost commit even if no further one follows.
+    async fn maintain(&mut self, _log_start: &Offsets) -> Result<()> {
+        if self.verifications_left > 0 {
+            self.verifications_left -= 1;
+            self.committer.verify().await?;
+        }
+        Ok(())
     }
 }

@@ -213,7 +213,7 @@ impl JobWriter for IndexJob {
         self.run(move |indexer| indexer.commit(&offsets)).await
     }
 
-    async fn trim(&mut self, log_start: &Offsets) -> Result<(), JobError> {
+    async fn maintain(&mut self, log_start: &Offsets) -> Result<(), JobError> {
         if is_compacted(&mut self.client, &self.topic).await?
             != self.index.last_commit().identity.is_compacted
         {

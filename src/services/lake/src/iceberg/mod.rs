@@ -249,6 +249,14 @@ impl Committer for IcebergCommitter {
         }
         Err(conflict())
     }
+
+    async fn verify(&mut self) -> Result<()> {
+        let latest = self.catalog.load().await?.ok_or_else(conflict)?;
+        match self.stored_offsets(&latest)? == self.offsets {
+            true => Ok(()),
+            false => Err(conflict()),
+        }
+    }
 }
 
 /// Returns what must not change between writing files and committing them.

@@ -15,6 +15,20 @@ fn assert_fails(result: Result<()>, says: &str) {
 }
 
 #[tokio::test]
+async fn idle_writer_notices_that_the_catalog_has_lost_its_commit() {
+    let table = Fixture::new(Format::Iceberg).await;
+    let mut writer = table.open("orders").await.unwrap();
+    advance(&mut writer, 1).await.unwrap();
+    let before = table.table();
+    advance(&mut writer, 2).await.unwrap();
+    writer.maintain(&[].into()).await.unwrap();
+    table.catalog.lock().unwrap().table = before;
+    assert_fails(writer.maintain(&[].into()).await, "another writer");
+    table.run([2]).await.unwrap();
+    assert_eq!(table.offsets(), [0, 1]);
+}
+
+#[tokio::test]
 async fn commit_without_rows_stores_offsets_and_fences_other_writers() {
     for format in FORMATS {
         let table = Fixture::new(format).await;
