@@ -72,7 +72,7 @@ pub(crate) use demo_data::{index_demo_orders, produce_demo_orders};
 pub(crate) use service_client::{service_client, service_credentials};
 pub(crate) use shadow::Source;
 pub(crate) use spellings::canonical_arguments;
-pub(crate) use target::Target;
+pub(crate) use target::{Target, config as client_config};
 pub(crate) use terminal::shell_word;
 
 /// Kafka's UNKNOWN_TOPIC_OR_PARTITION error code.

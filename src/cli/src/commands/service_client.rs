@@ -22,8 +22,11 @@ pub(crate) fn service_credentials(file: &Path) -> anyhow::Result<SaslCredentials
     })
 }
 
-/// Returns a client configuration without SASL credentials, and the SASL mechanisms with which users sign in.
-pub(crate) fn service_client(target: &Target) -> anyhow::Result<(Config, Vec<String>)> {
+/// Returns a client configuration without SASL credentials, the properties from which it was built, and the SASL
+/// mechanisms with which users sign in.
+pub(crate) fn service_client(
+    target: &Target,
+) -> anyhow::Result<(Config, Vec<String>, Vec<String>)> {
     let (bootstrap, given) = target.resolved()?;
     let (mut settings, mut uses_sasl, mut mechanisms) = (Vec::new(), false, MECHANISMS_DEFAULT);
     for setting in &given {
@@ -51,7 +54,7 @@ pub(crate) fn service_client(target: &Target) -> anyhow::Result<(Config, Vec<Str
                 "every user would act as the owner of the client certificate: use a SASL listener, or remove the certificate"
             );
         }
-        return Ok((config, Vec::new()));
+        return Ok((config, settings, Vec::new()));
     }
     let mechanisms: Vec<String> = mechanisms
         .split(',')
@@ -65,5 +68,5 @@ pub(crate) fn service_client(target: &Target) -> anyhow::Result<(Config, Vec<Str
             "unsupported sasl.mechanism {unknown}: expected SCRAM-SHA-256, SCRAM-SHA-512, PLAIN or OAUTHBEARER"
         );
     }
-    Ok((config, mechanisms))
+    Ok((config, settings, mechanisms))
 }

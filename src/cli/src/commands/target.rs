@@ -149,7 +149,7 @@ fn servers_of(setting: &str) -> Option<&str> {
     matches!(key, "bootstrap.servers" | "brokers").then_some(value)
 }
 
-pub(super) fn config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Config> {
+pub(crate) fn config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Config> {
     // Kafka's clients allow a protocol before an address, and a trailing comma.
     let addresses = bootstrap.trim_end_matches([',', ' ']).split(',');
     let addresses = addresses.map(|one| one.split_once("://").map_or(one, |(_, address)| address));

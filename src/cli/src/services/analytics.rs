@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::AnalyticsClient;
 
 use super::apis::{ApiContext, BoxFuture};
-use super::config::{ServiceUrl, Trust};
+use super::config::{KafkaEndpoint, ServiceUrl, Trust};
 use super::settings::{file, switch};
 use crate::settings::{Settings, duration, size};
 use crate::to_message;
@@ -97,6 +97,14 @@ fn state_directory(url: &str) -> PathBuf {
     ))
 }
 
+/// Returns the text from which a query's process builds its clients.
+pub(super) fn worker_settings(
+    kafka: &KafkaEndpoint,
+    registry: Option<&ServiceUrl>,
+) -> Result<String, String> {
+    serde_json::to_string(&(kafka, registry)).map_err(to_message)
+}
+
 #[cfg(feature = "analytics")]
 pub(super) fn serve(api: ApiContext) -> BoxFuture<io::Result<()>> {
     let settings = api
@@ -115,6 +123,10 @@ pub(super) fn serve(api: ApiContext) -> BoxFuture<io::Result<()>> {
         trust: settings.trust.truststore(),
         allows_insecure: settings.allows_insecure,
         indexes_encrypted_topics: settings.indexes_encrypted_topics,
+        query_worker: tailwater_analytics::WorkerCommand {
+            arguments: &["services", "--query-worker"],
+            settings: api.worker_settings,
+        },
         query_memory_bytes: settings.query_memory_bytes,
         query_timeout: settings.query_timeout,
     };
@@ -124,6 +136,28 @@ pub(super) fn serve(api: ApiContext) -> BoxFuture<io::Result<()>> {
         api.postgres_listener,
         api.shutdown,
     ))
+}
+
+/// Runs one SQL query for the parent process. The error is a message for the user.
+#[cfg(feature = "analytics")]
+pub(super) fn run_query_worker() -> Result<(), String> {
+    let load = |settings: &str| {
+        let (kafka, registry): (KafkaEndpoint, Option<ServiceUrl>) =
+            serde_json::from_str(settings).map_err(to_message)?;
+        Ok((
+            kafka.load()?,
+            registry
+                .as_ref()
+                .map(ServiceUrl::registry_client)
+                .transpose()?,
+        ))
+    };
+    tailwater_analytics::run_worker(load).map_err(to_message)
+}
+
+#[cfg(not(feature = "analytics"))]
+pub(super) fn run_query_worker() -> Result<(), String> {
+    Err(NOT_BUILT.to_owned())
 }
 
 #[cfg(not(feature = "analytics"))]

@@ -30,7 +30,7 @@ pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// What an API is started with.
 #[cfg_attr(
     not(feature = "analytics"),
-    expect(dead_code, reason = "two fields are for the analytics service")
+    expect(dead_code, reason = "the last fields are for the analytics service")
 )]
 pub(super) struct ApiContext {
     pub(super) service: ServiceConfig,
@@ -40,6 +40,7 @@ pub(super) struct ApiContext {
     pub(super) listener: TcpListener,
     pub(super) shutdown: BoxFuture<()>,
     pub(super) analytics: Option<AnalyticsSettings>,
+    pub(super) worker_settings: String,
     pub(super) postgres_listener: Option<TcpListener>,
 }
 

@@ -16,6 +16,7 @@ use crate::{arguments, boot, logging, print_banner, to_message};
 #[derive(Debug)]
 pub(crate) struct ServicesCommand {
     is_supervised: bool,
+    is_query_worker: bool,
     line: CommandLine,
     target: Target,
 }
@@ -31,14 +32,16 @@ fn keys() -> impl Iterator<Item = &'static Key> {
 
 /// Returns the definition of the subcommand.
 pub(crate) fn command() -> Command {
-    let supervised = Arg::new("supervised")
-        .long("supervised")
-        .action(ArgAction::SetTrue)
-        .hide(true);
+    let hidden = |name| {
+        Arg::new(name)
+            .long(name)
+            .action(ArgAction::SetTrue)
+            .hide(true)
+    };
     Target::augment_args(Command::new("services"))
         .about("Run the console, schema registry, HTTP API and analytics service for a Tailwater or Apache Kafka cluster, without a broker")
         .args(keys().map(arguments::flag))
-        .arg(supervised)
+        .args(["supervised", "query-worker"].map(hidden))
 }
 
 impl ServicesCommand {
@@ -47,6 +50,7 @@ impl ServicesCommand {
         let given = |key: &Key| Some((key.name, matches.get_one::<String>(key.name)?.clone()));
         Ok(Self {
             is_supervised: matches.get_flag("supervised"),
+            is_query_worker: matches.get_flag("query-worker"),
             line: CommandLine {
                 flags: keys().filter_map(given).collect(),
                 ..CommandLine::default()
@@ -60,12 +64,15 @@ impl ServicesCommand {
         if self.is_supervised {
             return process::run_supervised();
         }
+        if self.is_query_worker {
+            return super::analytics::run_query_worker();
+        }
         let settings = boot::settings(&self.line).map_err(to_message)?;
         let names = enabled(&settings, true)?;
         if names.is_empty() {
             return Err("no service is enabled: use --services console,registry,http".to_owned());
         }
-        let (kafka, sasl_mechanisms) =
+        let (kafka, properties, sasl_mechanisms) =
             crate::commands::service_client(&self.target).map_err(|error| format!("{error:#}"))?;
         let is_local = |host: &str| {
             host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
@@ -75,7 +82,7 @@ impl ServicesCommand {
             is_exposed: kafka.tls.is_none()
                 && !kafka.bootstrap.iter().all(|one| is_local(&one.host)),
         };
-        let plan = ServicesPlan::new(&settings, &names, &security, None, false)?;
+        let mut plan = ServicesPlan::new(&settings, &names, &security, None, false)?;
         logging::start(plan.handoff.log_format)?;
         logging::log_warnings(&settings);
         let stop = Stop::on_signals(&[SIGINT, SIGTERM]).map_err(to_message)?;
@@ -86,6 +93,8 @@ impl ServicesCommand {
             bootstrap.join(",")
         ));
         print_banner(&crate::banner::service_lines(&plan.urls()));
+        plan.handoff.kafka.bootstrap = bootstrap;
+        plan.handoff.kafka.properties = Some(properties);
         process::run(plan.handoff, &kafka, &stop)
     }
 }

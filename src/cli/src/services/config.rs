@@ -74,6 +74,8 @@ pub(super) struct KafkaEndpoint {
     /// Each `HOST:PORT`.
     pub(super) bootstrap: Vec<String>,
     pub(super) tls: Option<Trust>,
+    /// The client properties of `tailwater services`, each `KEY=VALUE`. They take the place of `tls`.
+    pub(super) properties: Option<Vec<String>>,
 }
 
 /// The way in which a server's certificate is verified.
@@ -176,6 +178,10 @@ impl AdminApi {
 impl KafkaEndpoint {
     /// Builds the client configuration. The error is a message for the user.
     pub(super) fn load(&self) -> Result<Config, String> {
+        if let Some(properties) = &self.properties {
+            return crate::commands::client_config(&self.bootstrap.join(","), properties)
+                .map_err(|error| format!("{error:#}"));
+        }
         let bootstrap = self.bootstrap.iter().map(|address| address.parse());
         let mut config = Config::new(bootstrap.collect::<Result<_, String>>()?);
         config.tls = self.tls.as_ref().map(Trust::load).transpose()?;

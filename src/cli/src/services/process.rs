@@ -18,7 +18,7 @@ use tailwater_service::{AuditLog, ServiceConfig};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::analytics::{ANALYTICS, AnalyticsSettings};
+use super::analytics::{ANALYTICS, AnalyticsSettings, worker_settings};
 use super::apis::{APIS, ApiContext, BoxFuture};
 use super::config::{Service, ServiceKind, ServiceUrl};
 use super::handoff::{Handoff, wait_until_closed};
@@ -134,6 +134,7 @@ pub(super) fn run(handoff: Handoff, kafka: &Config, stop: &Stop) -> Result<(), S
             .as_ref()
             .map(ServiceUrl::analytics_client)
             .transpose()?,
+        worker_settings: worker_settings(&handoff.kafka, handoff.registry.as_ref())?,
         analytics: handoff.analytics,
         postgres_listener: handoff.postgres_listener,
         audit: handoff
@@ -168,6 +169,7 @@ struct Shared<'a> {
     registry: Option<RegistryClient>,
     analytics_client: Option<AnalyticsClient>,
     analytics: Option<AnalyticsSettings>,
+    worker_settings: String,
     postgres_listener: Option<TcpListener>,
     audit: AuditLog,
 }
@@ -195,7 +197,7 @@ fn start(
     };
     let found = APIS.into_iter().find(|(name, _)| *name == service.name);
     let (_, serve) = found.ok_or_else(|| format!("unknown service {}", service.name))?;
-    let analytics = shared.analytics.clone();
+    let (analytics, worker_settings) = (shared.analytics.clone(), shared.worker_settings.clone());
     let postgres_listener = shared
         .postgres_listener
         .take_if(|_| service.name == ANALYTICS);
@@ -215,6 +217,7 @@ fn start(
             registry,
             listener: register(listener)?,
             analytics,
+            worker_settings,
             postgres_listener: postgres_listener.map(register).transpose()?,
             shutdown,
         };

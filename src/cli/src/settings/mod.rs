@@ -294,7 +294,12 @@ impl Settings {
             // These variables are not broker settings: they configure logging and the client commands.
             if matches!(
                 rest,
-                "LOG" | "BOOTSTRAP" | "REGISTRY_URL" | "ANALYTICS_URL" | "ADMIN_URL" | "ADMIN_API_TOKEN"
+                "LOG"
+                    | "BOOTSTRAP"
+                    | "REGISTRY_URL"
+                    | "ANALYTICS_URL"
+                    | "ADMIN_URL"
+                    | "ADMIN_API_TOKEN"
             ) {
                 continue;
             }

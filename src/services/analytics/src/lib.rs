@@ -26,6 +26,7 @@ use tailwater_search::{SearchConfig, SearchService};
 use tailwater_security::tls::Keystore;
 use tailwater_service::{ServerOptions, ServiceConfig, ServiceContext, error_response};
 use tailwater_sql::{SqlConfig, SqlService};
+pub use tailwater_sql::{WorkerCommand, run_worker};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -58,6 +59,8 @@ pub struct AnalyticsConfig {
     pub allows_insecure: bool,
     /// Whether topics that are encrypted at rest may be indexed. Indexes are not encrypted.
     pub indexes_encrypted_topics: bool,
+    /// How to start the process of a query.
+    pub query_worker: WorkerCommand,
     /// The memory limit of one query.
     pub query_memory_bytes: usize,
     /// The time limit of one query.
@@ -90,7 +93,7 @@ pub async fn serve(
         indexes_encrypted_topics: config.indexes_encrypted_topics,
     });
     let sql_config = SqlConfig {
-        registry: config.registry.clone(),
+        worker: config.query_worker,
         search: Some(search.clone()),
         query_memory_bytes: config.query_memory_bytes,
         query_timeout: config.query_timeout,

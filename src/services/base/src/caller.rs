@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tailwater_client::{BackgroundProducer, Client, Tokio};
+use tailwater_client::{BackgroundProducer, Client, Config, Tokio};
 use tailwater_security::Operation;
 use tailwater_security::tls::Secret;
 
@@ -70,6 +70,13 @@ impl Caller {
         self.login.check()?;
         let connected = self.login.kafka.connect().await;
         self.login.observe(connected.map_err(Into::into))
+    }
+
+    /// Returns the client configuration with the caller's credentials, for a process that works for the caller.
+    pub fn kafka(&self) -> Result<Config, ServiceError> {
+        self.login.check()?;
+        let connector = &self.login.kafka;
+        Ok(connector.known.append_to(connector.config.clone()))
     }
 
     /// Returns the login's producer, which is idempotent, waits for all replicas and does not linger. A batch

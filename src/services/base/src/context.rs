@@ -109,15 +109,7 @@ impl ServiceContext {
             has_tls,
             authenticates,
         );
-        let kafka = Config {
-            client_id: format!("tailwater-{name}"),
-            connect_timeout: Duration::from_secs(3),
-            request_timeout: Duration::from_secs(10),
-            timeout: Duration::from_secs(5),
-            response_bytes_max: 64 << 20,
-            sasl: None,
-            ..config.kafka
-        };
+        let kafka = client_config(name, config.kafka);
         let logins = Logins::new(name, Connector::new(kafka), mechanisms, config.audit);
         Ok(Arc::new(Self {
             metrics: Metrics::new(&logins),
@@ -268,6 +260,20 @@ impl ServiceContext {
             })
             .await;
         }
+    }
+}
+
+/// Returns `kafka` with the client ID, timeouts and limits of the service `name`, and without credentials.
+#[must_use]
+pub fn client_config(name: &str, kafka: Config) -> Config {
+    Config {
+        client_id: format!("tailwater-{name}"),
+        connect_timeout: Duration::from_secs(3),
+        request_timeout: Duration::from_secs(10),
+        timeout: Duration::from_secs(5),
+        response_bytes_max: 64 << 20,
+        sasl: None,
+        ..kafka
     }
 }
 

@@ -61,7 +61,7 @@ pub use audit::AuditLog;
 pub use blocking::run_blocking;
 pub use caller::Caller;
 pub use connector::KnownBrokers;
-pub use context::{ServerOptions, ServiceConfig, ServiceContext};
+pub use context::{ServerOptions, ServiceConfig, ServiceContext, client_config};
 pub use credentials::{BEARER, sasl_credentials, supported_mechanisms, token_subject};
 pub use error::{ServiceError, error_response};
 pub use login::LoginId;

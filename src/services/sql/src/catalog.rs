@@ -64,7 +64,7 @@ impl TopicCatalog {
     }
 
     async fn load(&self, name: &str) -> QueryResult<TopicTable> {
-        let mut client = self.query.caller.connect().await?;
+        let mut client = self.query.connect().await?;
         let topic = TopicSnapshot::load(&mut client, name).await?;
         let sample = TopicReader::new(client, &topic).sample().await?;
         Ok(TopicTable {

@@ -1,27 +1,25 @@
-//! Admission of queries, and their threads.
-//!
-//! Each query has a Tokio runtime of its own, at a low priority. Planning, decoding and many operators compute or block
-//! without yielding; this way they delay neither the other services nor other queries.
+//! Admission of queries, and supervision of their worker processes.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
-use datafusion::execution::memory_pool::GreedyMemoryPool;
+use datafusion::execution::memory_pool::{GreedyMemoryPool, MemoryConsumer, MemoryPool};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use tailwater_service::{Caller, Quota, QuotaPermit, ServiceContext};
-use tailwater_source::caller_registry;
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use serde::de::DeserializeOwned;
+use tailwater_analytics_api::{QueryStatistics, SearchRequest};
+use tailwater_service::{Caller, Quota, QuotaPermit, ServiceContext, lock};
+use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::SqlConfig;
-use crate::error::{ErrorKind, QueryResult};
-use crate::limits::QueryMemoryPool;
-use crate::query::{QueryContext, QueryOptions};
+use crate::catalog::table_names;
+use crate::error::{ErrorKind, QueryError, QueryResult};
+use crate::query::QueryOptions;
+use crate::worker::{OVERHEAD_BYTES, SearchHit, Task, WorkerMessage, WorkerProcess, WorkerSetup};
 
 /// Maximum running queries. Others wait for up to [`QUEUE_TIMEOUT`]; the connection limits bound their number.
 const QUERIES_MAX: usize = 16;
@@ -30,9 +28,7 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The memory limit of all queries, as a multiple of the limit of one.
 const TOTAL_MEMORY_FACTOR: usize = 4;
 const THREADS_PER_QUERY_MAX: usize = 8;
-/// Enough for the deepest tree that the parser's limits allow. Only the pages in use take memory.
-const STACK_BYTES: usize = 128 << 20;
-const NICE_INCREMENT: i32 = 10;
+const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The limits and metrics that all queries share.
 pub(crate) struct QueryEngine {
@@ -40,13 +36,13 @@ pub(crate) struct QueryEngine {
     threads: usize,
     slots: Quota<String>,
     slot_freed: Notify,
-    memory: Arc<GreedyMemoryPool>,
+    memory: Arc<dyn MemoryPool>,
     running: Gauge,
     finished: Family<[(&'static str, &'static str); 1], Counter>,
     bytes_read: Counter,
 }
 
-/// A query's place in the concurrency limits. It is held until all of the query's threads have ended.
+/// A query's place in the concurrency limits. It is held until the worker has exited.
 struct QuerySlot {
     engine: Arc<QueryEngine>,
     permit: Option<QuotaPermit<String>>,
@@ -60,53 +56,105 @@ impl Drop for QuerySlot {
     }
 }
 
-/// The sending end of a query's output. It holds one item, so a slow client pauses the query.
-pub(crate) struct QueryOutput<T>(mpsc::Sender<T>);
-
-impl<T> QueryOutput<T> {
-    pub(crate) async fn send(&self, item: T) -> QueryResult<()> {
-        self.0
-            .send(item)
-            .await
-            .map_err(|_| ErrorKind::Cancelled.error("the client has left"))
-    }
-}
-
-/// The receiving end of a query's output. Dropping it cancels the query.
+/// The output of a query. Dropping it cancels the query.
 pub(crate) struct RunningQuery<T> {
-    pub(crate) context: Arc<QueryContext>,
+    started: Instant,
+    statistics: Arc<Mutex<QueryStatistics>>,
+    /// It holds one item, so a slow client pauses the query.
     items: mpsc::Receiver<T>,
-    outcome: oneshot::Receiver<QueryResult<()>>,
+    outcome: JoinHandle<QueryResult<()>>,
 }
 
 impl<T> RunningQuery<T> {
     /// Returns the next item, or `None` if the query has succeeded. It is cancel safe, and must not be called again
     /// after `None` or an error.
     pub(crate) async fn next(&mut self) -> QueryResult<Option<T>> {
-        let next = async {
-            if let Some(item) = self.items.recv().await {
-                return Ok(Some(item));
-            }
-            let outcome = (&mut self.outcome).await;
-            outcome
-                .map_err(|_| {
-                    ErrorKind::Internal
-                        .error("the query failed unexpectedly; see the service's log")
-                })?
-                .map(|()| None)
-        };
-        // The query's own timer cannot fire while its threads are computing.
-        tokio::select! {
-            biased;
-            next = next => next,
-            error = self.context.timed_out() => Err(error),
+        if let Some(item) = self.items.recv().await {
+            return Ok(Some(item));
+        }
+        let outcome = (&mut self.outcome).await;
+        outcome
+            .map_err(|error| ErrorKind::Internal.error(error))?
+            .map(|()| None)
+    }
+
+    pub(crate) fn statistics(&self) -> QueryStatistics {
+        QueryStatistics {
+            elapsed_ms: self.started.elapsed().as_millis() as u64,
+            ..*lock(&self.statistics)
         }
     }
 }
 
-impl<T> Drop for RunningQuery<T> {
-    fn drop(&mut self) {
-        self.context.is_abandoned.store(true, Ordering::Relaxed);
+/// The task that passes on one worker's output, answers its requests and enforces its limits.
+struct Supervisor<T> {
+    slot: QuerySlot,
+    caller: Caller,
+    statistics: Arc<Mutex<QueryStatistics>>,
+    output: mpsc::Sender<T>,
+}
+
+impl<T: DeserializeOwned + Send> Supervisor<T> {
+    async fn run(
+        self,
+        mut worker: WorkerProcess,
+        setup: WorkerSetup,
+        limit: Duration,
+    ) -> QueryResult<()> {
+        let memory_exceeded = self.watch_memory(worker.memory_probe());
+        let ended = tokio::select! {
+            ended = Box::pin(self.serve(&mut worker, setup)) => ended,
+            error = memory_exceeded => Ok(Err(error)),
+            () = sleep(limit) => Ok(Err(ErrorKind::TimeLimit.error(format!("the query exceeded its time limit of {limit:?}")))),
+            () = self.output.closed() => Ok(Err(ErrorKind::Cancelled.error("the client has left"))),
+        };
+        let exit = worker.stop().await;
+        let outcome = ended.unwrap_or_else(|error| Err(exit.explain(&error)));
+        self.slot.engine.record(&lock(&self.statistics), &outcome);
+        outcome
+    }
+
+    /// Returns the outcome that the worker reports, or the error of its socket.
+    async fn serve(
+        &self,
+        worker: &mut WorkerProcess,
+        setup: WorkerSetup,
+    ) -> io::Result<QueryResult<()>> {
+        worker.send(&setup).await?;
+        loop {
+            match worker.receive().await? {
+                // If the client has left, `run` ends the query.
+                WorkerMessage::Output(item) => drop(self.output.send(item).await),
+                WorkerMessage::Progress(statistics) => *lock(&self.statistics) = statistics,
+                WorkerMessage::ListTables => {
+                    worker.send(&table_names(self.caller.clone()).await).await?
+                }
+                WorkerMessage::Search(request) => worker.send(&self.search(*request).await).await?,
+                WorkerMessage::Done(statistics, outcome) => {
+                    *lock(&self.statistics) = statistics;
+                    return Ok(outcome);
+                }
+            }
+        }
+    }
+
+    async fn search(&self, request: SearchRequest) -> QueryResult<Vec<SearchHit>> {
+        let search = self.slot.engine.config.search.as_ref();
+        let search = search.ok_or_else(|| ErrorKind::Unsupported.error("search is not enabled"))?;
+        let hits = search
+            .search(self.caller.clone(), request)
+            .await
+            .map_err(|message| ErrorKind::InvalidQuery.error(message))?;
+        Ok(hits.into_iter().map(SearchHit::from).collect())
+    }
+
+    /// Completes when this worker grows while all workers together are at their limit.
+    async fn watch_memory(&self, probe: impl Fn() -> Option<usize>) -> QueryError {
+        let share = MemoryConsumer::new("worker").register(&self.slot.engine.memory);
+        while share.try_resize(probe().unwrap_or(0)).is_ok() {
+            sleep(MEMORY_CHECK_INTERVAL).await;
+        }
+        ErrorKind::Busy.error("the running queries together are at the memory limit; retry later")
     }
 }
 
@@ -121,6 +169,7 @@ impl QueryEngine {
             memory: Arc::new(GreedyMemoryPool::new(
                 config
                     .query_memory_bytes
+                    .saturating_add(OVERHEAD_BYTES)
                     .saturating_mul(TOTAL_MEMORY_FACTOR),
             )),
             running: Gauge::default(),
@@ -146,77 +195,60 @@ impl QueryEngine {
         engine
     }
 
-    /// Starts `work` on a new runtime, within the limits of a query.
-    pub(crate) async fn start<T: Send + 'static>(
+    /// Starts a worker for `task`, which must output `T`.
+    pub(crate) async fn start<T: DeserializeOwned + Send + 'static>(
         self: &Arc<Self>,
         caller: Caller,
         options: QueryOptions,
-        work: impl AsyncFnOnce(Arc<QueryContext>, QueryOutput<T>) -> QueryResult<()> + Send + 'static,
+        task: Task,
     ) -> QueryResult<RunningQuery<T>> {
-        let context = Arc::new(self.new_context(caller, options));
-        let slot = self.admit(context.caller.name()).await?;
-        let ((output, items), (mut report, outcome)) = (mpsc::channel(1), oneshot::channel());
-        let query = Arc::clone(&context);
-        let no_threads =
-            |error| ErrorKind::Busy.error(format!("cannot start the query's threads: {error}"));
-        let run = move || {
-            // On Linux this applies to the calling thread and to those that it starts.
-            if let Err(error) = rustix::process::nice(NICE_INCREMENT) {
-                tracing::debug!(%error, "cannot lower the priority of a query");
-            }
-            let mut builder = Builder::new_multi_thread();
-            let runtime = builder
-                .worker_threads(query.threads)
-                .thread_name("sql")
-                .thread_stack_size(STACK_BYTES)
-                .enable_all()
-                .build();
-            let runtime = runtime.map_err(no_threads);
-            let limited = async {
-                tokio::select! {
-                    outcome = Box::pin(work(Arc::clone(&query), QueryOutput(output))) => outcome,
-                    error = query.timed_out() => Err(error),
-                    () = report.closed() => Err(ErrorKind::Cancelled.error("the client has left")),
-                }
-            };
-            let outcome = runtime
-                .as_ref()
-                .map_err(Clone::clone)
-                .and_then(|runtime| runtime.block_on(limited));
-            slot.engine.record(&query, &outcome);
-            // The client may have left.
-            let _ = report.send(outcome);
-            drop(runtime);
-            drop(slot);
+        let (started, config) = (Instant::now(), &self.config);
+        let slot = self.admit(caller.name()).await?;
+        let kafka = caller.kafka()?;
+        let setup = WorkerSetup {
+            task,
+            settings: config.worker.settings.clone(),
+            brokers: kafka.bootstrap.iter().map(ToString::to_string).collect(),
+            user: caller.name().to_owned(),
+            credentials: kafka.sasl.map(Into::into),
+            skips_invalid: options.skips_invalid,
+            threads: self.threads,
+            memory_bytes: config.query_memory_bytes,
         };
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "the services do not run in the simulator"
-        )]
-        thread::Builder::new()
-            .name("sql".to_owned())
-            .stack_size(STACK_BYTES)
-            .spawn(run)
-            .map_err(no_threads)?;
+        let worker = WorkerProcess::spawn(&config.worker).map_err(|error| {
+            ErrorKind::Busy.error(format!("cannot start the query's process: {error}"))
+        })?;
+        let ((output, items), statistics) = (mpsc::channel(1), Arc::default());
+        let supervisor = Supervisor {
+            slot,
+            caller,
+            statistics: Arc::clone(&statistics),
+            output,
+        };
+        let limit = options
+            .timeout
+            .unwrap_or(Duration::MAX)
+            .min(config.query_timeout);
         Ok(RunningQuery {
-            context,
+            started,
+            statistics,
             items,
-            outcome,
+            outcome: tokio::spawn(supervisor.run(worker, setup, limit)),
         })
     }
 
-    /// Runs `work` like [`QueryEngine::start`], and returns its value.
-    pub(crate) async fn run<T: Send + 'static>(
+    /// Runs a task that outputs a single `T`.
+    pub(crate) async fn run<T: DeserializeOwned + Send + 'static>(
         self: &Arc<Self>,
         caller: Caller,
-        work: impl AsyncFnOnce(Arc<QueryContext>) -> QueryResult<T> + Send + 'static,
+        task: Task,
     ) -> QueryResult<T> {
-        let work = async move |query, output: QueryOutput<T>| output.send(work(query).await?).await;
-        let mut running = self.start(caller, QueryOptions::default(), work).await?;
-        Ok(running
+        let mut running = self.start(caller, QueryOptions::default(), task).await?;
+        let value = running
             .next()
             .await?
-            .expect("successful work sends its value"))
+            .expect("a successful task outputs its value");
+        running.next().await.map(|_| value)
     }
 
     async fn admit(self: &Arc<Self>, user: &str) -> QueryResult<QuerySlot> {
@@ -239,40 +271,13 @@ impl QueryEngine {
         })
     }
 
-    fn new_context(&self, caller: Caller, options: QueryOptions) -> QueryContext {
-        let config = &self.config;
-        QueryContext {
-            registry: caller_registry(config.registry.as_ref(), &caller),
-            caller,
-            search: config.search.clone(),
-            skips_invalid: options.skips_invalid,
-            started: Instant::now(),
-            timeout: options
-                .timeout
-                .unwrap_or(Duration::MAX)
-                .min(config.query_timeout),
-            is_abandoned: AtomicBool::new(false),
-            threads: self.threads,
-            memory: Arc::new(QueryMemoryPool::new(
-                config.query_memory_bytes,
-                Arc::clone(&self.memory),
-            )),
-            memory_bytes: config.query_memory_bytes,
-            folded_bytes: Mutex::default(),
-            readers: AtomicUsize::new(0),
-            statistics: Mutex::default(),
-            service_runtime: Handle::current(),
-        }
-    }
-
-    fn record(&self, query: &QueryContext, outcome: &QueryResult<()>) {
+    fn record(&self, statistics: &QueryStatistics, outcome: &QueryResult<()>) {
         let outcome = match outcome.as_ref().map_err(|error| error.kind) {
             Ok(()) => "succeeded",
-            Err(ErrorKind::Cancelled) if query.started.elapsed() < query.timeout => "cancelled",
+            Err(ErrorKind::Cancelled) => "cancelled",
             Err(_) => "failed",
         };
         self.finished.get_or_create(&[("outcome", outcome)]).inc();
-        self.bytes_read
-            .inc_by(query.current_statistics().bytes_read);
+        self.bytes_read.inc_by(statistics.bytes_read);
     }
 }

@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 use datafusion::arrow::error::ArrowError;
 use datafusion::common::{DataFusionError, SchemaError};
 use datafusion::sql::sqlparser::tokenizer::Location;
+use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{QueryFailure, SqlPosition};
 use tailwater_service::ServiceError;
 use tailwater_source::SourceError;
@@ -16,7 +17,7 @@ const MESSAGE_CHARS_MAX: usize = 2000;
 pub(crate) type QueryResult<T> = Result<T, QueryError>;
 
 /// A class of errors that clients can tell apart.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ErrorKind {
     Protocol,
     Syntax,
@@ -83,8 +84,14 @@ impl ErrorKind {
     }
 }
 
+pub(crate) fn memory_error() -> QueryError {
+    ErrorKind::MemoryLimit.error(
+        "the query exceeds the memory limit; select less data or raise --analytics-query-memory",
+    )
+}
+
 /// The reason why a query failed.
-#[derive(Debug, Clone, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error, Serialize, Deserialize)]
 #[error("{message}")]
 pub(crate) struct QueryError {
     pub(crate) kind: ErrorKind,
@@ -144,7 +151,7 @@ impl From<DataFusionError> for QueryError {
                 None => ErrorKind::InvalidValue,
             },
             DataFusionError::ResourcesExhausted(_) => {
-                return crate::limits::memory_error("the query");
+                return memory_error();
             }
             DataFusionError::SchemaError(cause, _)
                 if matches!(**cause, SchemaError::FieldNotFound { .. }) =>

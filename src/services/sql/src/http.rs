@@ -13,18 +13,19 @@ use axum::{Extension, Json, Router};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
+use serde_bytes::ByteBuf;
 use serde_json::json;
 use tailwater_analytics_api::{QueryEvent, QueryFormat, QueryRequest, TableDescription};
 use tailwater_service::{Caller, ConnectionPermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::catalog::{TopicCatalog, table_names};
-use crate::engine::{QueryEngine, QueryOutput, RunningQuery};
+use crate::engine::{QueryEngine, RunningQuery};
 use crate::error::{ErrorKind, QueryResult};
 use crate::formats::{ResultEncoder, describe_columns};
-use crate::pg_catalog::PgCatalog;
 use crate::planner::QueryPlanner;
 use crate::query::{QueryContext, QueryOptions};
+use crate::worker::Task;
 
 /// A response without events is held back up to this size and time, so that most errors get an error status. The time
 /// must be less than the server's limit for a response head.
@@ -52,14 +53,19 @@ async fn describe_table(
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
 ) -> QueryResult<Json<TableDescription>> {
-    let describe = async move |query| {
-        let table = TopicCatalog::new(query).table(&name).await?;
-        Ok(Json(TableDescription {
-            name,
-            columns: describe_columns(table.columns.arrow()),
-        }))
-    };
-    engine.run(caller, describe).await
+    engine
+        .run(caller, Task::DescribeTable(name))
+        .await
+        .map(Json)
+}
+
+/// Outputs a table's description, in a worker.
+pub(crate) async fn write_description(name: String, query: &Arc<QueryContext>) -> QueryResult<()> {
+    let table = TopicCatalog::new(Arc::clone(query)).table(&name).await?;
+    query.service.output(TableDescription {
+        name,
+        columns: describe_columns(table.columns.arrow()),
+    })
 }
 
 async fn run_query(
@@ -81,11 +87,7 @@ async fn run_query(
         skips_invalid: request.skip_invalid,
         timeout: request.timeout_ms.map(Duration::from_millis),
     };
-    let mut running = engine
-        .start(caller, options, async move |query, output| {
-            write_result(&request, query, output).await
-        })
-        .await?;
+    let mut running = engine.start(caller, options, Task::Query(request)).await?;
 
     let (mut held, deadline) = (Vec::new(), Instant::now() + HOLD_TIME);
     while held.len() < if has_events { 1 } else { HOLD_BYTES }
@@ -132,14 +134,13 @@ fn event_line(event: &QueryEvent) -> Vec<u8> {
     line
 }
 
-/// Runs the query, and sends the response body except for the events `Progress`, `Done` and `Error`.
-async fn write_result(
+/// Runs the query in a worker, and outputs the response body except for the events `Progress`, `Done` and `Error`.
+pub(crate) async fn write_result(
     request: &QueryRequest,
-    query: Arc<QueryContext>,
-    output: QueryOutput<Vec<u8>>,
+    query: &Arc<QueryContext>,
 ) -> QueryResult<()> {
-    let planner =
-        QueryPlanner::new(Arc::clone(&query), &request.sql, &[], &PgCatalog::default()).await?;
+    let output = |bytes: Vec<u8>| query.service.output(ByteBuf::from(bytes));
+    let planner = QueryPlanner::new(Arc::clone(query), &request.sql, &[]).await?;
     let mut rows = planner.execute(&[]).await?;
     let (mut encoder, memory) = (
         ResultEncoder::new(request.format, &rows.schema())?,
@@ -150,52 +151,38 @@ async fn write_result(
         request.format == QueryFormat::Json,
     );
     if request.events {
-        output
-            .send(event_line(&QueryEvent::Columns(columns)))
-            .await?;
+        output(event_line(&QueryEvent::Columns(columns)))?;
     } else if is_json {
-        output
-            .send(format!("{{\"columns\":{},\n\"rows\":[", json!(columns)).into())
-            .await?;
+        output(format!("{{\"columns\":{},\n\"rows\":[", json!(columns)).into())?;
     }
     let mut separator = "";
-    let mut send = async |bytes: Vec<u8>| match (request.events, is_json) {
+    let mut send = |bytes: Vec<u8>| match (request.events, is_json) {
         _ if bytes.is_empty() => Ok(()),
-        (false, false) => output.send(bytes).await,
+        (false, false) => output(bytes),
         (false, true) => {
-            output
-                .send([std::mem::replace(&mut separator, ",\n").as_bytes(), &bytes].concat())
-                .await
+            output([std::mem::replace(&mut separator, ",\n").as_bytes(), &bytes].concat())
         }
-        (true, true) => {
-            output
-                .send([b"{\"rows\":[", &bytes[..], b"]}\n"].concat())
-                .await
-        }
+        (true, true) => output([b"{\"rows\":[", &bytes[..], b"]}\n"].concat()),
         (true, false) => {
             for part in bytes.chunks(DATA_EVENT_BYTES) {
-                output
-                    .send(event_line(&QueryEvent::Data(BASE64_STANDARD.encode(part))))
-                    .await?;
+                output(event_line(&QueryEvent::Data(BASE64_STANDARD.encode(part))))?;
             }
             Ok(())
         }
     };
     while let Some(batch) = rows.next().await? {
-        send(encoder.encode(&batch)?).await?;
+        send(encoder.encode(&batch)?)?;
         memory.try_resize(encoder.memory_bytes())?;
     }
-    send(encoder.finish()?).await?;
+    send(encoder.finish()?)?;
     if is_json && !request.events {
-        output
-            .send(
-                format!(
-                    "],\n\"statistics\":{}}}\n",
-                    json!(query.current_statistics())
-                )
-                .into(),
+        output(
+            format!(
+                "],\n\"statistics\":{}}}\n",
+                json!(query.current_statistics())
             )
-            .await?;
+            .into(),
+        )?;
     }
     Ok(())
 }
@@ -203,7 +190,7 @@ async fn write_result(
 /// The rest of a response whose status has been sent. The server drops it, and so the query, when the client leaves.
 struct ResponseBody {
     /// `None` once the query has ended.
-    running: Option<RunningQuery<Vec<u8>>>,
+    running: Option<RunningQuery<ByteBuf>>,
     connection: ConnectionPermit,
     has_events: bool,
     next_progress: Instant,
@@ -224,7 +211,7 @@ impl ResponseBody {
                 self.connection.mark_active();
                 if self.has_events {
                     return Ok(Some(event_line(&QueryEvent::Progress(
-                        running.context.current_statistics(),
+                        running.statistics(),
                     ))));
                 }
             }
@@ -233,9 +220,9 @@ impl ResponseBody {
             };
             match next {
                 Ok(None) if self.has_events => {
-                    break QueryEvent::Done(running.context.current_statistics());
+                    break QueryEvent::Done(running.statistics());
                 }
-                Ok(bytes) => return Ok(bytes),
+                Ok(bytes) => return Ok(bytes.map(ByteBuf::into_vec)),
                 Err(error) => break QueryEvent::Error(error.into_failure()),
             }
         };

@@ -1,16 +1,16 @@
 //! SQL over topics, through HTTP and the PostgreSQL protocol (docs/sql.md).
 //!
-//! `http` and `postgres` hand each query to the `engine`, which runs it on threads of its own. There, `parser` and
-//! `planner` turn it into a DataFusion plan over the caller's `catalog`, `limits` bounds what DataFusion's memory pool
-//! does not see, and `tables` reads the topics with the caller's login.
+//! `http` and `postgres` hand each query to the `engine`, which starts a `worker` process for it. There, `parser` and
+//! `planner` turn it into a DataFusion plan over the caller's `catalog`, and `tables` reads the topics with the caller's
+//! credentials.
 //!
 //! ```no_run
 //! use std::{sync::Arc, time::Duration};
 //! use tailwater_sql::{SqlConfig, SqlService};
 //!
-//! # async fn run(context: Arc<tailwater_service::ServiceContext>) -> std::io::Result<()> {
+//! # async fn run(context: Arc<tailwater_service::ServiceContext>, worker: tailwater_sql::WorkerCommand) -> std::io::Result<()> {
 //! let config = SqlConfig {
-//!     registry: None,
+//!     worker,
 //!     search: None,
 //!     query_memory_bytes: 1 << 30,
 //!     query_timeout: Duration::from_secs(300),
@@ -26,13 +26,15 @@ mod engine;
 mod error;
 mod formats;
 mod http;
-mod limits;
 mod parser;
 mod pg_catalog;
 mod planner;
+mod position;
 mod postgres;
 mod query;
+mod size;
 mod tables;
+mod worker;
 
 use std::io;
 use std::sync::Arc;
@@ -40,16 +42,17 @@ use std::time::Duration;
 
 use axum::Router;
 use tailwater_service::ServiceContext;
-use tailwater_source::{RegistryClient, TopicSearch};
+use tailwater_source::TopicSearch;
 use tokio::net::TcpListener;
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::engine::QueryEngine;
+pub use crate::worker::{SettingsLoader, WorkerCommand, run_worker};
 
 /// Configuration of the SQL service.
 pub struct SqlConfig {
-    /// The schema registry, without authorization.
-    pub registry: Option<RegistryClient>,
+    /// How to start the process of a query.
+    pub worker: WorkerCommand,
     /// The indexes behind the table function `search`.
     pub search: Option<Arc<dyn TopicSearch>>,
     /// The memory limit of one query. All queries together may use four times as much.
@@ -58,7 +61,7 @@ pub struct SqlConfig {
     pub query_timeout: Duration,
 }
 
-/// The SQL service. It has no threads while no query is running.
+/// The SQL service. It has no threads or processes while no query is running.
 pub struct SqlService {
     engine: Arc<QueryEngine>,
     context: Arc<ServiceContext>,

@@ -1,6 +1,7 @@
 //! The schema `pg_catalog`, from which PostgreSQL clients list tables and columns.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::ops::ControlFlow;
 use std::sync::{Arc, LazyLock, Mutex};
 
@@ -35,7 +36,7 @@ static STATIC_TABLES: LazyLock<Arc<PgCatalogStaticTables>> = LazyLock::new(|| {
 /// Tables with their columns. A table whose columns are not needed has none.
 pub(crate) type TableListing = BTreeMap<String, SchemaRef>;
 
-/// One session's `pg_catalog`. It remembers object IDs, which clients pass from one query to the next.
+/// One query's `pg_catalog`.
 #[derive(Debug, Default)]
 pub(crate) struct PgCatalog {
     listing: SharedListing,
@@ -73,21 +74,52 @@ impl PgCatalog {
             &datafusion::physical_plan::collect(scan, context.task_ctx()).await?,
         )?;
         lock(&self.listing.0).clear();
-        if name == "pg_attribute" {
+        if name == "pg_class" {
+            rows = with_column(rows, "oid", table_oids(listing))?;
+        } else if name == "pg_attribute" {
             // The library reports timestamptz, json and arrays as text.
-            let types = listing
-                .values()
-                .flat_map(|schema| schema.fields())
-                .map(|field| column_type(field.data_type()).oid() as i32);
-            let (schema, mut columns, _) = rows.into_parts();
-            columns[schema.index_of("atttypid")?] = Arc::new(types.collect::<Int32Array>());
-            rows = RecordBatch::try_new(schema, columns)?;
+            let fields = listing.values().flat_map(|schema| schema.fields());
+            rows = with_column(
+                rows,
+                "atttypid",
+                fields.map(|field| column_type(field.data_type()).oid() as i32),
+            )?;
+            let tables = table_oids(listing).zip(listing.values());
+            rows = with_column(
+                rows,
+                "attrelid",
+                tables.flat_map(|(oid, schema)| std::iter::repeat_n(oid, schema.fields().len())),
+            )?;
         }
         Ok(Some(Arc::new(MemTable::try_new(
             rows.schema(),
             vec![vec![rows]],
         )?)))
     }
+}
+
+/// Returns each table's object ID. Clients pass it from one query to the next, so it is derived from the name.
+fn table_oids(listing: &TableListing) -> impl Iterator<Item = i32> {
+    const FIRST: u64 = 1 << 29;
+    let mut taken = BTreeSet::new();
+    listing.keys().map(move |name| {
+        let mut oid =
+            FIRST + BuildHasherDefault::<DefaultHasher>::new().hash_one(name) % (2 * FIRST);
+        while !taken.insert(oid) {
+            oid += 1;
+        }
+        oid as i32
+    })
+}
+
+fn with_column(
+    rows: RecordBatch,
+    name: &str,
+    values: impl Iterator<Item = i32>,
+) -> Result<RecordBatch> {
+    let (schema, mut columns, _) = rows.into_parts();
+    columns[schema.index_of(name)?] = Arc::new(values.collect::<Int32Array>());
+    Ok(RecordBatch::try_new(schema, columns)?)
 }
 
 #[derive(Debug, Clone, Default)]

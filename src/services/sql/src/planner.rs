@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use datafusion::arrow::array::{AsArray, RecordBatch};
 use datafusion::arrow::datatypes::{Schema, SchemaRef};
@@ -27,6 +27,7 @@ use datafusion::sql::sqlparser::ast::{
 };
 use datafusion::sql::sqlparser::tokenizer::Location;
 use datafusion_pg_catalog::pg_catalog::context::EmptyContextProvider;
+use datafusion_pg_catalog::pg_catalog::oid_type_planner::PgOidTypePlanner;
 use datafusion_pg_catalog::setup_pg_catalog;
 use datafusion_pg_catalog::sql::PostgresCompatibilityParser;
 use datafusion_pg_catalog::sql::rules::{
@@ -35,29 +36,25 @@ use datafusion_pg_catalog::sql::rules::{
 use futures_util::TryStreamExt as _;
 use tailwater_service::lock;
 
-use crate::catalog::{DATABASE, SCHEMA, TopicCatalog, table_names};
+use crate::catalog::{DATABASE, SCHEMA, TopicCatalog};
 use crate::error::{ErrorKind, QueryResult};
 use crate::pg_catalog::{self, PG_CATALOG, PgCatalog, TableListing};
 use crate::postgres::SERVER_VERSION;
-use crate::query::QueryContext;
+use crate::query::{BATCH_ROWS, QueryContext};
 use crate::tables::{LatestFunction, SearchFunction};
-use crate::{corrections, limits, parser};
+use crate::worker::WorkerMessage;
+use crate::{corrections, parser, position, size};
 
 /// The size at which a batch of the result is split, which bounds the encoded data that waits for the client.
 const SLICE_BYTES: usize = 1 << 20;
 const ROW_BYTES_MAX: usize = 32 << 20;
 
-/// The functions and settings that every query starts with.
-static TEMPLATE: LazyLock<SessionState> =
-    LazyLock::new(|| template().expect("the built-in functions are valid"));
-static COMPATIBILITY_PARSER: LazyLock<PostgresCompatibilityParser> =
-    LazyLock::new(PostgresCompatibilityParser::new);
-
+/// Returns the functions and settings that every query starts with.
 fn template() -> Result<SessionState> {
     let mut config = SessionConfig::new()
         .with_default_catalog_and_schema(DATABASE, SCHEMA)
         .with_information_schema(true)
-        .with_batch_size(limits::BATCH_ROWS)
+        .with_batch_size(BATCH_ROWS)
         // Scans are parallel already, and small ones stay in offset order this way.
         .with_round_robin_repartition(false)
         .with_sort_spill_reservation_bytes(0);
@@ -96,6 +93,7 @@ pub(crate) struct QueryPlanner {
     query: Arc<QueryContext>,
     context: SessionContext,
     catalog: Arc<TopicCatalog>,
+    system: PgCatalog,
     statement: Statement,
 }
 
@@ -105,28 +103,26 @@ impl QueryPlanner {
         query: Arc<QueryContext>,
         sql: &str,
         parameters: &[ScalarValue],
-        system: &PgCatalog,
     ) -> QueryResult<Self> {
         let mut statement = parser::parse(sql)?;
-        let calls = limits::check_syntax(&statement)?;
         corrections::check_clauses(&statement)?;
         // These rewrites can change results, for example by replacing a subquery with NULL, so other queries skip them.
         if pg_catalog::is_catalog_query(&statement) {
-            let rewritten = COMPATIBILITY_PARSER
+            let rewritten = PostgresCompatibilityParser::new()
                 .parse(sql)
                 .map_err(|error| parser::syntax_error(error, Location::empty()))?;
             statement = rewritten.into_iter().next().unwrap_or(statement);
-            limits::check_syntax(&statement)?;
         }
         pg_catalog::rewrite_operators(&mut statement);
         let catalog = Arc::new(TopicCatalog::new(Arc::clone(&query)));
         let planner = Self {
-            context: new_session(&query, &catalog, calls)?,
+            context: new_session(&query, &catalog)?,
+            system: PgCatalog::default(),
             query,
             catalog,
             statement: FixVersionColumnName.rewrite(StripCallableQualifier.rewrite(statement)),
         };
-        Box::pin(planner.register_tables(parameters, system)).await?;
+        Box::pin(planner.register_tables(parameters)).await?;
         Ok(planner)
     }
 
@@ -138,18 +134,15 @@ impl QueryPlanner {
 
     /// Returns the columns of the result.
     pub(crate) async fn result_schema(&self, parameters: &[ScalarValue]) -> QueryResult<SchemaRef> {
-        let (plan, state) = (self.plan(parameters).await?, self.context.state());
+        let plan = self.analyze(self.statement.clone(), parameters).await;
         Ok(Arc::clone(
-            state
-                .analyzer()
-                .execute_and_check(plan, state.config_options(), |_, _| {})?
-                .schema()
-                .inner(),
+            self.locate(plan, parameters).await?.schema().inner(),
         ))
     }
 
     pub(crate) async fn execute(&self, parameters: &[ScalarValue]) -> QueryResult<ResultRows> {
-        let batches = self.execute_plan(&self.plan(parameters).await?).await?;
+        let started = async { self.execute_plan(&self.plan(parameters).await?).await };
+        let batches = self.locate(started.await, parameters).await?;
         Ok(ResultRows {
             query: Arc::clone(&self.query),
             rest: RecordBatch::new_empty(batches.schema()),
@@ -159,17 +152,45 @@ impl QueryPlanner {
 
     async fn execute_plan(&self, plan: &LogicalPlan) -> QueryResult<SendableRecordBatchStream> {
         let state = self.context.state();
-        let plan = limits::optimize(plan, &state, &self.query)?;
-        let plan = limits::make_interruptible(plan, &self.query)?;
-        limits::check_constants(&plan, self.query.memory_bytes)?;
-        let plan = state
-            .query_planner()
-            .create_physical_plan(&plan, &state)
-            .await?;
         Ok(execute_stream(
-            limits::limit_operators(plan)?,
+            state.create_physical_plan(plan).await?,
             state.task_ctx(),
         )?)
+    }
+
+    async fn analyze(
+        &self,
+        statement: Statement,
+        parameters: &[ScalarValue],
+    ) -> QueryResult<LogicalPlan> {
+        let (plan, state) = (
+            self.plan_statement(statement, parameters).await?,
+            self.context.state(),
+        );
+        Ok(state
+            .analyzer()
+            .execute_and_check(plan, state.config_options(), |_, _| {})?)
+    }
+
+    /// Gives a position to the error of an invalid statement.
+    async fn locate<T>(
+        &self,
+        result: QueryResult<T>,
+        parameters: &[ScalarValue],
+    ) -> QueryResult<T> {
+        let is_valid =
+            async |statement| Box::pin(self.analyze(statement, parameters)).await.is_ok();
+        if let Err(error) = &result
+            && (error.kind, error.position) == (ErrorKind::InvalidQuery, None)
+            && !is_valid(self.statement.clone()).await
+        {
+            for (statement, location) in position::without_each_operation(&self.statement) {
+                if is_valid(statement).await {
+                    return Err(error.clone().at(location));
+                }
+            }
+        }
+        result
     }
 
     async fn plan_statement(
@@ -190,10 +211,7 @@ impl QueryPlanner {
         read_only.verify_plan(&plan).map_err(|error| {
             ErrorKind::ReadOnly.error(format!("SQL is read-only: {}", error.message()))
         })?;
-        limits::check_expansion(&plan)?;
-        let plan = corrections::correct_plan(plan)?;
-        limits::check_expansion(&plan)?;
-        Ok(plan)
+        Ok(corrections::correct_plan(plan)?)
     }
 
     /// Replaces parameters with calls of constant functions. Unlike DataFusion's placeholders, these have their type
@@ -224,11 +242,7 @@ impl QueryPlanner {
         Ok(self.query.reservation("parameters").try_grow(bytes)?)
     }
 
-    async fn register_tables(
-        &self,
-        parameters: &[ScalarValue],
-        system: &PgCatalog,
-    ) -> QueryResult<()> {
+    async fn register_tables(&self, parameters: &[ScalarValue]) -> QueryResult<()> {
         let statement = DataFusionStatement::Statement(Box::new(self.statement.clone()));
         let references = self.context.state().resolve_table_references(&statement)?;
         let mut locations = TableLocations::default();
@@ -255,12 +269,12 @@ impl QueryPlanner {
         {
             return Ok(());
         }
-        let listing = self.list_tables(parameters, system).await?;
+        let listing = self.list_tables(parameters).await?;
         for reference in references
             .iter()
             .filter(|reference| reference.schema() == Some(PG_CATALOG))
         {
-            self.register_system_table(reference.table(), &listing, system)
+            self.register_system_table(reference.table(), &listing)
                 .await?;
         }
         // The statement does not read these. They only appear in information_schema.
@@ -274,13 +288,8 @@ impl QueryPlanner {
         Ok(())
     }
 
-    async fn register_system_table(
-        &self,
-        name: &str,
-        listing: &TableListing,
-        system: &PgCatalog,
-    ) -> Result<()> {
-        if let Some(table) = system.table(&self.context, name, listing).await? {
+    async fn register_system_table(&self, name: &str, listing: &TableListing) -> Result<()> {
+        if let Some(table) = self.system.table(&self.context, name, listing).await? {
             let name = TableReference::partial(PG_CATALOG, name);
             self.context.deregister_table(name.clone())?;
             self.context.register_table(name, table)?;
@@ -289,15 +298,8 @@ impl QueryPlanner {
     }
 
     /// Lists the caller's tables, with the columns of those that the statement describes.
-    async fn list_tables(
-        &self,
-        parameters: &[ScalarValue],
-        system: &PgCatalog,
-    ) -> QueryResult<TableListing> {
-        let names = self
-            .query
-            .on_service_runtime(table_names(self.query.caller.clone()))
-            .await?;
+    async fn list_tables(&self, parameters: &[ScalarValue]) -> QueryResult<TableListing> {
+        let names: Vec<String> = self.query.service.request(&WorkerMessage::ListTables)?;
         let mut listing: TableListing = names
             .into_iter()
             .map(|name| (name, Arc::new(Schema::empty())))
@@ -306,8 +308,7 @@ impl QueryPlanner {
         if conditions.is_empty() {
             return Ok(listing);
         }
-        self.register_system_table("pg_class", &listing, system)
-            .await?;
+        self.register_system_table("pg_class", &listing).await?;
         let lookup = parser::parse(&format!(
             "SELECT relname FROM pg_catalog.pg_class WHERE {}",
             conditions.join(" OR ")
@@ -344,12 +345,8 @@ pub(crate) fn parameter_index(name: &str) -> Option<usize> {
     usize::from(name.strip_prefix('$')?.parse::<u16>().ok()?).checked_sub(1)
 }
 
-/// Creates a session without tables, object stores or temporary files, for a statement with this many function `calls`.
-fn new_session(
-    query: &Arc<QueryContext>,
-    topics: &Arc<TopicCatalog>,
-    calls: usize,
-) -> Result<SessionContext> {
+/// Creates a session without tables, object stores or temporary files.
+fn new_session(query: &Arc<QueryContext>, topics: &Arc<TopicCatalog>) -> Result<SessionContext> {
     let runtime = RuntimeEnvBuilder::new()
         .with_memory_pool(Arc::clone(&query.memory))
         .with_disk_manager_builder(
@@ -365,20 +362,15 @@ fn new_session(
         database.register_schema(schema, Arc::new(MemorySchemaProvider::new()))?;
     }
     databases.register_catalog(DATABASE.to_owned(), Arc::new(database));
-    let builder = SessionStateBuilder::new_from_existing(TEMPLATE.clone())
+    let mut state = SessionStateBuilder::new_from_existing(template()?)
         .with_runtime_env(runtime)
         .with_catalog_list(Arc::new(databases))
-        .with_type_planner(Arc::new(limits::BoundedTypePlanner));
-    // The results of all calls can be in memory at the same time.
-    let mut state = limits::FunctionLimiter {
-        query: Arc::clone(query).into(),
-        result_bytes_max: query.memory_bytes / calls.max(8),
-    }
-    .apply(limits::limit_optimizer(builder, query))?;
+        .with_type_planner(Arc::new(PgOidTypePlanner))
+        .build();
     state.config_mut().options_mut().execution.target_partitions = query.threads;
     let context = SessionContext::new_with_state(state);
     context.register_udf(
-        constant_function("session_user", query.caller.name().into())
+        constant_function("session_user", query.user.as_str().into())
             .with_aliases(["current_user"]),
     );
     context.register_udtf("latest", Arc::new(LatestFunction(Arc::clone(topics))));
@@ -432,8 +424,8 @@ impl ResultRows {
             }
         }
         let (mut rows, mut bytes) = (0, 0);
-        while rows < self.rest.num_rows().min(limits::BATCH_ROWS) && bytes < SLICE_BYTES {
-            bytes += limits::row_bytes(self.rest.columns(), rows);
+        while rows < self.rest.num_rows().min(BATCH_ROWS) && bytes < SLICE_BYTES {
+            bytes += size::row_bytes(self.rest.columns(), rows);
             rows += 1;
         }
         if bytes > ROW_BYTES_MAX + SLICE_BYTES {

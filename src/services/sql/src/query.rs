@@ -1,19 +1,21 @@
 //! The state that all parts of one query share.
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryPool, MemoryReservation};
 use tailwater_analytics_api::QueryStatistics;
-use tailwater_service::{Caller, lock};
-use tailwater_source::{RegistryClient, TopicSearch};
-use tokio::runtime::Handle;
-use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tailwater_client::{Client, Config, Tokio};
+use tailwater_service::{ServiceError, lock};
+use tailwater_source::RegistryClient;
 
-use crate::error::{ErrorKind, QueryError, QueryResult};
+use crate::error::QueryResult;
+use crate::worker::ServiceChannel;
+
+/// The rows in a batch. It is below DataFusion's default, because a join can copy a large value into each of them.
+pub(crate) const BATCH_ROWS: usize = 1024;
 
 /// The settings that a client chooses.
 #[derive(Debug, Clone, Copy, Default)]
@@ -22,31 +24,27 @@ pub(crate) struct QueryOptions {
     pub(crate) timeout: Option<Duration>,
 }
 
-/// The caller, limits and statistics of one query.
+/// The caller, limits and statistics of one query, in its worker process.
 pub(crate) struct QueryContext {
-    pub(crate) caller: Caller,
+    pub(crate) user: String,
+    /// The client configuration, with the caller's credentials.
+    pub(crate) kafka: Config,
     /// The registry, with the caller's credentials.
     pub(crate) registry: Option<RegistryClient>,
-    pub(crate) search: Option<Arc<dyn TopicSearch>>,
+    pub(crate) service: ServiceChannel,
     pub(crate) skips_invalid: bool,
     pub(crate) started: Instant,
-    pub(crate) timeout: Duration,
-    /// Set when the client has left or has the whole result.
-    pub(crate) is_abandoned: AtomicBool,
     pub(crate) threads: usize,
     pub(crate) memory: Arc<dyn MemoryPool>,
     pub(crate) memory_bytes: usize,
-    /// The size of the function results that the optimizer has computed, or `None` if it is not running.
-    pub(crate) folded_bytes: Mutex<Option<usize>>,
     /// The number of readers in the plan so far. Each has its own Kafka client.
     pub(crate) readers: AtomicUsize,
     pub(crate) statistics: Mutex<QueryStatistics>,
-    pub(crate) service_runtime: Handle,
 }
 
 impl fmt::Debug for QueryContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "query of {:?}", self.caller)
+        write!(f, "query of {:?}", self.user)
     }
 }
 
@@ -63,43 +61,10 @@ impl QueryContext {
         MemoryConsumer::new(name).register(&self.memory)
     }
 
-    /// Completes at the time limit.
-    pub(crate) async fn timed_out(&self) -> QueryError {
-        tokio::time::sleep(self.timeout.saturating_sub(self.started.elapsed())).await;
-        self.time_limit_error()
-    }
-
-    /// Fails if the query should stop, for computations that do not yield.
-    pub(crate) fn check_running(&self) -> QueryResult<()> {
-        match (
-            self.started.elapsed() >= self.timeout,
-            self.is_abandoned.load(Ordering::Relaxed),
-        ) {
-            (true, _) => Err(self.time_limit_error()),
-            (_, true) => Err(ErrorKind::Cancelled.error("the client has left")),
-            _ => Ok(()),
-        }
-    }
-
-    fn time_limit_error(&self) -> QueryError {
-        ErrorKind::TimeLimit.error(format!(
-            "the query exceeded its time limit of {:?}",
-            self.timeout
-        ))
-    }
-
-    /// Runs `work` on the service's runtime. Work that uses the login's pooled clients must run there, because a socket
-    /// cannot outlive the runtime that opened it.
-    pub(crate) async fn on_service_runtime<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = QueryResult<T>> + Send + 'static,
-    ) -> QueryResult<T> {
-        let mut tasks = JoinSet::new();
-        tasks.spawn_on(work, &self.service_runtime);
-        tasks
-            .join_next()
+    /// Connects to Kafka as the caller.
+    pub(crate) async fn connect(&self) -> QueryResult<Client<Tokio>> {
+        Ok(Box::pin(Client::connect(Tokio, self.kafka.clone()))
             .await
-            .expect("a task was spawned")
-            .map_err(|error| ErrorKind::Internal.error(error))?
+            .map_err(ServiceError::from)?)
     }
 }

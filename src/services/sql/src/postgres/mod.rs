@@ -31,6 +31,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 
+pub(crate) use self::portal::StatementTask;
 use self::session::Session;
 use self::settings::Settings;
 use self::socket::{MessageSocket, decode};

@@ -1,18 +1,20 @@
-//! Prepared statements and portals, and their work on a query's threads.
+//! Prepared statements and portals, and their work in a query's process.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use pgwire::api::Type;
-use pgwire::api::results::FieldInfo;
+use pgwire::api::results::{FieldFormat, FieldInfo};
 use pgwire::messages::data::DataRow;
 use pgwire::messages::extendedquery::Bind;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
 
 use super::command::StatementText;
 use super::values::{column_type, decode_parameters, describe_fields, encode_rows};
-use crate::engine::{QueryOutput, RunningQuery};
+use crate::engine::RunningQuery;
 use crate::error::QueryResult;
-use crate::pg_catalog::PgCatalog;
 use crate::planner::QueryPlanner;
 use crate::query::QueryContext;
 
@@ -28,9 +30,41 @@ pub(super) struct PreparedStatement {
 }
 
 /// The output of a running statement: its fields, and then its rows.
+#[derive(Serialize, Deserialize)]
 pub(super) enum ResultPart {
-    Fields(Fields),
-    Rows(Vec<DataRow>),
+    Fields(EncodedFields),
+    /// The number of fields and the data of each row.
+    Rows(Vec<(i16, ByteBuf)>),
+}
+
+/// The name, type OID and format code of each field, as a worker sends them.
+#[derive(Serialize, Deserialize)]
+pub(super) struct EncodedFields(Vec<(String, u32, i16)>);
+
+impl EncodedFields {
+    fn new(fields: &Fields) -> Self {
+        let encode = |field: &FieldInfo| {
+            (
+                field.name().to_owned(),
+                field.datatype().oid(),
+                field.format().value(),
+            )
+        };
+        Self(fields.iter().map(encode).collect())
+    }
+
+    pub(super) fn decode(self) -> Fields {
+        let decode = |(name, oid, format): (String, u32, i16)| {
+            FieldInfo::new(
+                name,
+                None,
+                None,
+                Type::from_oid(oid).unwrap_or(Type::TEXT),
+                FieldFormat::from(format),
+            )
+        };
+        Arc::new(self.0.into_iter().map(decode).collect())
+    }
 }
 
 /// A statement with its parameters, and the part of its result that has not been sent.
@@ -64,18 +98,60 @@ impl PreparedStatement {
         self.text.sql.len() + size_of_val(&self.parameter_types[..])
     }
 
-    /// Infers the types of the parameters that have none. Returns all their types and the fields of the result.
-    pub(super) async fn describe(
-        self,
-        query: Arc<QueryContext>,
-        system: &PgCatalog,
-    ) -> QueryResult<(Vec<Option<Type>>, Fields)> {
-        let mut types = self.parameter_types;
+    /// Returns what a worker needs to describe the statement, or with `bind` to execute it.
+    pub(super) fn task(&self, bind: Option<Bind>) -> StatementTask {
+        let (parameters, parameter_formats, result_formats) = bind
+            .map(|bind| {
+                (
+                    bind.parameters,
+                    bind.parameter_format_codes,
+                    bind.result_column_format_codes,
+                )
+            })
+            .unwrap_or_default();
+        StatementTask {
+            sql: self.text.sql.to_string(),
+            type_oids: encode_types(&self.parameter_types),
+            parameters: parameters
+                .into_iter()
+                .map(|value| value.map(ByteBuf::from))
+                .collect(),
+            parameter_formats,
+            result_formats,
+        }
+    }
+}
+
+/// Returns the OIDs of types, with 0 for an unknown one.
+fn encode_types(types: &[Option<Type>]) -> Vec<u32> {
+    types
+        .iter()
+        .map(|pg_type| pg_type.as_ref().map_or(0, Type::oid))
+        .collect()
+}
+
+pub(super) fn decode_types(oids: Vec<u32>) -> Vec<Option<Type>> {
+    oids.into_iter().map(Type::from_oid).collect()
+}
+
+/// A statement and its undecoded parameters, in a worker.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct StatementTask {
+    sql: String,
+    type_oids: Vec<u32>,
+    parameters: Vec<Option<ByteBuf>>,
+    parameter_formats: Vec<i16>,
+    result_formats: Vec<i16>,
+}
+
+impl StatementTask {
+    /// Infers the types of the parameters that have none. Outputs all their OIDs and the fields of the result.
+    pub(crate) async fn describe(self, query: &Arc<QueryContext>) -> QueryResult<()> {
+        let mut types = decode_types(self.type_oids);
         let planner = QueryPlanner::new(
-            query,
-            &self.text.sql,
+            Arc::clone(query),
+            &self.sql,
             &decode_parameters(&types, &[], &[])?,
-            system,
         )
         .await?;
         // Not every valid statement can be planned with placeholders. Its parameters are then text.
@@ -97,35 +173,43 @@ impl PreparedStatement {
         let schema = planner
             .result_schema(&decode_parameters(&types, &[], &[])?)
             .await?;
-        Ok((types, describe_fields(&schema, &[])?))
+        query.service.output((
+            encode_types(&types),
+            EncodedFields::new(&describe_fields(&schema, &[])?),
+        ))
     }
 
-    pub(super) async fn execute(
-        self,
-        bind: Bind,
-        query: Arc<QueryContext>,
-        system: &PgCatalog,
-        output: QueryOutput<ResultPart>,
-    ) -> QueryResult<()> {
+    /// Outputs the fields of the result, and then its rows.
+    pub(crate) async fn execute(self, query: &Arc<QueryContext>) -> QueryResult<()> {
+        let values: Vec<_> = self
+            .parameters
+            .into_iter()
+            .map(|value| value.map(Bytes::from_owner))
+            .collect();
         let parameters = decode_parameters(
-            &self.parameter_types,
-            &bind.parameters,
-            &bind.parameter_format_codes,
+            &decode_types(self.type_oids),
+            &values,
+            &self.parameter_formats,
         )?;
-        let mut rows = QueryPlanner::new(query, &self.text.sql, &parameters, system)
+        let mut rows = QueryPlanner::new(Arc::clone(query), &self.sql, &parameters)
             .await?
             .execute(&parameters)
             .await?;
-        let fields = describe_fields(&rows.schema(), &bind.result_column_format_codes)?;
-        output.send(ResultPart::Fields(Arc::clone(&fields))).await?;
+        let fields = describe_fields(&rows.schema(), &self.result_formats)?;
+        query
+            .service
+            .output(ResultPart::Fields(EncodedFields::new(&fields)))?;
         while let Some(batch) = rows.next().await? {
-            output
-                .send(ResultPart::Rows(encode_rows(&fields, &batch)?))
-                .await?;
+            let encoded = encode_rows(&fields, &batch)?.into_iter();
+            query.service.output(ResultPart::Rows(
+                encoded
+                    .map(|row| (row.field_count, ByteBuf::from(row.data)))
+                    .collect(),
+            ))?;
         }
         // A suspended portal counts as a running query until its rows are sent, which bounds the memory of all portals.
-        // The second of these completes when the session has taken the first.
-        output.send(ResultPart::Rows(Vec::new())).await?;
-        output.send(ResultPart::Rows(Vec::new())).await
+        // The engine passes on the second of these only when the session has taken the first.
+        query.service.output(ResultPart::Rows(Vec::new()))?;
+        query.service.output(ResultPart::Rows(Vec::new()))
     }
 }

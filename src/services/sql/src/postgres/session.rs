@@ -7,7 +7,7 @@ use datafusion::arrow::array::{RecordBatch, StringArray};
 use pgwire::api::Type;
 use pgwire::error::ErrorInfo;
 use pgwire::messages::PgWireFrontendMessage as Request;
-use pgwire::messages::data::{NoData, ParameterDescription, RowDescription};
+use pgwire::messages::data::{DataRow, NoData, ParameterDescription, RowDescription};
 use pgwire::messages::extendedquery::{
     Bind, BindComplete, CloseComplete, Parse, ParseComplete, PortalSuspended,
     TARGET_TYPE_BYTE_STATEMENT,
@@ -18,13 +18,13 @@ use pgwire::messages::response::{
 use tailwater_service::Caller;
 
 use super::command::{self, Command, StatementText};
-use super::portal::{Fields, Portal, PreparedStatement, ResultPart};
+use super::portal::{EncodedFields, Fields, Portal, PreparedStatement, ResultPart, decode_types};
 use super::settings::Settings;
 use super::socket::MessageSocket;
 use super::values::{describe_fields, encode_rows};
 use crate::engine::QueryEngine;
 use crate::error::{ErrorKind, QueryError, QueryResult};
-use crate::pg_catalog::PgCatalog;
+use crate::worker::Task;
 
 /// Limits on a session's prepared statements. The JDBC driver caches 256.
 const STATEMENTS_MAX: usize = 512;
@@ -38,7 +38,6 @@ pub(super) struct Session<'a> {
     caller: &'a Caller,
     socket: &'a mut MessageSocket,
     settings: Settings,
-    system: Arc<PgCatalog>,
     statements: BTreeMap<String, PreparedStatement>,
     portals: BTreeMap<String, Portal>,
     transaction: TransactionStatus,
@@ -70,7 +69,6 @@ impl<'a> Session<'a> {
             caller,
             socket,
             settings,
-            system: Arc::default(),
             statements: BTreeMap::new(),
             portals: BTreeMap::new(),
             transaction: TransactionStatus::Idle,
@@ -273,13 +271,13 @@ impl<'a> Session<'a> {
         self.current = statement.text.clone();
         let fields = match &statement.text.command {
             Command::Query => {
-                let (described, system) = (statement.clone(), Arc::clone(&self.system));
-                let work = self.engine.run(self.caller.clone(), async move |query| {
-                    described.describe(query, &system).await
-                });
-                let (parameter_types, fields) = self.socket.interruptible(work).await?;
-                statement.parameter_types = parameter_types;
-                Some(fields)
+                let work = self.engine.run(
+                    self.caller.clone(),
+                    Task::DescribeStatement(statement.task(None)),
+                );
+                let (oids, fields): (_, EncodedFields) = self.socket.interruptible(work).await?;
+                statement.parameter_types = decode_types(oids);
+                Some(fields.decode())
             }
             Command::Show(setting) => self.show(setting, &[])?.fields,
             _ => None,
@@ -362,16 +360,13 @@ impl<'a> Session<'a> {
         let portal = match &text.command {
             Command::Show(setting) => self.show(setting, &bind.result_column_format_codes)?,
             Command::Query => {
-                let system = Arc::clone(&self.system);
-                let work = async move |query, output| {
-                    Box::pin(statement.execute(bind, query, &system, output)).await
-                };
+                let task = Task::ExecuteStatement(statement.task(Some(bind)));
                 let mut running = self
                     .socket
                     .interruptible(self.engine.start(
                         self.caller.clone(),
                         self.settings.options,
-                        work,
+                        task,
                     ))
                     .await?;
                 let Some(ResultPart::Fields(fields)) =
@@ -380,7 +375,7 @@ impl<'a> Session<'a> {
                     unreachable!("a result starts with its fields");
                 };
                 Portal {
-                    fields: Some(fields),
+                    fields: Some(fields.decode()),
                     running: Some(running),
                     ..Portal::default()
                 }
@@ -448,10 +443,13 @@ impl<'a> Session<'a> {
                     .queue(CommandComplete::new(format!("SELECT {sent}")));
             };
             if let Some(ResultPart::Rows(rows)) = self.socket.interruptible(running.next()).await? {
-                portal.rows = rows.into();
+                portal.rows = rows
+                    .into_iter()
+                    .map(|(count, data)| DataRow::new(data[..].into(), count))
+                    .collect();
                 continue;
             }
-            let skipped = running.context.current_statistics().records_skipped;
+            let skipped = running.statistics().records_skipped;
             portal.running = None;
             if skipped > 0 {
                 self.warn(format!("invalid records skipped: {skipped}"))?;

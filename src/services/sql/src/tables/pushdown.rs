@@ -65,7 +65,7 @@ pub(super) async fn offset_ranges(
                 )
             })
             .collect();
-        let mut client = table.query.caller.connect().await?;
+        let mut client = table.query.connect().await?;
         let starts = Box::pin(client.offsets_or_end(&lookups))
             .await
             .map_err(ServiceError::from)?;

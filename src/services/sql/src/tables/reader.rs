@@ -16,7 +16,7 @@ use datafusion::execution::memory_pool::MemoryReservation;
 use tailwater_analytics_api::SearchRequest;
 use tailwater_client::Header;
 use tailwater_service::lock;
-use tailwater_source::{Record, TopicReader};
+use tailwater_source::{Record, ScoredRecord, TopicReader};
 use tailwater_table::{AppendError, BatchBuilder, UnknownFields};
 use tokio::sync::mpsc::Sender;
 
@@ -24,8 +24,8 @@ use super::pushdown::OffsetRanges;
 use super::scan::ScanSpec;
 use super::{RecordSelection, TopicTable};
 use crate::error::{ErrorKind, QueryResult};
-use crate::limits::BATCH_ROWS;
-use crate::query::QueryContext;
+use crate::query::{BATCH_ROWS, QueryContext};
+use crate::worker::{SearchHit, WorkerMessage};
 
 /// The memory that `latest` needs for a key besides its record: hash table slots and allocation headers.
 const KEY_OVERHEAD_BYTES: usize = 256;
@@ -131,18 +131,10 @@ async fn read_matches(
     request: SearchRequest,
     rows: &mut RowWriter<'_>,
 ) -> QueryResult<()> {
-    let search = query
-        .search
-        .clone()
-        .ok_or_else(|| ErrorKind::Unsupported.error("search is not enabled"))?;
-    let caller = query.caller.clone();
-    let found = async move {
-        search
-            .search(caller, request)
-            .await
-            .map_err(|message| ErrorKind::InvalidQuery.error(message))
-    };
-    let hits = query.on_service_runtime(found).await?;
+    let hits: Vec<SearchHit> = query
+        .service
+        .request(&WorkerMessage::Search(request.into()))?;
+    let hits: Vec<ScoredRecord> = hits.into_iter().map(Into::into).collect();
     let memory = query.reservation("search");
     account(query, &memory, hits.iter().map(|hit| &hit.record))?;
     for hit in &hits {
@@ -207,7 +199,7 @@ struct RangeFetcher<'a> {
 
 impl<'a> RangeFetcher<'a> {
     async fn connect(table: &'a TopicTable) -> QueryResult<Self> {
-        let reader = TopicReader::new(table.query.caller.connect().await?, &table.topic);
+        let reader = TopicReader::new(table.query.connect().await?, &table.topic);
         Ok(Self {
             query: &table.query,
             reader,

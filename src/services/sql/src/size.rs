@@ -17,7 +17,7 @@ pub(crate) fn row_bytes(columns: &[ArrayRef], row: usize) -> usize {
 }
 
 /// Returns the size of the values in `rows`.
-pub(super) fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
+fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
     let viewed = |views: &[u128]| {
         views[rows.clone()]
             .iter()
@@ -55,14 +55,6 @@ pub(super) fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
         _ => array.get_buffer_memory_size() / array.len().max(1) * rows.len(),
     };
     content + SLOT_BYTES * rows.len()
-}
-
-/// Returns the number of elements of a list, or of bytes in another value.
-pub(super) fn value_length(array: &dyn Array, row: usize) -> usize {
-    match array.as_list_opt::<i32>() {
-        Some(lists) => lists.value_length(row) as usize,
-        None => value_bytes(array, row..row + 1) - SLOT_BYTES,
-    }
 }
 
 fn span<O: OffsetSizeTrait>(offsets: &[O], rows: &Range<usize>) -> Range<usize> {
