@@ -85,8 +85,8 @@ async fn run_task(task: Task, query: &Arc<QueryContext>) -> QueryResult<()> {
     match task {
         Task::Query(request) => http::write_result(&request, query).await,
         Task::DescribeTable(name) => http::write_description(name, query).await,
-        Task::DescribeStatement(statement) => statement.describe(query).await,
-        Task::ExecuteStatement(statement) => statement.execute(query).await,
+        Task::DescribeStatement(statement) => Box::pin(statement.describe(query)).await,
+        Task::ExecuteStatement(statement) => Box::pin(statement.execute(query)).await,
     }
 }
 
