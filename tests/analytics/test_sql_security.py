@@ -1,9 +1,17 @@
 """Authentication, ACLs, TLS and per-user limits of SQL, over HTTP and the PostgreSQL protocol."""
+import json
 import subprocess
+import tempfile
+import unittest
+from pathlib import Path
 
 import harness
 import psycopg
+import served
+from cli import BINARY
+from confluent_kafka import Producer
 from sql_case import SqlCase
+from stack import Secured, authority, local_url, request
 
 
 class Security(SqlCase):
@@ -46,8 +54,8 @@ class Security(SqlCase):
 
     def test_requires_tls_if_configured(self):
         certificate, key = self.work / "server.pem", self.work / "server-key.pem"
-        request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
-        subprocess.run([*request.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
+        command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=test -addext subjectAltName=IP:127.0.0.1"
+        subprocess.run([*command.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
         service = self.start_service("--services-tls-cert", certificate, "--services-tls-key", key, "--services-ca", certificate, ca=certificate)
         connection = self.connect(self.alice, service, sslmode="verify-full", sslrootcert=str(certificate))
         self.assertEqual(connection.execute("SELECT current_user").fetchall(), [("alice",)])
@@ -67,3 +75,42 @@ class Security(SqlCase):
         self.query("SELECT 1", bob).rejected(50301)
         responses[0].close()
         self.assertEqual(self.column("SELECT 1", user=bob), [1])
+
+
+@harness.tailwater_only
+class Supervised(unittest.TestCase):
+    def test_query_process_reaches_broker_and_registry_over_tls(self):
+        stack = SecuredAnalytics(Path(self.enterContext(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))))
+        self.addCleanup(stack.close)
+        stack.start()
+        alice = stack.user("alice", "topic:orders=all")
+        stack.cli.run("topics", "create", "orders", *stack.admin)
+        schema = {"type": "record", "name": "Order", "fields": [{"name": "amount", "type": "long"}]}
+        registered = request("POST", f"{stack.registry}/subjects/orders-value/versions", {"schema": json.dumps(schema)}, user=alice, ca=stack.ca).ok()
+        configs = dict(line.split("=", 1) for line in stack.properties(alice).read_text().splitlines())
+        producer = Producer({"bootstrap.servers": stack.bootstrap, "log_level": 0, **configs})
+        # Avro's zigzag encoding of 21 is 42.
+        producer.produce("orders", b"\0" + registered["id"].to_bytes(4, "big") + bytes([42]))
+        self.assertEqual(producer.flush(60), 0)
+        result = request("POST", f"{stack.api}/v1/query", {"sql": "SELECT amount, current_user FROM orders"}, user=alice, ca=stack.ca).ok()
+        self.assertEqual(result["rows"], [[21, "alice"]])
+
+
+class SecuredAnalytics(Secured):
+    """A `serve --secure` broker that supervises the registry and, at `api`, the analytics service."""
+
+    def start(self):
+        secure = self.work / "data/secure"
+        self.ca, self.admin = secure / "ca.pem", ["-F", secure / "client.properties"]
+        self.registries, self.apis, self.bootstrap = [local_url("https")], [local_url("https")], authority(local_url())
+        serve = served.serve(self.work, "--secure", "--listen", self.bootstrap)
+        with served.started(*serve) as broker:
+            self.bootstrap = broker.address()
+            registry = self.user("registry", "topic:_schemas=create,read,write,describe-configs", "transactional-id:tailwater-registry-_schemas=write")
+            analytics = self.user("analytics", "topic:_tailwater_jobs=create,read,write,describe-configs", "user:*=create-tokens")
+        flags = ["--services", "registry,analytics", "--registry", authority(self.registry), "--analytics", authority(self.api)]
+        flags += ["--analytics-postgres", authority(local_url())]
+        flags += ["--services-tls-cert", secure / "server.pem", "--services-tls-key", secure / "server-key.pem", "--services-ca", self.ca]
+        flags += ["--registry-client-config", self.properties(registry), "--analytics-client-config", self.properties(analytics)]
+        self.launch("broker", [BINARY, *serve, *flags])
+        self.wait_until_ready()
