@@ -135,6 +135,11 @@ class Postgres(SqlCase):
         huge_array = struct.pack(">5i", 1, 0, 25, 2**31 - 1, 1)
         self.assertIn(b"array is truncated", self.exchange(parse, message(b"B", b"\0\0" + struct.pack(">3hi", 1, 1, 1, 20) + huge_array + b"\0\0")))
 
+    def test_unfetched_result_is_not_kept_beyond_the_time_limit(self):
+        opening = [message(b"Q", b"SET statement_timeout = 3000\0"), message(b"P", b"\0SELECT 1\0\0\0"), message(b"B", bytes(8))]
+        self.assertIn(b"was not fetched", self.send(STARTUP + b"".join(opening)).makefile("rb").read())
+        self.wait_for_metric("queries_running", 0)
+
     def test_limits_statements_portals_and_connections(self):
         statements = [message(b"P", b"%d\0BEGIN\0\0\0" % n) for n in range(513)]
         self.assertIn(b"512 prepared statements", self.exchange(*statements))

@@ -4,11 +4,13 @@ import http.client
 import os
 import select
 import signal
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import harness
 from sql_case import ENDLESS, SqlCase
+from waiting import wait_until
 
 READ_ONLY = 40011
 TOO_COMPLEX, MEMORY_LIMIT, TIME_LIMIT = 40012, 42212, 50401
@@ -136,7 +138,14 @@ class Limits(SqlCase):
         self.assert_rejected(TIME_LIMIT, *ENDLESS_QUERIES, timeout_ms=400)
 
     def test_time_limit_ends_a_query_whose_client_does_not_read(self):
-        self.open_query("SELECT repeat('x', 1000) FROM range(100000000000)", timeout_ms=1000)
+        with self.open_query("SELECT repeat('x', 1000) FROM range(100000000000)", timeout_ms=1000):
+            wait_until("the query's process is gone", lambda: not self.workers())
+
+    def test_does_not_stream_over_http_1_0(self):
+        connection = self.enterContext(socket.create_connection(self.service.url.removeprefix("http://").split(":"), timeout=60))
+        sql = b"SELECT * FROM range(100000)"
+        connection.sendall(b"POST /v1/query HTTP/1.0\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(sql), sql))
+        self.assertIn(b"use HTTP/1.1", connection.makefile("rb").read()[:1000])
 
     def test_cancels_when_the_client_leaves(self):
         for body in (ENDLESS, f'{{"sql": "{ENDLESS}", "events": true}}'):

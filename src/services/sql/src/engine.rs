@@ -42,7 +42,8 @@ pub(crate) struct QueryEngine {
     bytes_read: Counter,
 }
 
-/// A query's place in the concurrency limits. It is held until the worker has exited.
+/// A query's place in the concurrency limits. It is held until the worker has exited and its output is gone, which also
+/// bounds the memory of results that wait for their clients.
 struct QuerySlot {
     engine: Arc<QueryEngine>,
     permit: Option<QuotaPermit<String>>,
@@ -58,11 +59,14 @@ impl Drop for QuerySlot {
 
 /// The output of a query. Dropping it cancels the query.
 pub(crate) struct RunningQuery<T> {
+    /// When the time limit ends.
+    pub(crate) deadline: Instant,
     started: Instant,
     statistics: Arc<Mutex<QueryStatistics>>,
     /// It holds one item, so a slow client pauses the query.
     items: mpsc::Receiver<T>,
     outcome: JoinHandle<QueryResult<()>>,
+    _slot: Arc<QuerySlot>,
 }
 
 impl<T> RunningQuery<T> {
@@ -88,7 +92,7 @@ impl<T> RunningQuery<T> {
 
 /// The task that passes on one worker's output, answers its requests and enforces its limits.
 struct Supervisor<T> {
-    slot: QuerySlot,
+    slot: Arc<QuerySlot>,
     caller: Caller,
     statistics: Arc<Mutex<QueryStatistics>>,
     output: mpsc::Sender<T>,
@@ -203,7 +207,7 @@ impl QueryEngine {
         task: Task,
     ) -> QueryResult<RunningQuery<T>> {
         let (started, config) = (Instant::now(), &self.config);
-        let slot = self.admit(caller.name()).await?;
+        let slot = Arc::new(self.admit(caller.name()).await?);
         let kafka = caller.kafka()?;
         let setup = WorkerSetup {
             task,
@@ -220,7 +224,7 @@ impl QueryEngine {
         })?;
         let ((output, items), statistics) = (mpsc::channel(1), Arc::default());
         let supervisor = Supervisor {
-            slot,
+            slot: Arc::clone(&slot),
             caller,
             statistics: Arc::clone(&statistics),
             output,
@@ -230,7 +234,9 @@ impl QueryEngine {
             .unwrap_or(Duration::MAX)
             .min(config.query_timeout);
         Ok(RunningQuery {
+            deadline: Instant::now() + limit,
             started,
+            _slot: slot,
             statistics,
             items,
             outcome: tokio::spawn(supervisor.run(worker, setup, limit)),

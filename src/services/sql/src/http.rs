@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::{Path, State};
-use axum::http::header;
+use axum::http::{Version, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
@@ -72,6 +72,7 @@ async fn run_query(
     State(engine): State<Arc<QueryEngine>>,
     Extension(caller): Extension<Caller>,
     Extension(connection): Extension<ConnectionPermit>,
+    version: Version,
     body: Bytes,
 ) -> QueryResult<Response> {
     let request = parse_request(&body)?;
@@ -97,6 +98,10 @@ async fn run_query(
             Some(bytes) => held.extend(bytes),
             None => return Ok((headers, held).into_response()),
         }
+    }
+    if version < Version::HTTP_11 && !has_events {
+        let reason = "with HTTP/1.0, a large result that fails would look complete: use HTTP/1.1, or \"events\": true";
+        return Err(ErrorKind::Protocol.error(reason));
     }
     let body = ResponseBody {
         running: Some(running),

@@ -1,6 +1,6 @@
 //! Splitting of SQL text into statements, and recognition of those that only concern the session.
 //!
-//! This works on tokens, because the parser may only run on a query's threads.
+//! This works on tokens, because the parser may only run in a query's process.
 
 use std::sync::Arc;
 

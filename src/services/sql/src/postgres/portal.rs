@@ -207,9 +207,6 @@ impl StatementTask {
                     .collect(),
             ))?;
         }
-        // A suspended portal counts as a running query until its rows are sent, which bounds the memory of all portals.
-        // The engine passes on the second of these only when the session has taken the first.
-        query.service.output(ResultPart::Rows(Vec::new()))?;
-        query.service.output(ResultPart::Rows(Vec::new()))
+        Ok(())
     }
 }

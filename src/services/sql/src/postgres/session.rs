@@ -16,6 +16,7 @@ use pgwire::messages::response::{
     CommandComplete, EmptyQueryResponse, NoticeResponse, ReadyForQuery, TransactionStatus,
 };
 use tailwater_service::Caller;
+use tokio::time::timeout_at;
 
 use super::command::{self, Command, StatementText};
 use super::portal::{EncodedFields, Fields, Portal, PreparedStatement, ResultPart, decode_types};
@@ -82,7 +83,7 @@ impl<'a> Session<'a> {
         // After an error in the extended protocol, all messages up to the next Sync are ignored.
         let mut awaits_sync = false;
         loop {
-            match self.socket.read_message().await? {
+            match self.read_message().await? {
                 Request::Terminate(_) => return Ok(()),
                 Request::Sync(_) => {
                     awaits_sync = false;
@@ -105,6 +106,24 @@ impl<'a> Session<'a> {
             self.socket.flush_if_full().await?;
             tokio::task::consume_budget().await;
         }
+    }
+
+    /// Reads the next message. An open portal counts as a running query, so the session may not idle past its time limit.
+    async fn read_message(&mut self) -> QueryResult<Request> {
+        let running = self
+            .portals
+            .values()
+            .filter_map(|portal| portal.running.as_ref());
+        let Some(deadline) = running.map(|query| query.deadline).min() else {
+            return self.socket.read_message().await;
+        };
+        let expired = |_| {
+            ErrorKind::TimeLimit
+                .error("the result of a query was not fetched within its time limit")
+        };
+        timeout_at(deadline, self.socket.read_message())
+            .await
+            .map_err(expired)?
     }
 
     async fn ready(&mut self) -> QueryResult<()> {
