@@ -18,7 +18,11 @@ impl IndexSpec {
     /// Returns whether the index uses the service's files, network access or secrets.
     #[must_use]
     pub fn is_privileged(&self) -> bool {
-        self.vectors.as_ref().is_some_and(|vectors| vectors.model.is_some() || vectors.endpoint.is_some() || vectors.api_key_secret.is_some())
+        self.vectors.as_ref().is_some_and(|vectors| {
+            vectors.model.is_some()
+                || vectors.endpoint.is_some()
+                || vectors.api_key_secret.is_some()
+        })
     }
 }
 
