@@ -67,7 +67,7 @@ class Commands(harness.Case):
         self.cli.run("query", "SELECT * FROM page-views", status=1, says="double quotes")
         self.cli.run("query", "SELECT * FROM web.views", status=1, says="double quotes")
         self.cli.run("query", 'SELECT userId FROM (SELECT 1 AS "userId")', status=1, says="double quotes")
-        self.cli.run("query", "SELECT sum(item) FROM orders", status=1, says="tailwater: No function matches")
+        self.cli.run("query", "SELECT sum(item) FROM orders", status=1, says="column 8: No function matches")
 
     def test_incomplete_result_leaves_no_file_and_credentials_stay_confidential(self):
         credentials = []
