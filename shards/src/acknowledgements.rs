@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::context::{self, ShardId};
 use crate::io_class::FULL_SHARE;
+use crate::{ShardId, context};
 
 /// One shard's counts, on their own cache lines.
 #[repr(align(128))]

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::context::ShardId;
+use crate::ShardId;
 use crate::counters::Counters;
 use crate::embedded::Failure;
 use crate::engine::glommio::boot::Glommio;

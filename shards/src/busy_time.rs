@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::boot::PollMode;
-use crate::context::{self, ShardId};
+use crate::{ShardId, context};
 
 /// One shard's values, on their own cache lines.
 #[repr(align(128))]

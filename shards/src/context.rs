@@ -4,25 +4,15 @@
 //! sees anything reached through it. This module is independent of the engines' internals.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::fmt;
 use std::mem::ManuallyDrop;
 use std::rc::Rc;
 
+use crate::ShardId;
 use crate::engine::EngineHandle;
 use crate::file_encryption::FileKeys;
 use crate::io_class::ClassBudget;
 use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;
-
-/// The zero-based id of a shard. A shard is one core's executor and the state it owns.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct ShardId(pub u16);
-
-impl fmt::Display for ShardId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "shard {}", self.0)
-    }
-}
 
 /// The per-shard state behind this crate's free functions.
 pub(crate) struct ShardContext {

@@ -11,8 +11,8 @@ use std::sync::{Arc, OnceLock};
 
 use futures_util::future::select;
 
+use crate::ShardId;
 use crate::boot::ShardPanicked;
-use crate::context::ShardId;
 use crate::shutdown::Shutdown;
 use crate::task::CatchPanic;
 use crate::worker_pool::WorkerPools;

@@ -32,9 +32,7 @@ mod latency;
 mod memory_dir;
 mod mesh;
 mod metrics;
-pub mod mutant;
 mod net;
-mod nice;
 pub mod object_store;
 mod open_files;
 mod probe;
@@ -55,7 +53,7 @@ pub use buf::{
     Arena, ArenaSlice, BLOCK_BYTES, BufferPool, DmaBuf, SharedBuf, allocation_of, footprint,
 };
 pub use busy_time::BusyTime;
-pub use context::{ShardId, in_shard, shard, shard_count};
+pub use context::{in_shard, shard, shard_count};
 pub use counters::{Counter, Counters, count, count_many, counters};
 pub use cpus::{default_shards, usable_cpus};
 pub use embedded::Failure;
@@ -71,7 +69,6 @@ pub use memory_dir::{MemoryDir, TmpfsQuota};
 pub use mesh::*;
 pub use metrics::{ShardMetrics, metrics};
 pub use net::{Accepted, Listener, Stream, resolve};
-pub use nice::lower_thread_priority;
 pub use open_files::{open_files_limit, raise_open_files};
 pub use probe::{
     Space, locked_bytes_needed, probe_direct_io, probe_engine, probe_staging, space_of,
@@ -79,6 +76,8 @@ pub use probe::{
 pub use shutdown::Shutdown;
 pub use slow_requests::{SlowRequest, SlowRequestLog, TracePolicy, is_slow, record_slow};
 pub use staging::StagingMemory;
+pub use tailwater_mutant as mutant;
+pub use tailwater_shards_api::{ShardId, lower_thread_priority};
 pub use task::{
     Task, TaskPanicked, caught_panics, poll_max, scheduling_delay, spawn, spawn_for, wake_after_io,
     yield_now,

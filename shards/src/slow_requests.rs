@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::context::{self, ShardId};
 use crate::latency::StageTimes;
 use crate::time::{Instant, now, wall_clock_ms};
+use crate::{ShardId, context};
 
 /// Number of slowest requests retained per shard and minute.
 pub(crate) const KEPT_MAX: usize = 32;

@@ -12,8 +12,9 @@ use std::thread::{self, JoinHandle};
 use futures_util::future::LocalBoxFuture;
 
 use super::{EngineHandle, probe};
+use crate::ShardId;
 use crate::boot::{BootError, PollMode, RunConfig, ShardPanicked};
-use crate::context::{ShardContext, ShardId};
+use crate::context::ShardContext;
 use crate::embedded::{self, Embedded, Failure};
 use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;

@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 use buckets::{BUCKETS, bucket_ends_at, bucket_of};
 pub use packed::PackedSnapshot;
 
-use crate::context::{self, ShardId};
+use crate::{ShardId, context};
 
 /// The maximum number of distinct request kinds.
 pub const KINDS_MAX: usize = 128;

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use tailwater_shards::object_store::{ObjectError, ObjectErrorKind};
+use tailwater_shards_api::object_store::{ObjectError, ObjectErrorKind};
 
 /// The maximum length of an error's description, in characters.
 const DETAIL_CHARS_MAX: usize = 1000;

@@ -11,7 +11,7 @@ use futures_util::TryStreamExt;
 use object_store::list::{PaginatedListOptions, PaginatedListResult};
 use object_store::path::Path;
 use object_store::{GetOptions, GetResult, ObjectStoreExt};
-use tailwater_shards::object_store::{
+use tailwater_shards_api::object_store::{
     DIRECTORIES_MAX, ObjectError, ObjectErrorKind, ObjectFuture, ObjectInfo, ObjectPage,
     ObjectStore, PAGE_OBJECTS_MAX, PutMode, check_name, directory_prefix,
 };
@@ -68,7 +68,7 @@ impl CloudStore {
             .worker_threads(cpus.min(THREADS_MAX))
             .max_blocking_threads(THREADS_MAX)
             .thread_name("remote-storage")
-            .on_thread_start(|| drop(tailwater_shards::lower_thread_priority()))
+            .on_thread_start(|| drop(tailwater_shards_api::lower_thread_priority()))
             .enable_all()
             .build()?;
         Ok(Self {

@@ -2,7 +2,7 @@
 //!
 //! Only the IDs are defined here. The server knows the addresses.
 
-use tailwater_shards::ShardId;
+use tailwater_shards_api::ShardId;
 
 /// The size of each process's range of shard broker IDs. It exceeds the maximum shard count.
 pub const SHARD_IDS: i32 = 1000;

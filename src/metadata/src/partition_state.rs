@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use smallvec::{SmallVec, smallvec};
 use tailwater_codec::DecodeError;
 use tailwater_codec::disk::{Reader, Writer};
-use tailwater_shards::mutant::{self, Mutant};
+use tailwater_mutant::{self as mutant, Mutant};
 
 use crate::Topic;
 

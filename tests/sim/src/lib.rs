@@ -42,7 +42,7 @@ pub use shrink::{Shrunk, shrink};
 /// Options for running a history.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// A deliberate broker bug to enable, to test that the property checks detect it. Requires the `mutants` feature.
+    /// A deliberate broker bug to enable, to test that the property checks detect it. A release build has none.
     pub mutant: Option<Mutant>,
     /// Whether to print every event.
     pub print: bool,

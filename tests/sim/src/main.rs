@@ -53,7 +53,7 @@ struct Arguments {
     /// Let each seed choose whether to use tiered storage and encryption. Replay a seed with the same flags.
     #[arg(long)]
     mixed: bool,
-    /// Enable the named deliberate bug (requires the `mutants` feature).
+    /// Enable the named deliberate bug (not in a release build).
     #[arg(long)]
     mutant: Option<String>,
     /// Number of histories to run in parallel; defaults to the number of CPUs.

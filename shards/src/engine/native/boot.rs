@@ -19,12 +19,12 @@ use super::timers::Timers;
 use super::{Inner, Shard};
 use crate::boot::{BootError, PollMode, RunConfig};
 use crate::buf::remote_free::RemoteFreeList;
-use crate::context::{self, ShardId};
 use crate::cpus::{pin, usable_cpus};
 use crate::embedded::run_main;
 use crate::engine::stall::StallDetector;
 use crate::engine::threads::{Main, ShardThread, ThreadEngine};
 use crate::engine::{EngineHandle, host, probe};
+use crate::{ShardId, context};
 
 /// Size of the io_uring submission queue. Further operations wait for the next I/O poll.
 const SUBMISSIONS: u32 = 256;

@@ -11,7 +11,7 @@ use crate::request::ItemResults;
 use crate::topic_name::{can_collide, check_topic_name, collision_key};
 use crate::{CreateTopic, CreatedTopic};
 use std::collections::{BTreeMap, BTreeSet};
-use tailwater_shards::mutant::{self, Mutant};
+use tailwater_mutant::{self as mutant, Mutant};
 use uuid::Uuid;
 
 impl Controller {

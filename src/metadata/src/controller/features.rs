@@ -6,7 +6,7 @@ use super::Controller;
 use crate::cluster::TIERED_STORAGE_LEVEL;
 use crate::cluster_request::{QuorumDescription, QuorumMember, UpdateFeaturesRequest};
 use crate::{METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord, supported_features};
-use tailwater_shards::ShardId;
+use tailwater_shards_api::ShardId;
 
 impl Controller {
     /// Changes finalized feature levels, either all or none. A standalone broker always uses its highest levels.

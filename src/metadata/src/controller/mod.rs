@@ -29,7 +29,7 @@ pub use configs::{broker_scope, unexpected_broker_id, unknown_resource};
 pub use security::{AlteredCredentials, QuotaAlteration, SecurityError, SecurityResult, Upsertion};
 pub use shadow::{SourceEpoch, SourceTopic};
 use std::collections::BTreeSet;
-use tailwater_shards::mutant::{self, Mutant};
+use tailwater_mutant::{self as mutant, Mutant};
 pub use tiering::REMOTE_DELETIONS_MAX;
 
 /// The most partitions that one request may ask for, as in Kafka.

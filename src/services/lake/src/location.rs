@@ -10,7 +10,7 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use tailwater_jobs::JobError;
-use tailwater_shards::object_store::ObjectErrorKind;
+use tailwater_shards_api::object_store::ObjectErrorKind;
 
 use crate::error::{OrFatal, Result, blocking};
 

@@ -1,6 +1,6 @@
 //! ISR changes that brokers request: AlterPartition (KIP-497) and ReportLostReplicas.
 
-use tailwater_shards::mutant::{self, Mutant};
+use tailwater_mutant::{self as mutant, Mutant};
 
 use super::brokers::{ActiveBrokers, Health};
 use super::partition_change::PartitionChange;

@@ -1,7 +1,7 @@
 //! The rules for a partition's leader, ISR and ELR, like Kafka's `PartitionChangeBuilder`.
 
 use smallvec::smallvec;
-use tailwater_shards::mutant::{self, Mutant};
+use tailwater_mutant::{self as mutant, Mutant};
 
 use super::brokers::{ActiveBrokers, Health};
 use crate::config::TopicConfig;

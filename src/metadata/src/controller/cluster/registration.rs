@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tailwater_shards::mutant::{self, Mutant};
+use tailwater_mutant::{self as mutant, Mutant};
 
 use super::{BROKERS_MAX, Records};
 use crate::cluster_request::{

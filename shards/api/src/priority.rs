@@ -20,6 +20,10 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the priority is that of a real thread"
+    )]
     fn lowers_priority_of_calling_thread_only() {
         let of_process = || rustix::process::getpriority_process(None).unwrap();
         let before = of_process();

@@ -1,8 +1,8 @@
 //! Mutants: deliberate bugs behind switches, used to show that the simulation tests can detect failures (mutation
 //! testing).
 //!
-//! Without the cargo feature `mutants`, every switch is the constant `false` and no mutant is compiled in. With the
-//! feature, the active mutant is thread-local, so concurrent simulations do not affect each other. No flag, environment
+//! In a release build, every switch is the constant `false` and no mutant is compiled in. In a build with debug
+//! assertions, the active mutant is thread-local, so concurrent simulations do not affect each other. No flag, environment
 //! variable or file can enable a mutant; only a test can, by calling [`set`].
 //!
 //! A mutant is applied at a boundary: it skips an effect, or uses [`mutate`] to alter the input or output of some logic.
@@ -321,7 +321,7 @@ impl Mutant {
     }
 }
 
-#[cfg(feature = "mutants")]
+#[cfg(debug_assertions)]
 mod switch {
     use super::Mutant;
     use std::cell::Cell;
@@ -341,7 +341,7 @@ mod switch {
     }
 }
 
-#[cfg(not(feature = "mutants"))]
+#[cfg(not(debug_assertions))]
 mod switch {
     use super::Mutant;
 
@@ -353,7 +353,7 @@ mod switch {
     pub fn set(mutant: Option<Mutant>) {
         assert!(
             mutant.is_none(),
-            "mutants require the cargo feature `mutants`"
+            "a release build has no mutants; build with `--profile test`"
         );
     }
 
@@ -385,8 +385,9 @@ mod tests {
         assert_eq!(Mutant::from_name("Nothing"), None);
     }
 
-    #[cfg(feature = "mutants")]
+    #[cfg(debug_assertions)]
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "the switch is per thread")]
     fn active_mutant_is_thread_local() {
         set(Some(Mutant::AckBeforeSync));
         assert!(is(Mutant::AckBeforeSync) && !is(Mutant::RelocationLost));
