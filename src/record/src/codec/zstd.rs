@@ -48,6 +48,9 @@ impl<'a> ZstdSource<'a> {
                 return Ok(0);
             }
             let at = self.input.pos();
+            if self.frame_ended && is_legacy_frame(&self.input.src[at..]) {
+                return Err(Codec::Zstd.error("frame in a format from before zstd 0.8"));
+            }
             let mut output = OutBuffer::around(&mut *self.chunk);
             let hint = self
                 .context
@@ -67,6 +70,15 @@ impl<'a> ZstdSource<'a> {
     pub(super) fn chunk(&self) -> &[u8] {
         self.chunk
     }
+}
+
+/// Returns whether `frame` has the magic number of zstd 0.1 to 0.7. Any crate in the build can enable the decoders for
+/// those formats, which ignore the window limit.
+fn is_legacy_frame(frame: &[u8]) -> bool {
+    matches!(
+        frame,
+        [0xfd, 0x2f, 0xb5, 0x1e, ..] | [0x22..=0x27, 0xb5, 0x2f, 0xfd, ..]
+    )
 }
 
 fn error(code: zstd_safe::ErrorCode) -> RecordError {
