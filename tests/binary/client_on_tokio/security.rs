@@ -4,8 +4,8 @@ use tailwater_client::security::tls::Secret;
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission, ResourceType, Scram};
 use tailwater_client::{PipelineConfig, SaslCredentials};
 
-use crate::commands::tailwater;
-use crate::fixture::{Fixture, record, run};
+use super::commands::tailwater;
+use super::fixture::{Fixture, record, run};
 
 const PASSWORD: &str = "a test password";
 

@@ -5,7 +5,7 @@ use tailwater_client::{
 };
 use tokio::task::block_in_place;
 
-use crate::fixture::{Fixture, WAIT, numbers, record, run};
+use super::fixture::{Fixture, WAIT, numbers, record, run};
 
 async fn init(fixture: &Fixture, id: &str) -> TransactionalProducer {
     let config = TransactionConfig::new(id);

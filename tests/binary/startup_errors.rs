@@ -1,7 +1,4 @@
 //! Startup errors. Each must print one clear message, exit with a nonzero status and leave all files unchanged.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,11 +6,12 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
-use common::clients::produce_one;
-use common::disk::{self, assert_unaltered, contents, header};
-use common::{Options, eventually, finish, lines_without_stall_warnings, scratch};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
 use tempfile::TempDir;
+
+use crate::common::clients::produce_one;
+use crate::common::disk::{self, assert_unaltered, contents, header};
+use crate::common::{Options, eventually, finish, lines_without_stall_warnings, scratch};
 
 /// A scratch directory containing a data directory from a cleanly stopped broker.
 struct UsedDataDir {

@@ -1,17 +1,15 @@
 //! Tests the metrics that the broker reports on SIGUSR1, at shutdown and over the admin API.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use common::clients::{Admin, EPOCH_MS, Producer, Record};
-use common::raw::Numbers;
-use common::{Options, counted, eventually, scratch};
 use rdkafka::Offset;
 use rustix::process::{Signal, kill_process};
+
+use crate::common::clients::{Admin, EPOCH_MS, Producer, Record};
+use crate::common::raw::Numbers;
+use crate::common::{self, Options, counted, eventually, scratch};
 
 #[test]
 fn logs_counters_on_sigusr1_and_at_shutdown() {

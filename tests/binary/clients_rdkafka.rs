@@ -1,17 +1,9 @@
 //! Tests the built binary with librdkafka: common client operations on two shards, across shutdowns, kills and
 //! configuration changes.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use common::clients::{
-    Admin, EPOCH_MS, Producer, Record, assert_holds, consumer, produce_one, read, read_partition,
-    watermarks,
-};
-use common::{Broker, DEADLINE, Options, eventually, scratch};
 use rdkafka::ClientConfig;
 use rdkafka::client::ClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
@@ -20,6 +12,12 @@ use rdkafka::statistics::Statistics;
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use rdkafka::types::RDKafkaErrorCode;
 use rustix::process::Signal;
+
+use crate::common::clients::{
+    Admin, EPOCH_MS, Producer, Record, assert_holds, consumer, produce_one, read, read_partition,
+    watermarks,
+};
+use crate::common::{self, Broker, DEADLINE, Options, eventually, scratch};
 
 const PARTITIONS: i32 = 4;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tailwater_client::{Error, ErrorCode, GroupConfig, GroupConsumer, Member};
 use tokio::time::{sleep, timeout};
 
-use crate::fixture::{Fixture, WAIT, numbers, run};
+use super::fixture::{Fixture, WAIT, numbers, run};
 
 fn config(group: &str) -> GroupConfig {
     let mut config = GroupConfig::new(group);

@@ -1,20 +1,18 @@
 //! A thousand clients send requests and never read the responses. The broker's resident memory must stay within
 //! `--memory` plus a small overhead per connection, and a normal consumer must keep making progress.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::io::Write;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use common::clients::{Admin, EPOCH_MS, Producer, Record, consumer};
-use common::raw::{self, Numbers};
-use common::watch::PeakMemoryMonitor;
-use common::{Broker, DEADLINE, Options, eventually, scratch};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use tailwater_client::Frame;
+
+use crate::common::clients::{Admin, EPOCH_MS, Producer, Record, consumer};
+use crate::common::raw::{self, Numbers};
+use crate::common::watch::PeakMemoryMonitor;
+use crate::common::{Broker, DEADLINE, Options, eventually, scratch};
 
 const MIB: u64 = 1 << 20;
 const MEMORY_BYTES: u64 = 64 * MIB;

@@ -1,11 +1,8 @@
 //! Runs the built `tailwater doctor` on the current machine.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::process::{Command, Output};
 
-use common::{disk, scratch};
+use crate::common::{disk, scratch};
 
 fn doctor(arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tailwater"));

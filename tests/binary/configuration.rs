@@ -1,17 +1,15 @@
 //! Configuration written for Kafka, against the built binary: plug-in classes, secrets, clamped values, client
 //! files, and the limits on what clients can store in metadata.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-use common::clients::produce_one;
-use common::{Broker, Options, binary, finish, raw, scratch};
 use tempfile::TempDir;
+
+use crate::common::clients::produce_one;
+use crate::common::{Broker, Options, binary, finish, raw, scratch};
 
 /// A secret that the tests put in the broker's input. It must never appear in any output.
 const SECRET: &str = "Hunter2Hunter2";

@@ -1,7 +1,4 @@
 //! Encryption at rest in the real binary: what reaches the disk, the key sources, and `tailwater keys`.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,11 +6,12 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use common::clients::{Admin, Producer, Record, consumer, produce_one, read_partition};
-use common::{Options, binary, disk, eventually, scratch};
 use rdkafka::consumer::{CommitMode, Consumer as _};
 use rdkafka::{Offset, TopicPartitionList};
 use tempfile::TempDir;
+
+use crate::common::clients::{Admin, Producer, Record, consumer, produce_one, read_partition};
+use crate::common::{Options, binary, disk, eventually, scratch};
 
 const MARKER: &str = "confidential-marker";
 const RECORDS: usize = 120;

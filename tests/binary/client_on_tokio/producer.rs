@@ -8,7 +8,7 @@ use tailwater_client::{
 };
 use tokio::task::block_in_place;
 
-use crate::fixture::{Fixture, record, run};
+use super::fixture::{Fixture, record, run};
 
 #[test]
 fn writes_each_record_once_and_in_order_across_broker_crashes() {

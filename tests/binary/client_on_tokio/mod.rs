@@ -2,7 +2,7 @@
 //!
 //! With `TEST_BOOTSTRAP=HOST:PORT` they use that cluster instead, and run the shell command `TEST_CRASH` wherever they
 //! would kill and restart the broker.
-#![allow(clippy::disallowed_methods, clippy::unwrap_used)]
+#![allow(clippy::unwrap_used)]
 
 mod commands;
 mod fixture;

@@ -1,7 +1,4 @@
 //! Runs the broker as a container would: under a seccomp profile and as PID 1.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::fs;
 use std::io::Write as _;
@@ -11,11 +8,12 @@ use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
-use common::clients::produce_one;
-use common::{Broker, Options, eventually, scratch};
 use rustix::process::{Pid, Signal, kill_process};
 use seccompiler::{BpfProgram, apply_filter, compile_from_json};
 use serde_json::{Value, json};
+
+use crate::common::clients::produce_one;
+use crate::common::{Broker, Options, eventually, scratch};
 
 /// A Docker seccomp profile, compiled to equivalent BPF filters.
 ///

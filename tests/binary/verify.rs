@@ -1,14 +1,11 @@
 //! `tailwater verify` must report the file and position of every flipped bit in data that is still in use, and find no
 //! problems after a clean shutdown or a kill.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use common::clients::{Admin, Producer, Record};
-use common::{Options, disk, run_verify, scratch, verify};
+use crate::common::clients::{Admin, Producer, Record};
+use crate::common::{self, Options, disk, run_verify, scratch, verify};
 
 /// Fills a data directory with segments, indexes, checkpoints and a WAL that holds the most recent records.
 fn filled(data: &Path, killed: bool) {
@@ -181,7 +178,7 @@ fn reports_missing_objects_orphans_and_an_absent_backup_in_a_bucket() {
     assert_fails_with(&["check the URL"]);
 
     // The segments of this bucket are intact, but its backup is left out.
-    for line in include_str!("../src/tiered/tests/tiered/golden_unencrypted.txt").lines() {
+    for line in include_str!("../../src/tiered/tests/tiered/golden_unencrypted.txt").lines() {
         let (name, hex) = line.split_once(' ').unwrap();
         if name.contains("/metadata/") {
             continue;

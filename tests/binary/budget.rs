@@ -1,13 +1,6 @@
 //! Memory limits of the built broker under overload. Resident memory must stay within `--memory` plus the overhead
 //! documented in `docs/decisions/flags.md`, backpressure must show in the counters, and well-behaved clients must not
 //! be rejected.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    clippy::print_stdout
-)]
-
-mod common;
 
 use std::fs;
 use std::io::{Read, Write};
@@ -18,11 +11,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use common::clients::Admin;
-use common::raw::{self, Numbers};
-use common::watch::PeakMemoryMonitor;
-use common::{Broker, Options, eventually, scratch};
 use rustix::process::{Resource, Signal, getrlimit, kill_process, setrlimit};
+
+use crate::common::clients::Admin;
+use crate::common::raw::{self, Numbers};
+use crate::common::watch::PeakMemoryMonitor;
+use crate::common::{Broker, Options, eventually, scratch};
 
 const MIB: u64 = 1 << 20;
 const MEMORY_BYTES: u64 = 64 * MIB;

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use tailwater_client::{PipelineConfig, Record};
 use tailwater_kit::binary;
 
-use crate::fixture::{Fixture, run};
+use super::fixture::{Fixture, run};
 
 pub(crate) fn tailwater(fixture: &Fixture, words: &[&str]) -> Command {
     let mut command = Command::new(binary());

@@ -1,20 +1,18 @@
 //! Malformed and hostile input. Each case must get Kafka's error code or a closed connection, use little memory, and
 //! leave other clients unaffected.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
 
-use common::clients::{Admin, EPOCH_MS, Producer, Record, consumer};
-use common::raw::{self, Numbers};
-use common::{Broker, DEADLINE, Options, eventually, lines_without_stall_warnings, scratch};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use tailwater_record::{Codec, Compression};
+
+use crate::common::clients::{Admin, EPOCH_MS, Producer, Record, consumer};
+use crate::common::raw::{self, Numbers};
+use crate::common::{Broker, DEADLINE, Options, eventually, lines_without_stall_warnings, scratch};
 
 const MIB: u64 = 1 << 20;
 

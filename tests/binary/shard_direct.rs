@@ -1,23 +1,21 @@
 //! Tests shard-direct routing, in which each shard is advertised as a separate broker on its own port. librdkafka
 //! clients must reach the right shard by themselves, also across restarts with a different shard count. Also covers
 //! invalid shard-direct settings.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
-mod common;
 
 use std::fs;
 use std::net::TcpListener;
 use std::path::Path;
 
-use common::clients::{Admin, Producer, Record, read};
-use common::{
-    Broker, DEADLINE, Options, counted, eventually, lines_without_stall_warnings, scratch,
-};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::message::Message;
 use rdkafka::topic_partition_list::Offset;
 use rustix::process::{Signal, kill_process};
+
+use crate::common::clients::{Admin, Producer, Record, read};
+use crate::common::{
+    Broker, DEADLINE, Options, counted, eventually, lines_without_stall_warnings, scratch,
+};
 
 const PARTITIONS: i32 = 9;
 const TOPIC: &str = "t";
