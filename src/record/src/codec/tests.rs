@@ -324,6 +324,22 @@ fn zstd_rejects_window_over_limit() {
     assert_eq!(error.kind(), ErrorKind::InvalidRecord);
 }
 
+#[test]
+fn zstd_rejects_legacy_frames() {
+    // Format 0.7: the magic number, a frame header, a raw block of one byte, and the end block.
+    let legacy = b"\x27\xb5\x2f\xfd\x00\x00\x40\x00\x01a\xc0\x00\x00";
+    let current = compressed(Compression::with_level(Codec::Zstd, 3).unwrap(), b"a");
+    for payload in [legacy.to_vec(), [&current[..], legacy].concat()] {
+        let result = decompressed_in(
+            Codec::Zstd,
+            &payload,
+            &Limits::default(),
+            &mut Workspace::new(),
+        );
+        assert_eq!(result.unwrap_err().kind(), ErrorKind::InvalidRecord);
+    }
+}
+
 /// Returns the memory limit for decompressing 100 MB of zeros.
 fn held_bytes_max(codec: Codec) -> usize {
     match codec {
