@@ -129,7 +129,7 @@ pub(crate) fn start_threads(name: &str, threads: usize, cpus: Option<CpuSet>) ->
     for index in 0..threads {
         let jobs = Arc::clone(&jobs);
         let work = move || {
-            let _ = crate::nice::lower_thread_priority();
+            let _ = crate::lower_thread_priority();
             if let Some(cpus) = cpus {
                 let _ = rustix::thread::sched_setaffinity(None, &cpus);
             }

@@ -48,7 +48,7 @@ impl<'a> ZstdSource<'a> {
                 return Ok(0);
             }
             let at = self.input.pos();
-            if self.frame_ended && is_legacy_frame(&self.input.src[at..]) {
+            if self.frame_ended && self.input.src.get(at..).is_some_and(is_legacy_frame) {
                 return Err(Codec::Zstd.error("frame in a format from before zstd 0.8"));
             }
             let mut output = OutBuffer::around(&mut *self.chunk);
