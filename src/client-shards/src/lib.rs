@@ -1,14 +1,19 @@
 //! A client runtime for real and simulated shards.
+//!
+//! ```no_run
+//! # async fn example(config: tailwater_client::Config) -> Result<(), tailwater_client::Error> {
+//! let mut client = tailwater_client::Client::connect(tailwater_client_shards::OnShard, config).await?;
+//! let cluster = client.describe(None).await?;
+//! # Ok(()) }
+//! ```
 
 use std::future::poll_fn;
 use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tailwater_client::{Address, Runtime, Stream, grown_capacity};
 use tailwater_shards::{Instant, now, resolve, sleep, spawn_blocking, timeout, yield_now};
-
-use crate::connection::grown_capacity;
-use crate::{Address, Runtime, Stream};
 
 /// The bytes of a response that are received between two yields to the shard's other tasks.
 const YIELD_BYTES: usize = 512 << 10;
@@ -16,6 +21,10 @@ const YIELD_BYTES: usize = 512 << 10;
 /// The runtime of the current shard.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OnShard;
+
+/// A socket of the current shard, as the client's [`Stream`].
+#[derive(Debug)]
+pub struct ShardStream(tailwater_shards::Stream);
 
 async fn within<T>(at_most: Duration, io: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     match timeout(at_most, io).await {
@@ -25,7 +34,7 @@ async fn within<T>(at_most: Duration, io: impl Future<Output = io::Result<T>>) -
 }
 
 impl Runtime for OnShard {
-    type Stream = tailwater_shards::Stream;
+    type Stream = ShardStream;
 
     async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<Self::Stream> {
         let mut connected = Err(io::ErrorKind::NotFound.into());
@@ -35,7 +44,7 @@ impl Runtime for OnShard {
                 break;
             }
         }
-        connected
+        connected.map(ShardStream)
     }
 
     async fn sleep(&self, pause: Duration) {
@@ -47,14 +56,14 @@ impl Runtime for OnShard {
     }
 }
 
-impl Stream for tailwater_shards::Stream {
+impl Stream for ShardStream {
     async fn send(&mut self, bytes: &[u8], at_most: Duration) -> io::Result<()> {
         let bytes = [Bytes::copy_from_slice(bytes)];
-        within(at_most, self.write_vectored_all(&bytes)).await
+        within(at_most, self.0.write_vectored_all(&bytes)).await
     }
 
     async fn receive(&mut self, into: &mut [u8], at_most: Duration) -> io::Result<usize> {
-        within(at_most, self.read(into)).await
+        within(at_most, self.0.read(into)).await
     }
 
     async fn receive_owned(
@@ -73,7 +82,7 @@ impl Stream for tailwater_shards::Stream {
                 frame.reserve_exact(grown_capacity(arrived, length) - arrived);
             }
             let bytes_max = length.min(yield_at).min(frame.capacity()) - arrived;
-            let append = poll_fn(|cx| self.poll_append(cx, &mut frame, bytes_max));
+            let append = poll_fn(|cx| self.0.poll_append(cx, &mut frame, bytes_max));
             if within(at_most, append).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

@@ -191,7 +191,6 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Returns a broker's advertised address, from the cache.
-    #[cfg(feature = "tokio")]
     pub(crate) fn broker_address(&self, id: i32) -> Option<&Address> {
         self.cluster.brokers.get(&id).map(|broker| &broker.addr)
     }

@@ -437,8 +437,10 @@ impl<S: Stream> Connection<S> {
     }
 }
 
-/// Returns the next size of the buffer for a response of `length` bytes, of which `arrived` have filled it.
-pub(crate) fn grown_capacity(arrived: usize, length: usize) -> usize {
+/// Returns the next size of the buffer for a response of `length` bytes, of which `arrived` have filled it. This is the
+/// growth that [`Stream::receive_owned`] requires.
+#[must_use]
+pub fn grown_capacity(arrived: usize, length: usize) -> usize {
     length.min((arrived * 2).max(STEP_BYTES))
 }
 

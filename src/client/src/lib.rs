@@ -1,14 +1,14 @@
 //! A client for any Kafka-compatible broker.
 //!
-//! | To | On tokio (feature `tokio`) | On any [`Runtime`] |
+//! | To | On tokio | On any [`Runtime`] |
 //! |---|---|---|
 //! | read metadata and administer | [`Client`] | [`Client`] |
-//! | write records | `BackgroundProducer` | [`Producer`] |
-//! | write in transactions | `TransactionalProducer` | |
-//! | read in a consumer group | `GroupConsumer` | [`Member`] |
+//! | write records | [`BackgroundProducer`] | [`Producer`] |
+//! | write in transactions | [`TransactionalProducer`] | |
+//! | read in a consumer group | [`GroupConsumer`] | [`Member`] |
 //! | read assigned partitions | [`Consumer`] | [`Consumer`] |
 //!
-//! Every call is a future over a [`Runtime`], which provides connections and a clock. On `Tokio` the futures are `Send`.
+//! Every call is a future over a [`Runtime`], which provides connections and a clock. On [`Tokio`] the futures are `Send`.
 //! [`Thread`] is a blocking runtime whose futures complete on the first poll ([`block_on`]). The types for any runtime
 //! spawn no tasks, take no locks, and have one user at a time.
 //!
@@ -18,7 +18,6 @@
 //!
 //! # Examples
 //! ```no_run
-//! # #[cfg(feature = "tokio")]
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! use std::{sync::Arc, time::Duration};
 //! use tailwater_client::*;
@@ -48,11 +47,6 @@
 //! # }
 //! ```
 
-#[cfg(feature = "shards")]
-mod on_shard;
-#[cfg(feature = "tokio")]
-mod on_tokio;
-
 mod access;
 mod address;
 mod admin;
@@ -64,12 +58,12 @@ mod connection;
 mod consumer;
 mod custom_request;
 mod error;
-#[cfg(feature = "tokio")]
 mod group_consumer;
 mod groups;
 mod lookup;
 mod member;
 mod membership;
+mod on_tokio;
 mod partitioner;
 mod permissions;
 mod producer;
@@ -92,10 +86,9 @@ pub use admin::{ConfigChange, ConfigEntry, Configs, NewTopic};
 pub use client::{Client, OffsetQuery, topic_name};
 pub use cluster::{Broker, Cluster, Partition, Topic};
 pub use config::Config;
-pub use connection::{Connection, frame_of};
+pub use connection::{Connection, frame_of, grown_capacity};
 pub use consumer::{Consumer, Fetched, OffsetReset, Position, Start};
 pub use error::{Error, ErrorResponse, code_name};
-#[cfg(feature = "tokio")]
 pub use group_consumer::GroupConsumer;
 pub use groups::{Commit, Committed, Group, GroupMember, Lag, Listed};
 pub use kafka_protocol;
@@ -103,14 +96,9 @@ pub use kafka_protocol;
 pub use kafka_protocol::error::ResponseError as ErrorCode;
 pub use member::Member;
 pub use membership::{GroupConfig, GroupMetadata};
-#[cfg(feature = "shards")]
-pub use on_shard::OnShard;
-#[cfg(feature = "tokio")]
 pub use on_tokio::Tokio;
 pub use partitioner::partition_of_key;
-#[cfg(feature = "tokio")]
 pub use producer::background::{BackgroundProducer, Delivery, PipelineConfig, RecordMetadata};
-#[cfg(feature = "tokio")]
 pub use producer::transactional::{TransactionConfig, TransactionalProducer};
 pub use producer::{Acks, Delivered, Producer, ProducerConfig};
 pub use quorum::{Quorum, QuorumMember};

@@ -159,13 +159,11 @@ impl<R: Runtime> Member<R> {
         self.consumer.poll(wait).await
     }
 
-    #[cfg(feature = "tokio")]
     pub(crate) fn consumer(&mut self) -> &mut Consumer<R> {
         &mut self.consumer
     }
 
     /// Drops the assignment after the group has been left. Returns `false` if it was already void.
-    #[cfg(feature = "tokio")]
     pub(crate) fn forget_membership(&mut self) -> bool {
         self.consumer.clear();
         !std::mem::replace(&mut self.must_rejoin, true)

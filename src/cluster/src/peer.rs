@@ -5,12 +5,11 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tailwater_client::{
-    Address, Config, Connection, Error, OnShard, Runtime, SaslCredentials, Stream as _,
-};
+use tailwater_client::{Address, Config, Connection, Error, Runtime, SaslCredentials, Stream as _};
+use tailwater_client_shards::{OnShard, ShardStream};
 use tailwater_metadata::BrokerRegistration;
 use tailwater_metadata::error_code::SASL_AUTHENTICATION_FAILED;
-use tailwater_shards::{ShardId, Stream, timeout};
+use tailwater_shards::{ShardId, timeout};
 use tailwater_wire::cluster_rpc;
 use uuid::Uuid;
 
@@ -29,7 +28,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// An authenticated connection to another node, which speaks the Kafka protocol.
-pub type PeerConnection = Connection<Stream>;
+pub type PeerConnection = Connection<ShardStream>;
 
 /// The reason why a call to another node failed.
 #[derive(Debug, thiserror::Error)]
@@ -133,9 +132,9 @@ fn timed_out(addr: &Address, after: Duration) -> Error {
 struct ToShard(ShardId);
 
 impl Runtime for ToShard {
-    type Stream = Stream;
+    type Stream = ShardStream;
 
-    async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<Stream> {
+    async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<ShardStream> {
         let mut stream = OnShard.connect(to, at_most).await?;
         stream
             .send(&cluster_rpc::preamble(self.0.0), at_most)

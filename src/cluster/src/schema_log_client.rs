@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_broker::{Broker, SchemaLogChunk, SchemaLogClient, SchemaLogRead, WeakBroker};
-use tailwater_client::{OnShard, Runtime};
+use tailwater_client::Runtime;
+use tailwater_client_shards::OnShard;
 use tailwater_shards::ShardId;
 
 use crate::rpc::{self, PeerRequest, PeerResponse, RequestBody};

@@ -5,7 +5,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use regex::Regex;
-use tailwater_client::{Client, Config, Error, OnShard};
+use tailwater_client::{Client, Config, Error};
+use tailwater_client_shards::OnShard;
 use tailwater_metadata::check_topic_name;
 
 /// How long a request to the source cluster is retried. After that, the failure is reported and the next sync tries

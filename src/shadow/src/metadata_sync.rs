@@ -7,7 +7,8 @@ use std::sync::atomic::Ordering;
 
 use tailwater_broker::Broker;
 use tailwater_client::kafka_protocol::messages::ApiKey;
-use tailwater_client::{Client, Cluster, ConfigEntry, Error, OnShard, Topic};
+use tailwater_client::{Client, Cluster, ConfigEntry, Error, Topic};
+use tailwater_client_shards::OnShard;
 use tailwater_metadata::{Origin, Phase, SOURCE_CONFIG, SourceTopic, error_code};
 use tailwater_shards::{Instant, now, sleep, yield_now};
 

@@ -10,7 +10,8 @@ use std::sync::Arc;
 
 use tailwater_broker::Broker;
 use tailwater_broker::offsets::OffsetQuery;
-use tailwater_client::{Client, Commit, OnShard};
+use tailwater_client::{Client, Commit};
+use tailwater_client_shards::OnShard;
 use tailwater_group::{
     CommitOffsets, FetchOffsets, GroupError, OffsetSelection, OffsetToCommit, Reply, Request,
     TopicRef,

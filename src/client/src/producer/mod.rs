@@ -1,27 +1,16 @@
 //! The producers.
 //!
 //! `accumulator.rs` and `queue.rs` hold the protocol state without I/O: batching, sequence numbers and retries.
-//! [`Producer`] drives it from its caller's task. With the `tokio` feature, `tasks.rs` drives it in the background for
+//! [`Producer`] drives it from its caller's task. On tokio, `tasks.rs` drives it in the background for
 //! the handles in `background.rs` and `transactional.rs`.
-#![cfg_attr(
-    not(feature = "tokio"),
-    allow(
-        dead_code,
-        reason = "only the background producer uses all of the state"
-    )
-)]
 
 mod accumulator;
-#[cfg(feature = "tokio")]
 pub(crate) mod background;
 mod coordinator;
 mod queue;
 mod request;
-#[cfg(feature = "tokio")]
 mod shared;
-#[cfg(feature = "tokio")]
 mod tasks;
-#[cfg(feature = "tokio")]
 pub(crate) mod transactional;
 
 use std::sync::Arc;

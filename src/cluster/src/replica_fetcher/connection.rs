@@ -4,8 +4,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use tailwater_client::Runtime;
 use tailwater_client::kafka_protocol::messages::{ApiVersionsRequest, FetchRequest, FetchResponse};
-use tailwater_client::{OnShard, Runtime};
+use tailwater_client_shards::OnShard;
 use tailwater_shards::sync::Permit;
 
 use super::Shared;

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use tailwater_broker::WeakBroker;
 use tailwater_broker::transaction::Attempt;
+use tailwater_client::Runtime;
 use tailwater_client::kafka_protocol::protocol::Request;
-use tailwater_client::{OnShard, Runtime};
+use tailwater_client_shards::OnShard;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{shard, spawn, timeout};
 

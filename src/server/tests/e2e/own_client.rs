@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_client::{
-    Address, Client, Config, Consumer, Error, Fetched, Member, NewTopic, OffsetQuery, OnShard,
-    Producer, ProducerConfig, Record,
+    Address, Client, Config, Consumer, Error, Fetched, Member, NewTopic, OffsetQuery, Producer,
+    ProducerConfig, Record,
 };
+use tailwater_client_shards::OnShard;
 use tailwater_shards::sleep;
 
 use crate::cluster::{Cluster, addr, config};

@@ -10,9 +10,10 @@ use tailwater_client::kafka_protocol::messages::{
 };
 use tailwater_client::kafka_protocol::protocol::StrBytes;
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission, ResourceType, Scram};
-use tailwater_client::{Connection, Frame, OnShard};
+use tailwater_client::{Connection, Frame};
+use tailwater_client_shards::{OnShard, ShardStream};
 use tailwater_server::ServerConfig;
-use tailwater_shards::{Stream, sleep};
+use tailwater_shards::sleep;
 
 use crate::cluster::Cluster;
 use crate::security::{admin, by_scram, of, secret, secured_config, topic};
@@ -61,7 +62,7 @@ async fn set_up() {
 }
 
 /// Connects, and waits for the group coordinators to load.
-async fn connect(user: &str) -> Connection<Stream> {
+async fn connect(user: &str) -> Connection<ShardStream> {
     let config = of(Some(by_scram(user, &format!("{user}'s"))));
     let opened = Connection::open(&OnShard, &config.bootstrap[0], &config).await;
     let mut connection = opened.unwrap();
@@ -80,7 +81,11 @@ struct Member {
 }
 
 impl Member {
-    async fn join(connection: &mut Connection<Stream>, id: &'static str, regex: &str) -> Member {
+    async fn join(
+        connection: &mut Connection<ShardStream>,
+        id: &'static str,
+        regex: &str,
+    ) -> Member {
         let mut member = Member {
             id,
             epoch: 0,
@@ -104,7 +109,7 @@ impl Member {
 
     async fn send(
         &mut self,
-        connection: &mut Connection<Stream>,
+        connection: &mut Connection<ShardStream>,
         request: ConsumerGroupHeartbeatRequest,
     ) {
         let response = connection.call(1, &request).await.unwrap();
@@ -121,7 +126,7 @@ impl Member {
     }
 
     /// Sends two heartbeats, enough to revoke partitions, and returns the assigned topics' names.
-    async fn topics(&mut self, connection: &mut Connection<Stream>) -> Vec<String> {
+    async fn topics(&mut self, connection: &mut Connection<ShardStream>) -> Vec<String> {
         for _ in 0..2 {
             self.send(connection, self.request()).await;
         }

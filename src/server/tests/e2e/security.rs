@@ -10,9 +10,10 @@ use tailwater_client::kafka_protocol::protocol::StrBytes;
 use tailwater_client::security::tls::{ClientAuth, ClientTls, Keystore, Secret, ServerTls};
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission, ResourceType, Scram};
 use tailwater_client::{
-    Address, Client, Config, Connection, Error, NewTopic, OnShard, Producer, ProducerConfig,
-    Record, SaslCredentials,
+    Address, Client, Config, Connection, Error, NewTopic, Producer, ProducerConfig, Record,
+    SaslCredentials,
 };
+use tailwater_client_shards::OnShard;
 use tailwater_server::{FirstUser, Mechanism, Sasl, ServerConfig};
 use tailwater_shards::{now, sleep};
 

@@ -13,9 +13,9 @@ use tailwater_client::kafka_protocol::messages::{
     BrokerId, ListOffsetsRequest, OffsetForLeaderEpochRequest,
 };
 use tailwater_client::{Connection, Error, topic_name};
+use tailwater_client_shards::ShardStream;
 use tailwater_metadata::error_code;
 use tailwater_partition::Truncation;
-use tailwater_shards::Stream;
 
 use crate::error::ShadowError;
 use crate::fetch_state::PartitionFetch;
@@ -44,7 +44,7 @@ pub(super) fn continues(fetch: &PartitionFetch, partition_data: &PartitionData) 
 
 /// Determines how to truncate the local log after a fetch response that does not continue it.
 pub(super) async fn truncation_for(
-    connection: &mut Connection<Stream>,
+    connection: &mut Connection<ShardStream>,
     fetch: &PartitionFetch,
     partition_data: &PartitionData,
 ) -> PartitionResult<Truncation> {
@@ -73,7 +73,7 @@ pub(super) async fn truncation_for(
 /// Queries the source for the end offset of the last local leader epoch, and returns the truncation needed. Returns
 /// `None` if the logs agree or the source cannot be queried.
 pub(super) async fn compare(
-    connection: &mut Connection<Stream>,
+    connection: &mut Connection<ShardStream>,
     fetch: &PartitionFetch,
 ) -> PartitionResult<Option<Truncation>> {
     let PartitionFetch {
@@ -134,7 +134,7 @@ pub(super) async fn truncate(fetch: &PartitionFetch, back: Truncation) -> Result
 }
 
 async fn list_offset(
-    connection: &mut Connection<Stream>,
+    connection: &mut Connection<ShardStream>,
     fetch: &PartitionFetch,
     timestamp: i64,
 ) -> PartitionResult<i64> {

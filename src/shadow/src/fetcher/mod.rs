@@ -11,11 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
 use tailwater_client::kafka_protocol::messages::{FetchRequest, FetchResponse};
-use tailwater_client::{Connection, OnShard, Runtime};
+use tailwater_client::{Connection, Runtime};
+use tailwater_client_shards::{OnShard, ShardStream};
 use tailwater_metadata::error_code;
 use tailwater_partition::Truncation;
 use tailwater_record::BatchRange;
-use tailwater_shards::{Instant, Stream, now, sleep, yield_now};
+use tailwater_shards::{Instant, now, sleep, yield_now};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
@@ -92,7 +93,7 @@ impl Fetcher {
     /// Runs one fetch round. An error applies to the connection, and therefore to all of its partitions.
     async fn round(
         &mut self,
-        cached: &mut Option<Box<Connection<Stream>>>,
+        cached: &mut Option<Box<Connection<ShardStream>>>,
         fetches: &[PartitionFetch],
     ) -> Result<(), ShadowError> {
         let connection = match cached {
@@ -152,7 +153,7 @@ impl Fetcher {
         Ok(())
     }
 
-    async fn connect(&self) -> Result<Box<Connection<Stream>>, ShadowError> {
+    async fn connect(&self) -> Result<Box<Connection<ShardStream>>, ShadowError> {
         let shadow = &self.shard.shadow;
         let routes = shadow.shared_state.routes.load();
         let address = routes
@@ -168,7 +169,7 @@ impl Fetcher {
     /// does not report divergence. Returns `true` if no partition needed the check.
     async fn check_divergence(
         &mut self,
-        connection: &mut Connection<Stream>,
+        connection: &mut Connection<ShardStream>,
         fetches: &[PartitionFetch],
     ) -> Result<bool, ShadowError> {
         let mut were_known = true;
@@ -189,7 +190,7 @@ impl Fetcher {
     /// unchanged.
     async fn handle_responses(
         &mut self,
-        connection: &mut Connection<Stream>,
+        connection: &mut Connection<ShardStream>,
         fetches: &[PartitionFetch],
         partition_responses: &[Option<&PartitionData>],
         is_complete: bool,

@@ -5,7 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Address, Client, Config, ConfigChange, Consumer, Error, OnShard};
+use tailwater_client::{Address, Client, Config, ConfigChange, Consumer, Error};
+use tailwater_client_shards::OnShard;
 use tailwater_metadata::SOURCE_CONFIG;
 use tailwater_server::{ListenerConfig, PollMode, ServerConfig, ServerContext};
 use tailwater_shadow::{STATUS_CONFIG, ShadowConfig, Status, TopicStatus};

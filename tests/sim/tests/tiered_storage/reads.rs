@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use tailwater_client::{Address, Client, Config, Consumer, ErrorCode, OnShard};
+use tailwater_client::{Address, Client, Config, Consumer, ErrorCode};
+use tailwater_client_shards::OnShard;
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::{Counter, now, sleep};
 use tailwater_sim::BucketFault;

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::FutureExt;
 use tailwater_broker::{Broker, BrokerConfig, RecoveredMetadata, broker_mesh};
-use tailwater_client::{Address, Config, Connection, OnShard};
+use tailwater_client::{Address, Config, Connection};
+use tailwater_client_shards::OnShard;
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     BrokerIdentity, BrokerRegistration, Endpoint, MetadataRecord, MetadataState, Nodes,
