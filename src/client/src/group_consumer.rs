@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use crate::boxed::boxed;
 use crate::{
     Client, Committed, Consumer, Error, Fetched, GroupConfig, GroupMetadata, Member, OffsetReset,
     Position, Runtime, Tokio,
@@ -95,22 +96,25 @@ impl GroupConsumer {
         config: GroupConfig,
         topics: &[Arc<str>],
     ) -> Result<Self, Error> {
-        // Heartbeats need connections of their own: a broker responds in order, and a fetch can wait.
-        let mut heartbeat_client = Client::unconnected(Tokio, client.config.clone());
-        // An unresponsive coordinator must be given up while there is time to reach its successor.
-        let timeout = &mut heartbeat_client.config.request_timeout;
-        *timeout = (config.session_timeout / 3).min(*timeout);
-        let member = Member::join_with(client, config.clone(), topics).await?;
-        let liveness = Arc::new(Mutex::new(Liveness {
-            member: Some(member.group_metadata()),
-            idle_since: Some(Tokio.now()),
-        }));
-        let heartbeats = send_heartbeats(heartbeat_client, config, Arc::clone(&liveness));
-        let task = tokio::spawn(heartbeats);
-        Ok(Self {
-            member,
-            heartbeats: Heartbeats { liveness, task },
+        boxed(async move {
+            // Heartbeats need connections of their own: a broker responds in order, and a fetch can wait.
+            let mut heartbeat_client = Client::unconnected(Tokio, client.config.clone());
+            // An unresponsive coordinator must be given up while there is time to reach its successor.
+            let timeout = &mut heartbeat_client.config.request_timeout;
+            *timeout = (config.session_timeout / 3).min(*timeout);
+            let member = Member::join_with(client, config.clone(), topics).await?;
+            let liveness = Arc::new(Mutex::new(Liveness {
+                member: Some(member.group_metadata()),
+                idle_since: Some(Tokio.now()),
+            }));
+            let heartbeats = send_heartbeats(heartbeat_client, config, Arc::clone(&liveness));
+            let task = tokio::spawn(heartbeats);
+            Ok(Self {
+                member,
+                heartbeats: Heartbeats { liveness, task },
+            })
         })
+        .await
     }
 
     /// Waits up to `wait` for records, or longer during a rebalance. No record is lost if the call is cancelled.
@@ -118,10 +122,13 @@ impl GroupConsumer {
     /// # Errors
     /// Fails like [`Member::poll`], or once with [`Error::MaxPollIntervalExceeded`], after which the next poll rejoins.
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        let liveness = Arc::clone(&self.heartbeats.liveness);
-        let _polling = Polling(&liveness);
-        self.rebalance_if_due(&liveness).await?;
-        self.member.fetch(wait).await
+        boxed(async move {
+            let liveness = Arc::clone(&self.heartbeats.liveness);
+            let _polling = Polling(&liveness);
+            self.rebalance_if_due(&liveness).await?;
+            self.member.fetch(wait).await
+        })
+        .await
     }
 
     /// Does what a poll does before it fetches: heartbeat, automatic commit and rebalance. It counts as a poll.
@@ -132,9 +139,12 @@ impl GroupConsumer {
     /// # Errors
     /// Fails like [`GroupConsumer::poll`].
     pub async fn maintain_membership(&mut self) -> Result<(), Error> {
-        let liveness = Arc::clone(&self.heartbeats.liveness);
-        let _polling = Polling(&liveness);
-        self.rebalance_if_due(&liveness).await
+        boxed(async move {
+            let liveness = Arc::clone(&self.heartbeats.liveness);
+            let _polling = Polling(&liveness);
+            self.rebalance_if_due(&liveness).await
+        })
+        .await
     }
 
     /// Returns the consumer of the assigned partitions. Its positions are the ones that are committed. Do not add or

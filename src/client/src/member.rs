@@ -15,6 +15,7 @@ use tailwater_codec::consumer_protocol::{
     Assignment, ElementBudget, NamedPartitions, Subscription,
 };
 
+use crate::boxed::boxed;
 use crate::client::{millis, text};
 use crate::consumer::{Consumer, Fetched, OffsetReset, Position, Start};
 use crate::groups::{Committed, assigned};
@@ -80,24 +81,27 @@ impl<R: Runtime> Member<R> {
         config: GroupConfig,
         topics: &[Arc<str>],
     ) -> Result<Self, Error> {
-        config.validate()?;
-        let mut consumer = Consumer::new(client);
-        consumer.reset = config.reset;
-        let mut member = Self {
-            consumer,
-            identity: GroupMetadata::non_member(config.group.clone()),
-            config,
-            topics: topics.to_vec(),
-            must_rejoin: true,
-            last_heartbeat: Duration::ZERO,
-            committed: Committed::new(),
-            rejected_commit: None,
-            initial: Committed::new(),
-            partition_counts: BTreeMap::new(),
-            last_metadata_check: Duration::ZERO,
-        };
-        member.rejoin().await?;
-        Ok(member)
+        boxed(async move {
+            config.validate()?;
+            let mut consumer = Consumer::new(client);
+            consumer.reset = config.reset;
+            let mut member = Self {
+                consumer,
+                identity: GroupMetadata::non_member(config.group.clone()),
+                config,
+                topics: topics.to_vec(),
+                must_rejoin: true,
+                last_heartbeat: Duration::ZERO,
+                committed: Committed::new(),
+                rejected_commit: None,
+                initial: Committed::new(),
+                partition_counts: BTreeMap::new(),
+                last_metadata_check: Duration::ZERO,
+            };
+            member.rejoin().await?;
+            Ok(member)
+        })
+        .await
     }
 
     /// Returns the member's settings.
@@ -131,8 +135,11 @@ impl<R: Runtime> Member<R> {
     /// # Errors
     /// Fails like [`Consumer::poll`], or if the coordinator does not respond.
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        self.maintain_membership().await?;
-        self.fetch(wait).await
+        boxed(async move {
+            self.maintain_membership().await?;
+            self.fetch(wait).await
+        })
+        .await
     }
 
     pub(crate) async fn maintain_membership(&mut self) -> Result<(), Error> {
@@ -179,21 +186,24 @@ impl<R: Runtime> Member<R> {
     /// # Errors
     /// Fails if the coordinator does not respond.
     pub async fn rewind(&mut self) -> Result<(), Error> {
-        let partitions: Vec<_> = self.positions().keys().cloned().collect();
-        let client = self.consumer.client();
-        self.committed = client
-            .stable_offsets(&self.config.group, &partitions)
-            .await?;
-        for partition in &partitions {
-            if let Some(offset) = self
-                .committed
-                .get(partition)
-                .or(self.initial.get(partition))
-            {
-                self.consumer.assign(&partition.0, partition.1, *offset);
+        boxed(async move {
+            let partitions: Vec<_> = self.positions().keys().cloned().collect();
+            let client = self.consumer.client();
+            self.committed = client
+                .stable_offsets(&self.config.group, &partitions)
+                .await?;
+            for partition in &partitions {
+                if let Some(offset) = self
+                    .committed
+                    .get(partition)
+                    .or(self.initial.get(partition))
+                {
+                    self.consumer.assign(&partition.0, partition.1, *offset);
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
+        .await
     }
 
     /// Returns the positions that differ from the committed offsets.
@@ -216,25 +226,28 @@ impl<R: Runtime> Member<R> {
     /// # Errors
     /// Fails if the coordinator does not respond, or with [`Error::requires_rejoin`] if the group has rebalanced.
     pub async fn commit_offsets(&mut self, offsets: &Committed) -> Result<(), Error> {
-        if offsets.is_empty() {
-            return Ok(());
-        }
-        let GroupMetadata {
-            group,
-            member_id,
-            generation,
-        } = &self.identity;
-        let committed = retry!(self.consumer.client(), |client| {
-            client
-                .commit_as(group, member_id, *generation, offsets)
-                .await
+        boxed(async move {
+            if offsets.is_empty() {
+                return Ok(());
+            }
+            let GroupMetadata {
+                group,
+                member_id,
+                generation,
+            } = &self.identity;
+            let committed = retry!(self.consumer.client(), |client| {
+                client
+                    .commit_as(group, member_id, *generation, offsets)
+                    .await
+            })
+            .await;
+            match &committed {
+                Ok(()) => self.committed.extend(offsets.clone()),
+                Err(error) => self.must_rejoin |= error.requires_rejoin(),
+            }
+            committed
         })
-        .await;
-        match &committed {
-            Ok(()) => self.committed.extend(offsets.clone()),
-            Err(error) => self.must_rejoin |= error.requires_rejoin(),
-        }
-        committed
+        .await
     }
 
     /// Commits and leaves the group, which reassigns the partitions immediately.
@@ -251,7 +264,7 @@ impl<R: Runtime> Member<R> {
     /// # Errors
     /// Fails if the coordinator does not respond.
     pub async fn abandon(mut self) -> Result<(), Error> {
-        self.identity.leave(self.consumer.client()).await
+        boxed(self.identity.leave(self.consumer.client())).await
     }
 
     fn now(&mut self) -> Duration {

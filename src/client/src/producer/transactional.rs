@@ -7,6 +7,7 @@ use super::background::{BackgroundProducer, Delivery, PipelineConfig};
 use super::coordinator::TransactionSession;
 use super::shared::{Shared, retry_shared};
 use super::{ProducerConfig, ProducerId};
+use crate::boxed::boxed;
 use crate::{Client, Committed, Error, ErrorCode, GroupMetadata, Record, Tokio};
 
 /// The settings of a [`TransactionalProducer`].
@@ -105,22 +106,29 @@ impl TransactionalProducer {
     /// # Errors
     /// Fails if the settings are invalid, the user is not authorized, or no coordinator is available.
     pub async fn init(client: Client<Tokio>, config: TransactionConfig) -> Result<Self, Error> {
-        let session = TransactionSession {
-            id: config.transactional_id,
-            timeout: config.timeout,
-            producer: ProducerId { id: -1, epoch: -1 },
-        };
-        let (batching, pipeline) = (config.producer, config.pipeline);
-        let producer =
-            BackgroundProducer::with_session(client, &batching, pipeline, Some(session.clone()))?;
-        let mut this = Self {
-            producer,
-            session,
-            phase: Phase::Ready,
-            fatal: None,
-        };
-        this.next_epoch().await?;
-        Ok(this)
+        boxed(async move {
+            let session = TransactionSession {
+                id: config.transactional_id,
+                timeout: config.timeout,
+                producer: ProducerId { id: -1, epoch: -1 },
+            };
+            let (batching, pipeline) = (config.producer, config.pipeline);
+            let producer = BackgroundProducer::with_session(
+                client,
+                &batching,
+                pipeline,
+                Some(session.clone()),
+            )?;
+            let mut this = Self {
+                producer,
+                session,
+                phase: Phase::Ready,
+                fatal: None,
+            };
+            this.next_epoch().await?;
+            Ok(this)
+        })
+        .await
     }
 
     /// Begins a transaction.
@@ -158,21 +166,24 @@ impl TransactionalProducer {
         member: &GroupMetadata,
         offsets: &Committed,
     ) -> Result<(), Error> {
-        self.require("send_offsets", &[Phase::Open])?;
-        self.check_failure()?;
-        if offsets.is_empty() {
-            return Ok(());
-        }
-        let (shared, session) = (self.shared(), &self.session);
-        shared.state().is_transaction_started = true;
-        let sent = retry_shared!(shared, |client| {
-            session.add_group(client, &member.group).await?;
-            session.commit_offsets(client, member, offsets).await
-        });
-        if let Err(error) = sent.await {
-            shared.state().failure.get_or_insert(error);
-        }
-        self.check_failure()
+        boxed(async move {
+            self.require("send_offsets", &[Phase::Open])?;
+            self.check_failure()?;
+            if offsets.is_empty() {
+                return Ok(());
+            }
+            let (shared, session) = (self.shared(), &self.session);
+            shared.state().is_transaction_started = true;
+            let sent = retry_shared!(shared, |client| {
+                session.add_group(client, &member.group).await?;
+                session.commit_offsets(client, member, offsets).await
+            });
+            if let Err(error) = sent.await {
+                shared.state().failure.get_or_insert(error);
+            }
+            self.check_failure()
+        })
+        .await
     }
 
     /// Waits for all records to be acknowledged and commits the transaction.
@@ -180,12 +191,15 @@ impl TransactionalProducer {
     /// # Errors
     /// Fails if a record or an offset commit has failed, or the coordinator rejects the commit or does not respond.
     pub async fn commit(&mut self) -> Result<(), Error> {
-        self.require("commit", &[Phase::Open, Phase::Committing])?;
-        self.shared().flush().await;
-        self.check_failure()?;
-        self.phase = Phase::Committing;
-        let ended = self.end(true).await;
-        self.finish(ended)
+        boxed(async move {
+            self.require("commit", &[Phase::Open, Phase::Committing])?;
+            self.shared().flush().await;
+            self.check_failure()?;
+            self.phase = Phase::Committing;
+            let ended = self.end(true).await;
+            self.finish(ended)
+        })
+        .await
     }
 
     /// Aborts the transaction. The deliveries of unacknowledged records fail with [`Error::Aborted`].
@@ -193,26 +207,30 @@ impl TransactionalProducer {
     /// # Errors
     /// Fails if the producer has been fenced or the coordinator does not respond.
     pub async fn abort(&mut self) -> Result<(), Error> {
-        self.require("abort", &[Phase::Open, Phase::Aborting])?;
-        self.phase = Phase::Aborting;
-        let shared = self.shared();
-        shared.update(|state| state.accumulator.fail_all(&Error::Aborted));
-        // A batch must not reach its partition after the abort marker.
-        shared
-            .wait_until(|state| state.is_closed || !state.accumulator.awaits_response())
-            .await;
-        let mut ended = self.end(false).await;
-        if ended.as_ref().err().and_then(Error::error_code) == Some(ErrorCode::InvalidTxnState) {
-            // Nothing was added to the transaction. A new epoch invalidates any request that is still under way.
-            let mut state = shared.state();
-            state.is_transaction_started = false;
-            state.accumulator.discard_producer_id();
-            ended = Ok(());
-        }
-        if ended.is_ok() && shared.state().accumulator.lacks_producer_id() {
-            ended = self.next_epoch().await;
-        }
-        self.finish(ended)
+        boxed(async move {
+            self.require("abort", &[Phase::Open, Phase::Aborting])?;
+            self.phase = Phase::Aborting;
+            let shared = self.shared();
+            shared.update(|state| state.accumulator.fail_all(&Error::Aborted));
+            // A batch must not reach its partition after the abort marker.
+            shared
+                .wait_until(|state| state.is_closed || !state.accumulator.awaits_response())
+                .await;
+            let mut ended = self.end(false).await;
+            if ended.as_ref().err().and_then(Error::error_code) == Some(ErrorCode::InvalidTxnState)
+            {
+                // Nothing was added to the transaction. A new epoch invalidates any request that is still under way.
+                let mut state = shared.state();
+                state.is_transaction_started = false;
+                state.accumulator.discard_producer_id();
+                ended = Ok(());
+            }
+            if ended.is_ok() && shared.state().accumulator.lacks_producer_id() {
+                ended = self.next_epoch().await;
+            }
+            self.finish(ended)
+        })
+        .await
     }
 
     fn shared(&self) -> Arc<Shared> {
