@@ -122,7 +122,7 @@ impl Console {
     pub(crate) async fn connect(&self, session: &Session) -> Result<PooledClient> {
         let mut config = self.config.kafka.clone();
         config.sasl.clone_from(&session.credentials);
-        let client = Box::pin(Client::connect(Tokio, config)).await?;
+        let client = Client::connect(Tokio, config).await?;
         Ok(PooledClient {
             client,
             opened: Instant::now(),

@@ -23,7 +23,7 @@ pub(crate) async fn describe(
     client: &mut Client<Tokio>,
     name: &str,
 ) -> Result<Arc<Topic>, ApiError> {
-    let mut cluster = Box::pin(client.describe(Some(&[name]))).await?;
+    let mut cluster = client.describe(Some(&[name])).await?;
     let topic = cluster.topics.remove(name);
     let topic = topic.filter(|topic| topic.error != 0 || !topic.partitions.is_empty());
     let topic =

@@ -142,7 +142,7 @@ pub(crate) async fn start_producer(
     let mut config = TransactionConfig::new(format!("{prefix}{job}"));
     // A record may have fit its topic only because it was compressed.
     config.producer.compression = Compression::of(Codec::Zstd);
-    let started = Box::pin(TransactionalProducer::init(client, config)).await;
+    let started = TransactionalProducer::init(client, config).await;
     started.map_err(|error| match error.is_unauthorized() {
         true => JobError::Forbidden(format!(
             "the job's user needs Write on the transactional IDs with the prefix {prefix}"

@@ -76,7 +76,7 @@ impl Writer {
             };
             if let Some(mut producer) = self.producer.take() {
                 // If this fails, the next owner of the ID or the timeout ends the transaction.
-                _ = timeout(ABORT_TIMEOUT, Box::pin(producer.abort())).await;
+                _ = timeout(ABORT_TIMEOUT, producer.abort()).await;
             }
             if error.error_code != UNAVAILABLE || Instant::now() + backoff >= deadline {
                 return Err(error);

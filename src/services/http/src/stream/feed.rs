@@ -153,7 +153,7 @@ impl Feed {
         consumer.poll_bytes_max = FETCH_BYTES;
         let latest = |index: &i32| (Arc::clone(topic), *index, OffsetQuery::Latest);
         let query: Vec<_> = partitions.iter().map(latest).collect();
-        let ends = Box::pin(consumer.client().offsets_or_end(&query)).await?;
+        let ends = consumer.client().offsets_or_end(&query).await?;
         for (partition, latest) in partitions.iter().zip(ends) {
             let mut ring = lock(&self.ring);
             ring.start(*partition as usize, latest);
@@ -215,7 +215,7 @@ impl Feed {
         consumer: &mut Consumer<Tokio>,
         wait: Duration,
     ) -> Result<Vec<Fetched>, ApiError> {
-        let polled = Box::pin(consumer.poll(wait)).await.map_err(ApiError::from);
+        let polled = consumer.poll(wait).await.map_err(ApiError::from);
         let needs_check = match &polled {
             Ok(fetched) => !fetched.is_empty(),
             Err(error) => error.error_code == OUT_OF_RANGE,

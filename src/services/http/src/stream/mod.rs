@@ -243,9 +243,9 @@ impl Subscription {
             Vec::from_iter(partitions.map(|it| (Arc::clone(name), it.index, at)))
         };
         // The end comes first: if no record is at or after the time, one that is written meanwhile must not be skipped.
-        let mut offsets = Box::pin(client.offsets_or_end(&query(OffsetQuery::Latest))).await?;
+        let mut offsets = client.offsets_or_end(&query(OffsetQuery::Latest)).await?;
         if at != OffsetQuery::Latest {
-            let found = Box::pin(client.offsets(&query(at))).await?;
+            let found = client.offsets(&query(at)).await?;
             for (offset, found) in offsets.iter_mut().zip(found) {
                 *offset = found.unwrap_or(*offset);
             }

@@ -201,7 +201,7 @@ impl Writer {
         let mut config = TransactionConfig::new(format!("tailwater-registry-{}", store.topic));
         config.timeout = TRANSACTION_TIMEOUT;
         config.pipeline.linger = Duration::ZERO;
-        self.producer = Some(Box::pin(TransactionalProducer::init(client, config)).await?);
+        self.producer = Some(TransactionalProducer::init(client, config).await?);
         store.metrics.takeovers.inc();
         let caught_up = store.catch_up().await;
         caught_up.map_err(|_| StorageError::Transient(store.failure()))?;
@@ -244,7 +244,7 @@ impl Writer {
         };
         if let Err(error) = delivered.await {
             // If this fails too, the next writer or the transaction's timeout aborts it.
-            Box::pin(producer.abort()).await.ok();
+            producer.abort().await.ok();
             return Err(error);
         }
         self.in_doubt = Some(last_offset);
