@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
-use tailwater_service::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::lock;
+
 /// Returns a buffer that holds `permit` until its last slice is dropped, also in a socket's write queue.
-pub(crate) fn with_permit(bytes: Vec<u8>, permit: impl Send + 'static) -> Bytes {
+pub fn with_permit(bytes: Vec<u8>, permit: impl Send + 'static) -> Bytes {
     struct Owner<P> {
         bytes: Vec<u8>,
         _permit: P,
@@ -27,14 +28,16 @@ pub(crate) fn with_permit(bytes: Vec<u8>, permit: impl Send + 'static) -> Bytes 
 }
 
 /// A semaphore of which one user can hold half, so that no user makes all others wait.
-pub(crate) struct Budget {
+pub struct Budget {
     total: Arc<Semaphore>,
     user_max: usize,
     users: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
 
 impl Budget {
-    pub(crate) fn new(total_max: usize) -> Self {
+    /// Creates a budget of `total_max` units, which must be below 2^32.
+    #[must_use]
+    pub fn new(total_max: usize) -> Self {
         Self {
             total: Arc::new(Semaphore::new(total_max)),
             user_max: total_max / 2,
@@ -43,7 +46,7 @@ impl Budget {
     }
 
     /// Waits for `units`, or for a user's whole share if that is less.
-    pub(crate) async fn acquire(&self, user: &str, units: usize) -> [OwnedSemaphorePermit; 2] {
+    pub async fn acquire(&self, user: &str, units: usize) -> [OwnedSemaphorePermit; 2] {
         let units = u32::try_from(units.min(self.user_max)).expect("a budget is below 4 GiB");
         let of_user = self.share_of(user).acquire_many_owned(units).await;
         let of_total = Arc::clone(&self.total).acquire_many_owned(units).await;

@@ -83,6 +83,12 @@ impl ServiceError {
         }
     }
 
+    /// Returns whether the same request may succeed later.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        matches!(self.status().as_u16(), 429 | 503 | 504)
+    }
+
     /// Returns the HTTP status.
     #[must_use]
     pub fn status(&self) -> StatusCode {

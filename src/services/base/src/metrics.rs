@@ -132,6 +132,24 @@ fn template(path: &str, params: &[(&str, &str)]) -> Option<String> {
     (is_plain && names.next().is_none()).then_some(template)
 }
 
+/// One unit of a gauge, until it is dropped.
+pub struct GaugeGuard(Gauge);
+
+impl GaugeGuard {
+    /// Increments `gauge`.
+    #[must_use]
+    pub fn new(gauge: &Gauge) -> Self {
+        gauge.inc();
+        Self(gauge.clone())
+    }
+}
+
+impl Drop for GaugeGuard {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,17 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_client::{Consumer, Fetched, OffsetQuery, Tokio, Topic};
-use tailwater_service::{Caller, LoginId, lock};
+use tailwater_service::{Budget, Caller, LoginId, lock, with_permit};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::ring::{Chunk, Ring};
-use super::{RETRY_PAUSE, Streams, check_topic};
-use crate::error::{ApiError, OUT_OF_RANGE, UNAVAILABLE, UNKNOWN_TOPIC};
-use crate::limits::{Budget, with_permit};
-use crate::metadata::describe;
-use crate::render::{Renderer, RequestedEncoding};
+use crate::ring::{Chunk, Ring};
+use crate::topic::{check_topic, describe};
+use crate::{FeedError, Feeds, RETRY_PAUSE, Render, Subscription};
 
 const METADATA_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of consecutive lookups after which a topic counts as deleted. One broker's metadata can lag.
@@ -33,66 +30,61 @@ const CHUNK_BYTES: usize = 256;
 
 /// The settings that subscribers must have in common to share a feed.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct FeedKey {
-    pub(super) login: LoginId,
-    pub(super) topic: Arc<str>,
-    pub(super) topic_id: u128,
-    pub(super) encodings: (RequestedEncoding, RequestedEncoding),
+pub(crate) struct FeedKey {
+    pub(crate) login: LoginId,
+    pub(crate) topic: Arc<str>,
+    pub(crate) topic_id: u128,
+    pub(crate) format_id: u32,
 }
 
 /// The records of one topic, fetched and rendered once for all subscribers of one login.
-pub(super) struct Feed {
-    pub(super) key: FeedKey,
-    pub(super) ring: Mutex<Ring>,
+pub(crate) struct Feed {
+    pub(crate) key: FeedKey,
+    pub(crate) ring: Mutex<Ring>,
     /// Notifies subscribers of every change to the ring. Holds the error that has ended the feed, if any.
-    pub(super) changes: watch::Sender<Option<ApiError>>,
-    streams: Arc<Streams>,
+    pub(crate) changes: watch::Sender<Option<FeedError>>,
+    feeds: Arc<Feeds>,
     caller: Caller,
-    renderer: Renderer,
+    renderer: Arc<dyn Render>,
     fallbacks: Semaphore,
     /// The consumers for fallback fetches that are not in use.
     idle_consumers: Mutex<Vec<Consumer<Tokio>>>,
 }
 
 impl Feed {
-    pub(super) fn new(
-        key: FeedKey,
-        streams: Arc<Streams>,
-        caller: Caller,
-        renderer: Renderer,
-    ) -> Self {
+    pub(crate) fn new(key: FeedKey, subscription: &Subscription) -> Self {
         Self {
             key,
             ring: Mutex::default(),
             changes: watch::Sender::new(None),
-            streams,
-            caller,
-            renderer,
+            feeds: Arc::clone(&subscription.feeds),
+            caller: subscription.caller.clone(),
+            renderer: Arc::clone(&subscription.renderer),
             fallbacks: Semaphore::new(FEED_FALLBACKS_MAX),
             idle_consumers: Mutex::default(),
         }
     }
 
     /// Fetches until the feed fails or has no subscribers.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let error = tokio::select! {
             error = Box::pin(self.follow_metadata()) => error,
             () = self.until_unused() => return,
         };
-        self.streams.remove(&self.key);
+        self.feeds.remove(&self.key);
         self.changes.send_replace(Some(error));
     }
 
     async fn until_unused(&self) {
-        while !self.streams.remove_if_unused(self) {
+        while !self.feeds.remove_if_unused(self) {
             sleep(METADATA_INTERVAL).await;
-            lock(&self.ring).trim(self.streams.ring_bytes_max());
+            lock(&self.ring).trim(self.feeds.ring_bytes_max());
             lock(&self.idle_consumers).pop();
         }
     }
 
     /// Keeps one fetcher running for each leader, and returns the first error that retrying cannot resolve.
-    async fn follow_metadata(self: &Arc<Self>) -> ApiError {
+    async fn follow_metadata(self: &Arc<Self>) -> FeedError {
         let mut fetchers = JoinSet::new();
         let mut assignment = BTreeMap::new();
         let mut missing_lookups = 0;
@@ -111,7 +103,7 @@ impl Feed {
                     }
                 }
                 Err(error) if error.is_transient() => {}
-                Err(error) if error.error_code == UNKNOWN_TOPIC => {
+                Err(error) if error.is_unknown_topic() => {
                     missing_lookups += 1;
                     if missing_lookups == MISSING_LOOKUPS_MAX {
                         return error;
@@ -121,25 +113,25 @@ impl Feed {
             }
             tokio::select! {
                 Some(ended) = fetchers.join_next() => {
-                    return ended.unwrap_or_else(|_| ApiError::new(UNAVAILABLE, "the fetch has failed"));
+                    return ended.unwrap_or(FeedError::FetchFailed);
                 }
                 () = sleep(METADATA_INTERVAL) => {}
             }
         }
     }
 
-    async fn describe(&self) -> Result<Arc<Topic>, ApiError> {
+    async fn describe(&self) -> Result<Arc<Topic>, FeedError> {
         let mut client = self.caller.client().await?;
         let topic = describe(&mut client, &self.key.topic).await?;
         check_topic(&topic, self.key.topic_id)?;
         Ok(topic)
     }
 
-    async fn run_fetcher(self: Arc<Self>, partitions: Vec<i32>) -> ApiError {
+    async fn run_fetcher(self: Arc<Self>, partitions: Vec<i32>) -> FeedError {
         loop {
             let Err(error) = Box::pin(self.fetch_shared(&partitions)).await;
             // Whether the topic is gone is decided in `follow_metadata`.
-            if !error.is_transient() && error.error_code != UNKNOWN_TOPIC {
+            if !error.is_transient() && !error.is_unknown_topic() {
                 return error;
             }
             tracing::debug!(topic = &*self.key.topic, %error, "shared fetch failed");
@@ -147,7 +139,10 @@ impl Feed {
         }
     }
 
-    async fn fetch_shared(&self, partitions: &[i32]) -> Result<std::convert::Infallible, ApiError> {
+    async fn fetch_shared(
+        &self,
+        partitions: &[i32],
+    ) -> Result<std::convert::Infallible, FeedError> {
         let topic = &self.key.topic;
         let mut consumer = Consumer::new(self.caller.connect().await?);
         consumer.poll_bytes_max = FETCH_BYTES;
@@ -164,9 +159,9 @@ impl Feed {
         loop {
             for fetched in self.poll(&mut consumer, FETCH_WAIT).await? {
                 let partition = fetched.partition;
-                let chunk = self.render(fetched, &self.streams.shared_memory).await?;
+                let chunk = self.render(fetched, &self.feeds.shared_memory).await?;
                 consumer.assign(topic, partition, chunk.next_offset);
-                let bytes_max = self.streams.ring_bytes_max().max(chunk.bytes);
+                let bytes_max = self.feeds.ring_bytes_max().max(chunk.bytes);
                 let mut ring = lock(&self.ring);
                 ring.push(chunk);
                 ring.trim(bytes_max);
@@ -176,15 +171,25 @@ impl Feed {
         }
     }
 
+    /// Starts a fallback fetch in a task, so that it releases its permits even if the subscriber's connection stalls.
+    /// Dropping the set aborts it.
+    pub(crate) fn spawn_fallback(
+        self: &Arc<Self>,
+        partition: usize,
+        offset: i64,
+    ) -> JoinSet<Result<Option<Chunk>, FeedError>> {
+        JoinSet::from_iter([Arc::clone(self).fetch_fallback(partition, offset)])
+    }
+
     /// Fetches for one subscriber. It holds a connection only for this call, so a slow subscriber blocks no other.
-    pub(super) async fn fetch_fallback(
+    async fn fetch_fallback(
         self: Arc<Self>,
         partition: usize,
         offset: i64,
-    ) -> Result<Option<Chunk>, ApiError> {
+    ) -> Result<Option<Chunk>, FeedError> {
         let _of_feed = self.fallbacks.acquire().await;
-        let _of_instance = self.streams.fallbacks.acquire(self.caller.name(), 1).await;
-        self.streams.metrics.fallback_fetches.inc();
+        let _of_instance = self.feeds.fallbacks.acquire(self.caller.name(), 1).await;
+        self.feeds.fallback_fetches.inc();
         let fetch = async {
             let idle = lock(&self.idle_consumers).pop();
             let mut consumer = match idle {
@@ -198,15 +203,12 @@ impl Feed {
             consumer.release_buffers();
             lock(&self.idle_consumers).push(consumer);
             match fetched {
-                Some(it) => self
-                    .render(it, &self.streams.fallback_memory)
-                    .await
-                    .map(Some),
+                Some(it) => self.render(it, &self.feeds.fallback_memory).await.map(Some),
                 None => Ok(None),
             }
         };
         let fetched = timeout(FALLBACK_TIMEOUT, Box::pin(fetch)).await;
-        fetched.map_err(|_| ApiError::new(UNAVAILABLE, "the fetch has timed out"))?
+        fetched.map_err(|_| FeedError::FetchTimedOut)?
     }
 
     /// Polls, and then checks the topic's ID: fetches go by name, so they could be from a recreated topic.
@@ -214,11 +216,11 @@ impl Feed {
         &self,
         consumer: &mut Consumer<Tokio>,
         wait: Duration,
-    ) -> Result<Vec<Fetched>, ApiError> {
-        let polled = consumer.poll(wait).await.map_err(ApiError::from);
+    ) -> Result<Vec<Fetched>, FeedError> {
+        let polled = consumer.poll(wait).await.map_err(FeedError::from);
         let needs_check = match &polled {
             Ok(fetched) => !fetched.is_empty(),
-            Err(error) => error.error_code == OUT_OF_RANGE,
+            Err(error) => error.is_out_of_range(),
         };
         if needs_check {
             let topic = describe(consumer.client(), &self.key.topic).await?;
@@ -228,20 +230,19 @@ impl Feed {
     }
 
     /// Renders fetched records, and waits until `memory` has room for them.
-    async fn render(&self, fetched: Fetched, memory: &Budget) -> Result<Chunk, ApiError> {
+    async fn render(&self, fetched: Fetched, memory: &Budget) -> Result<Chunk, FeedError> {
         let partition = fetched.partition;
-        let page = self
-            .renderer
-            .render(partition, fetched.records, fetched.next_offset);
-        let mut page = page.await?;
-        page.json.shrink_to_fit();
-        let bytes = CHUNK_BYTES + page.json.len() + page.records.len() * size_of::<(i64, Bytes)>();
-        let json = with_permit(page.json, memory.acquire(self.caller.name(), bytes).await);
+        let mut page = self.renderer.render_fetched(fetched).await?;
+        page.bytes.shrink_to_fit();
+        let bytes = CHUNK_BYTES + page.bytes.len() + page.records.len() * size_of::<(i64, Bytes)>();
+        let buffer = with_permit(page.bytes, memory.acquire(self.caller.name(), bytes).await);
         let records = page.records.into_iter();
         Ok(Chunk {
             partition: partition as usize,
             next_offset: page.next_offset,
-            records: records.map(|(at, range)| (at, json.slice(range))).collect(),
+            records: records
+                .map(|(at, range)| (at, buffer.slice(range)))
+                .collect(),
             bytes,
         })
     }

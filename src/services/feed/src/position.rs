@@ -3,16 +3,16 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::error::ApiError;
+use crate::FeedError;
 
 /// The most partitions of a streamed topic. Every event carries an offset for each.
-pub(super) const PARTITIONS_MAX: usize = 1024;
+pub(crate) const PARTITIONS_MAX: usize = 1024;
 
 /// A topic's ID and the next offset in each partition. As text: the ID in hexadecimal, then `.OFFSET` for each.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Position {
-    pub(super) topic_id: u128,
-    pub(super) offsets: Vec<i64>,
+pub struct Position {
+    pub(crate) topic_id: u128,
+    pub(crate) offsets: Vec<i64>,
 }
 
 impl fmt::Display for Position {
@@ -23,9 +23,9 @@ impl fmt::Display for Position {
 }
 
 impl FromStr for Position {
-    type Err = ApiError;
+    type Err = FeedError;
 
-    fn from_str(text: &str) -> Result<Self, ApiError> {
+    fn from_str(text: &str) -> Result<Self, FeedError> {
         let parse = || {
             let (id, offsets) = text.split_once('.')?;
             let offsets = offsets.split('.').take(PARTITIONS_MAX + 1);
@@ -35,8 +35,7 @@ impl FromStr for Position {
             let topic_id = u128::from_str_radix(id, 16).ok().filter(|_| is_valid)?;
             Some(Self { topic_id, offsets })
         };
-        parse()
-            .ok_or_else(|| ApiError::bad_request("the position is not one that a stream has sent"))
+        parse().ok_or(FeedError::InvalidPosition)
     }
 }
 
@@ -50,7 +49,7 @@ mod tests {
             topic_id: 0xab,
             offsets: vec![0, i64::MAX, 7],
         };
-        assert_eq!(position.to_string().parse(), Ok(position));
+        assert_eq!(position.to_string().parse().ok(), Some(position));
     }
 
     #[test]

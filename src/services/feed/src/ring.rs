@@ -7,19 +7,19 @@ use bytes::Bytes;
 
 /// The rendered records of a range of offsets in one partition.
 #[derive(Debug)]
-pub(super) struct Chunk {
-    pub(super) partition: usize,
+pub(crate) struct Chunk {
+    pub(crate) partition: usize,
     /// The offset after the range, which includes transaction markers and aborted records.
-    pub(super) next_offset: i64,
-    /// Each record's offset and JSON.
-    pub(super) records: Vec<(i64, Bytes)>,
+    pub(crate) next_offset: i64,
+    /// Each record's offset and rendered bytes.
+    pub(crate) records: Vec<(i64, Bytes)>,
     /// The memory that the chunk occupies.
-    pub(super) bytes: usize,
+    pub(crate) bytes: usize,
 }
 
 /// The result of reading the ring at a subscriber's offset.
 #[derive(Debug)]
-pub(super) enum Lookup {
+pub(crate) enum Lookup {
     /// The chunk whose range includes the offset.
     Found(Arc<Chunk>),
     /// The offset precedes the ring.
@@ -44,7 +44,7 @@ impl PartitionRing {
 
 /// The chunks of all partitions, which are evicted in their order of arrival.
 #[derive(Default)]
-pub(super) struct Ring {
+pub(crate) struct Ring {
     partitions: Vec<Option<PartitionRing>>,
     /// The partition of each chunk, oldest first.
     arrivals: VecDeque<usize>,
@@ -52,12 +52,12 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    pub(super) fn partition_count(&self) -> usize {
+    pub(crate) fn partition_count(&self) -> usize {
         self.partitions.len()
     }
 
     /// Starts a partition at `offset`, unless it has been started.
-    pub(super) fn start(&mut self, partition: usize, offset: i64) {
+    pub(crate) fn start(&mut self, partition: usize, offset: i64) {
         if partition >= self.partitions.len() {
             self.partitions.resize_with(partition + 1, || None);
         }
@@ -68,12 +68,12 @@ impl Ring {
     }
 
     /// Returns the next offset to fetch, if the partition has been started.
-    pub(super) fn end(&self, partition: usize) -> Option<i64> {
+    pub(crate) fn end(&self, partition: usize) -> Option<i64> {
         Some(self.partitions.get(partition)?.as_ref()?.end())
     }
 
     /// Appends a chunk that was fetched from the partition's [`Ring::end`].
-    pub(super) fn push(&mut self, chunk: Chunk) {
+    pub(crate) fn push(&mut self, chunk: Chunk) {
         let ring = self.partitions[chunk.partition].as_mut();
         let ring = ring.expect("the partition has been started");
         assert!(chunk.next_offset > ring.end(), "a chunk must advance");
@@ -83,7 +83,7 @@ impl Ring {
     }
 
     /// Evicts the oldest chunks until the others fit in `bytes_max`.
-    pub(super) fn trim(&mut self, bytes_max: usize) {
+    pub(crate) fn trim(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max {
             let partition = self.arrivals.pop_front().expect("bytes belong to chunks");
             let ring = self.partitions[partition].as_mut();
@@ -94,7 +94,7 @@ impl Ring {
         }
     }
 
-    pub(super) fn look_up(&self, partition: usize, offset: i64) -> Lookup {
+    pub(crate) fn look_up(&self, partition: usize, offset: i64) -> Lookup {
         let Some(Some(ring)) = self.partitions.get(partition) else {
             return Lookup::Pending;
         };

@@ -5,30 +5,40 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_client::{
-    BackgroundProducer, Delivery, Error, ErrorCode, PipelineConfig, ProducerConfig, RecordMetadata,
+    BackgroundProducer, Delivery, Error, ErrorCode, PipelineConfig, ProducerConfig, Record,
+    RecordMetadata,
 };
-use tailwater_service::Caller;
-
-use super::Outgoing;
-use crate::error::ApiError;
-use crate::state::HttpState;
+use tailwater_service::{Caller, Quota, ServiceError};
 
 /// The most records that are resent in a batch each. Each takes a round trip.
 const SEPARATE_RECORDS_MAX: usize = 16;
 
+/// A record to write.
+#[derive(Debug, Clone)]
+pub struct Outgoing {
+    /// The partition, if the caller has chosen one.
+    pub partition: Option<i32>,
+    /// The record. A timestamp of 0 is replaced with the current time.
+    pub record: Record,
+}
+
 /// The place of a record that all in-sync replicas have, or the reason why it has failed.
-pub(crate) type Outcome = Result<RecordMetadata, Error>;
+pub type Outcome = Result<RecordMetadata, Error>;
 
 /// Writes records in order, and returns the outcome of each.
 ///
 /// The shared producer can fail a valid record: another request's record may be in its batch, or its partition may be
-/// new. Such a record has not been written, so it is resent through a producer of the request's own.
-pub(crate) async fn send_records(
-    state: &HttpState,
+/// new. Such a record has not been written, so it is resent through a producer of the request's own, if the
+/// caller's name gets a permit of `own_clients`.
+///
+/// # Errors
+/// Fails like [`Caller::producer`], and has then written nothing.
+pub async fn send_records(
+    own_clients: &Quota<String>,
     caller: &Caller,
     topic: &Arc<str>,
     records: &[Outgoing],
-) -> Result<Vec<Outcome>, ApiError> {
+) -> Result<Vec<Outcome>, ServiceError> {
     let shared = caller.producer().await?;
     let mut outcomes = send_all(&shared, topic, records.iter().collect()).await;
     if outcomes
@@ -39,7 +49,7 @@ pub(crate) async fn send_records(
     }
     let indexes = indexes_to_resend(records, &outcomes);
     if !indexes.is_empty()
-        && let Some(_permit) = state.readers.try_acquire(caller.name().to_owned())
+        && let Some(_permit) = own_clients.try_acquire(caller.name().to_owned())
         && let Some(own) = Box::pin(start_producer(caller, indexes.len())).await
     {
         let resent = indexes.iter().map(|index| &records[*index]).collect();
@@ -122,8 +132,6 @@ async fn start_producer(caller: &Caller, records: usize) -> Option<BackgroundPro
 
 #[cfg(test)]
 mod tests {
-    use tailwater_client::Record;
-
     use super::*;
 
     #[test]

@@ -5,24 +5,22 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tailwater_service::lock;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::feed::Feed;
-use super::position::Position;
-use super::ring::{Chunk, Lookup, Ring};
-use super::{RETRY_PAUSE, Subscription};
-use crate::error::{ApiError, OUT_OF_RANGE, UNKNOWN_TOPIC};
+use crate::feed::Feed;
+use crate::ring::{Chunk, Lookup, Ring};
+use crate::{FeedError, Position, RETRY_PAUSE, Subscription};
 
 /// The size at which a subscriber takes no more events at once.
-pub(super) const BATCH_BYTES: usize = 8 << 10;
+pub const BATCH_BYTES: usize = 8 << 10;
 
 /// A record, or only a new position.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Event {
-    /// The position after the event.
-    pub(super) position: String,
-    pub(super) record: Option<Bytes>,
+pub struct Event {
+    /// The position after the event, as the text of a [`Position`].
+    pub position: String,
+    /// The rendered record.
+    pub record: Option<Bytes>,
 }
 
 /// The source of a subscriber's next records.
@@ -78,7 +76,7 @@ impl Cursor {
             self.position.offsets[chunk.partition] = following.unwrap_or(chunk.next_offset);
             let event = Event {
                 position: self.position.to_string(),
-                record: chunk.records.get(index).map(|(_, json)| json.clone()),
+                record: chunk.records.get(index).map(|(_, bytes)| bytes.clone()),
             };
             bytes += event.position.len() + event.record.as_ref().map_or(0, Bytes::len);
             events.push(event);
@@ -91,21 +89,21 @@ impl Cursor {
 }
 
 /// A subscriber whose position is known. It has no queue: it reads the ring, or fetches, when it is asked for events.
-pub(super) struct Subscriber {
+pub struct Subscriber {
     feed: Arc<Feed>,
-    changes: watch::Receiver<Option<ApiError>>,
+    changes: watch::Receiver<Option<FeedError>>,
     cursor: Cursor,
     /// The chunk of a fallback fetch that has been sent in part.
     current: Option<Arc<Chunk>>,
 }
 
 impl Subscriber {
-    pub(super) fn new(
+    pub(crate) fn new(
         subscription: &Subscription,
         position: Position,
         is_confirmed: bool,
-    ) -> Result<Self, ApiError> {
-        let (feed, changes) = subscription.join_feed(position.topic_id)?;
+    ) -> Result<Self, FeedError> {
+        let (feed, changes) = subscription.feeds.join(subscription, position.topic_id)?;
         Ok(Self {
             feed,
             changes,
@@ -114,20 +112,23 @@ impl Subscriber {
         })
     }
 
-    pub(super) fn position(&self) -> &Position {
+    /// Returns the position after the last event.
+    #[must_use]
+    pub fn position(&self) -> &Position {
         &self.cursor.position
     }
 
-    /// Waits for the next events.
-    pub(super) async fn next(
-        &mut self,
-        subscription: &Subscription,
-    ) -> Result<Vec<Event>, ApiError> {
+    /// Waits for the next events. `subscription` must be the one that created this subscriber.
+    ///
+    /// # Errors
+    /// Fails if the topic is gone, the position is out of range, access is lost, or no new feed can start. Failed
+    /// fetches are otherwise retried.
+    pub async fn next(&mut self, subscription: &Subscription) -> Result<Vec<Event>, FeedError> {
         loop {
             let failure = self.changes.borrow_and_update().clone();
             match failure {
                 // The feed's offset need not be this subscriber's, so join a new feed and check.
-                Some(error) if error.error_code == OUT_OF_RANGE || error.is_transient() => {
+                Some(error) if error.is_out_of_range() || error.is_transient() => {
                     sleep(RETRY_PAUSE).await;
                     *self = Self::new(subscription, self.position().clone(), false)?;
                     continue;
@@ -151,11 +152,9 @@ impl Subscriber {
         }
     }
 
-    async fn fall_back(&mut self, partition: usize) -> Result<(), ApiError> {
+    async fn fall_back(&mut self, partition: usize) -> Result<(), FeedError> {
         let offset = self.position().offsets[partition];
-        // In a task, so that it releases its permits even if this subscriber's connection stalls. Dropping aborts it.
-        let mut task = JoinSet::new();
-        task.spawn(Arc::clone(&self.feed).fetch_fallback(partition, offset));
+        let mut task = self.feed.spawn_fallback(partition, offset);
         match task.join_next().await.and_then(Result::ok) {
             Some(Ok(chunk)) => {
                 let was_confirmed =
@@ -165,7 +164,7 @@ impl Subscriber {
                     return Ok(());
                 }
             }
-            Some(Err(error)) if !error.is_transient() && error.error_code != UNKNOWN_TOPIC => {
+            Some(Err(error)) if !error.is_transient() && !error.is_unknown_topic() => {
                 return Err(error);
             }
             _ => {}

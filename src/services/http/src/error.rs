@@ -5,6 +5,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tailwater_client::{Error, ErrorCode};
+use tailwater_feed::FeedError;
 use tailwater_schema::RegistryError;
 use tailwater_service::{ServiceError, error_response};
 use utoipa::ToSchema;
@@ -120,6 +121,24 @@ impl From<Error> for ApiError {
     }
 }
 
+impl From<FeedError> for ApiError {
+    fn from(error: FeedError) -> Self {
+        let code = match error {
+            FeedError::Kafka(error) => return Self::from(*error),
+            FeedError::Service(error) => return error.into(),
+            FeedError::InvalidPosition => BAD_REQUEST,
+            FeedError::Denied(_) => DENIED,
+            FeedError::UnknownTopic(_) => UNKNOWN_TOPIC,
+            FeedError::TopicRecreated(_) => TOPIC_RECREATED,
+            FeedError::TooManyPartitions(_) => REJECTED,
+            FeedError::TooManyFeeds => LIMIT_REACHED,
+            FeedError::FetchFailed | FeedError::FetchTimedOut => UNAVAILABLE,
+            FeedError::Render { code, .. } => code,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
 impl From<RegistryError> for ApiError {
     fn from(error: RegistryError) -> Self {
         let code = match &error {
@@ -154,6 +173,27 @@ impl From<BytesRejection> for ApiError {
         match rejection.status() {
             StatusCode::PAYLOAD_TOO_LARGE => Self::new(TOO_LARGE, rejection.body_text()),
             _ => Self::bad_request(rejection.body_text()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn feeds_retry_the_kafka_errors_that_have_a_transient_status() {
+        let errors = (-1..200).filter_map(|code| Error::check(code, None, String::new).err());
+        let others = [
+            Error::Closed,
+            Error::UnknownBroker(1),
+            Error::Usage(String::new()),
+        ];
+        // Only a producer can be fenced.
+        for error in errors.chain(others).filter(|error| !error.is_fenced()) {
+            let error = FeedError::from(error);
+            let response = ApiError::from(error.clone());
+            assert_eq!(error.is_transient(), response.is_transient(), "{error}");
         }
     }
 }

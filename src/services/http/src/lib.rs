@@ -1,6 +1,6 @@
 //! The HTTP API: Confluent's REST Proxy v2, a stateless API, and live streams.
 //!
-//! `routes` lists the handlers of `/v1`, and `openapi` describes them. `idempotency` and `stream` explain their designs.
+//! `routes` lists the handlers of `/v1`, and `openapi` describes them. `idempotency` explains its design.
 //! The service has no Kafka identity: every request to a broker or the registry uses the caller's credentials.
 //!
 //! ```no_run
@@ -14,7 +14,6 @@
 mod error;
 mod groups;
 mod idempotency;
-mod limits;
 mod metadata;
 mod metrics;
 mod openapi;

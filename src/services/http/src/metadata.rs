@@ -23,13 +23,7 @@ pub(crate) async fn describe(
     client: &mut Client<Tokio>,
     name: &str,
 ) -> Result<Arc<Topic>, ApiError> {
-    let mut cluster = client.describe(Some(&[name])).await?;
-    let topic = cluster.topics.remove(name);
-    let topic = topic.filter(|topic| topic.error != 0 || !topic.partitions.is_empty());
-    let topic =
-        topic.ok_or_else(|| ApiError::new(UNKNOWN_TOPIC, format!("topic {name} not found")))?;
-    Error::check(topic.error, None, || format!("topic {name}"))?;
-    Ok(topic)
+    Ok(tailwater_feed::describe(client, name).await?)
 }
 
 /// Like [`describe`], but waits for a topic that is being created.

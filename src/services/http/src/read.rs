@@ -9,12 +9,11 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
 use tailwater_client::{Consumer, OffsetQuery, Record, Tokio};
-use tailwater_service::Caller;
+use tailwater_service::{Caller, with_permit};
 use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 
 use crate::error::ApiError;
-use crate::limits::with_permit;
 use crate::metadata::{check_partition, describe};
 use crate::render::{RenderedRecord, Renderer, RequestedEncoding};
 use crate::request::{Audit, Params, TopicPath, check_range};
@@ -95,7 +94,7 @@ pub(crate) async fn read_records(
     state.metrics.read_records.inc_by(page.records.len() as u64);
     let next_offset = page.next_offset;
     let tail = format!(r#"],"next_offset":{next_offset},"end_offset":{end_offset}}}"#);
-    let body = [br#"{"records":["#, &page.json[..], tail.as_bytes()].concat();
+    let body = [br#"{"records":["#, &page.bytes[..], tail.as_bytes()].concat();
     let body = with_permit(body, permit);
     Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
 }

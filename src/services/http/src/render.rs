@@ -1,15 +1,16 @@
 //! Rendering of records as single lines of JSON.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
-use tailwater_client::{Header, Record};
+use tailwater_client::{Fetched, Header, Record};
+use tailwater_feed::{FeedError, Page, Render};
 use tailwater_schema::{RegistryClient, RegistryError, UnionStyle, schema_id_header};
 use tailwater_service::run_blocking;
 use utoipa::ToSchema;
@@ -28,7 +29,7 @@ const JSON_DEPTH_MAX: usize = 64;
 const UNKNOWN_SCHEMAS_MAX: usize = 16;
 
 /// The requested format of keys or values. `auto` tries the registry, JSON, text and Base64; `text` tries the last two.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum RequestedEncoding {
     #[default]
@@ -145,16 +146,6 @@ fn compact(json: &str, depth_max: usize) -> Option<String> {
     Some(compacted)
 }
 
-/// Consecutive rendered records of one partition.
-pub(crate) struct Page {
-    /// The records, separated by commas.
-    pub(crate) json: Vec<u8>,
-    /// Each record's offset and its place in `json`.
-    pub(crate) records: Vec<(i64, Range<usize>)>,
-    /// The offset at which the next page starts.
-    pub(crate) next_offset: i64,
-}
-
 /// The schema IDs, as their bytes, that the registry has rejected for one page.
 type UnknownSchemas = BTreeSet<Vec<u8>>;
 
@@ -166,8 +157,26 @@ pub(crate) struct Renderer {
     pub(crate) values: RequestedEncoding,
 }
 
+impl Render for Renderer {
+    fn format_id(&self) -> u32 {
+        u32::from_be_bytes([0, 0, self.keys as u8, self.values as u8])
+    }
+
+    fn render_fetched(&self, fetched: Fetched) -> BoxFuture<'_, Result<Page, FeedError>> {
+        let page = self.render(fetched.partition, fetched.records, fetched.next_offset);
+        Box::pin(async {
+            page.await.map_err(|error| FeedError::Render {
+                is_transient: error.is_transient(),
+                code: error.error_code,
+                message: error.message,
+            })
+        })
+    }
+}
+
 impl Renderer {
-    /// Renders at least the first of `records`, after which the partition continues at `next_offset`.
+    /// Renders at least the first of `records`, after which the partition continues at `next_offset`. The page
+    /// separates them with commas.
     ///
     /// # Errors
     /// Fails while the registry is needed and unavailable, so that an outage does not change a record's encoding.
@@ -188,23 +197,23 @@ impl Renderer {
 
     fn page(&self, partition: i32, records: &[Record], next_offset: i64) -> Result<Page, ApiError> {
         let mut page = Page {
-            json: Vec::new(),
+            bytes: Vec::new(),
             records: Vec::new(),
             next_offset,
         };
         let mut unknown = UnknownSchemas::new();
         for record in records {
-            if page.json.len() >= PAGE_BYTES || unknown.len() >= UNKNOWN_SCHEMAS_MAX {
+            if page.bytes.len() >= PAGE_BYTES || unknown.len() >= UNKNOWN_SCHEMAS_MAX {
                 page.next_offset = record.offset;
                 break;
             }
             if !page.records.is_empty() {
-                page.json.push(b',');
+                page.bytes.push(b',');
             }
-            let start = page.json.len();
+            let start = page.bytes.len();
             let rendered = self.record(partition, record, &mut unknown)?;
-            serde_json::to_writer(&mut page.json, &rendered).expect("a record is serializable");
-            page.records.push((record.offset, start..page.json.len()));
+            serde_json::to_writer(&mut page.bytes, &rendered).expect("a record is serializable");
+            page.records.push((record.offset, start..page.bytes.len()));
         }
         Ok(page)
     }
@@ -326,7 +335,7 @@ mod tests {
 
     fn line(value: &[u8], requested: RequestedEncoding) -> String {
         let page = renderer(requested).page(0, &[Record::new(value.to_vec())], 1);
-        String::from_utf8(page.expect("no registry is needed").json).expect("JSON is UTF-8")
+        String::from_utf8(page.expect("no registry is needed").bytes).expect("JSON is UTF-8")
     }
 
     #[test]

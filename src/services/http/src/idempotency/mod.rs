@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ring::digest::{Context, SHA256};
+use tailwater_feed::Outgoing;
 use tailwater_service::{Caller, Quota, QuotaPermit, lock, token_subject};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -22,7 +23,7 @@ use self::index::{Digest, MarkerIndex};
 use self::writer::Writer;
 use crate::error::{ApiError, UNAVAILABLE};
 use crate::metrics::Metrics;
-use crate::produce::{Outgoing, Written};
+use crate::produce::Written;
 
 /// The number of marker partitions. Changing it would assign existing keys to other partitions.
 const PARTITIONS: u8 = 8;

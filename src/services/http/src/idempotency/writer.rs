@@ -8,6 +8,7 @@ use tailwater_client::{
     Client, Consumer, Error, ErrorCode, NewTopic, OffsetQuery, Record, Tokio, Topic,
     TransactionConfig, TransactionalProducer,
 };
+use tailwater_feed::Outgoing;
 use tailwater_service::Caller;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -16,7 +17,7 @@ use super::{KeyedRequest, Outcome, PARTITIONS, marker_topic, timed_out};
 use crate::error::{ApiError, KEY_REUSED, REJECTED, UNAVAILABLE, UNKNOWN_TOPIC};
 use crate::metadata::{describe, describe_new};
 use crate::metrics::Metrics;
-use crate::produce::{Outgoing, Written};
+use crate::produce::Written;
 
 /// The time for which a killed instance's transaction can hold back `read_committed` consumers, unless a retry ends it.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(20);

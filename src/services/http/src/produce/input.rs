@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use tailwater_client::{Header, Record};
+use tailwater_feed::Outgoing;
 use tailwater_schema::{EncodeOptions, RegistryClient, subject_name};
 use tailwater_service::run_blocking;
 use utoipa::{IntoParams, ToSchema};
@@ -21,29 +22,21 @@ const HEADER_PREFIX: &str = "kafka-header-";
 pub(crate) const BATCH_RECORDS_MAX: usize = 1000;
 const RECORD_HEADERS_MAX: usize = 100;
 
-/// A record to write, and its partition if the caller has chosen one.
-#[derive(Debug, Clone)]
-pub(crate) struct Outgoing {
-    pub(crate) partition: Option<i32>,
-    pub(crate) record: Record,
-}
-
-impl Outgoing {
-    fn new(
-        partition: Option<i32>,
-        timestamp: Option<i64>,
-        record: Record,
-    ) -> Result<Self, ApiError> {
-        check_range("partition", partition, 0..=i32::MAX)?;
-        check_range("timestamp", timestamp, 1..=i64::MAX)?;
-        // The producer replaces 0 with the current time.
-        let timestamp = timestamp.unwrap_or(0);
-        let record = Record {
-            timestamp,
-            ..record
-        };
-        Ok(Self { partition, record })
-    }
+/// Checks the partition and timestamp that a request gives for a record.
+fn outgoing(
+    partition: Option<i32>,
+    timestamp: Option<i64>,
+    record: Record,
+) -> Result<Outgoing, ApiError> {
+    check_range("partition", partition, 0..=i32::MAX)?;
+    check_range("timestamp", timestamp, 1..=i64::MAX)?;
+    // The producer replaces 0 with the current time.
+    let timestamp = timestamp.unwrap_or(0);
+    let record = Record {
+        timestamp,
+        ..record
+    };
+    Ok(Outgoing { partition, record })
 }
 
 /// The encoding of a key in the query.
@@ -102,7 +95,7 @@ impl RecordParams {
             key_schema: self.key_schema,
             message: self.message,
         };
-        let outgoing = Outgoing::new(self.partition, self.timestamp, record)?;
+        let outgoing = outgoing(self.partition, self.timestamp, record)?;
         Ok((outgoing, schemas))
     }
 }
@@ -257,7 +250,7 @@ pub(crate) fn parse_batch(
             headers: headers.collect::<Result<_, ApiError>>()?,
             ..Record::default()
         };
-        Outgoing::new(input.partition, input.timestamp, record)
+        outgoing(input.partition, input.timestamp, record)
     };
     let inputs = body.json::<Vec<BatchRecord>>()?.into_iter().enumerate();
     let records = inputs.map(|(index, input)| {

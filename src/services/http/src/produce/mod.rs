@@ -1,7 +1,6 @@
 //! Writing records.
 
 mod input;
-mod send;
 
 use std::sync::Arc;
 
@@ -12,12 +11,12 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use serde::Serialize;
 use tailwater_client::{Delivery, Error, RecordMetadata};
+use tailwater_feed::{Outcome, Outgoing, send_records};
 use tailwater_service::{Caller, run_blocking};
 use utoipa::{IntoParams, ToSchema};
 
-pub(crate) use self::input::{BATCH_RECORDS_MAX, Outgoing};
+pub(crate) use self::input::BATCH_RECORDS_MAX;
 use self::input::{BatchRecord, RecordParams, SchemaParams, parse_batch, record_headers};
-pub(crate) use self::send::{Outcome, send_records};
 use crate::error::{ApiError, UNAVAILABLE};
 use crate::idempotency::{KeyedRequest, digest};
 use crate::metadata::prepare_write;
@@ -135,7 +134,7 @@ impl Submission {
         let highest = records.iter().filter_map(|it| it.partition).max();
         prepare_write(caller, topic, highest.unwrap_or(0)).await?;
         let Some(key) = key else {
-            let outcomes = send_records(state, caller, topic, &records).await?;
+            let outcomes = send_records(&state.readers, caller, topic, &records).await?;
             let results: Vec<_> = outcomes.into_iter().map(to_result).collect();
             // A denial concerns the whole request.
             if let Some(Err(error)) = results.first()

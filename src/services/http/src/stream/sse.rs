@@ -11,10 +11,10 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use serde_json::json;
+use tailwater_feed::{BATCH_BYTES, Event};
 use tailwater_service::Caller;
 use tokio::time::timeout;
 
-use super::subscriber::{BATCH_BYTES, Event};
 use super::{KEEP_ALIVE_INTERVAL, StreamParams, open};
 use crate::error::ApiError;
 use crate::request::{Params, TopicPath};

@@ -12,10 +12,10 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use serde_json::json;
+use tailwater_feed::Event;
 use tailwater_service::{Caller, ConnectionPermit, QuotaPermit};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
-use super::subscriber::Event;
 use super::{Events, KEEP_ALIVE_INTERVAL, StreamParams, Streams, open};
 use crate::error::ApiError;
 use crate::request::{Params, TopicPath};

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tailwater_client::{Error as KafkaError, Record};
+use tailwater_feed::{Outcome, Outgoing, send_records};
 use tailwater_schema::{
     EncodeOptions, RegistryClient, Schema, SchemaSource, SchemaType, UnionStyle, subject_name,
 };
@@ -25,7 +26,6 @@ use super::json_response;
 use super::metadata::{check_topic_name, find_topic};
 use super::request::{List, PathParams, RequestBody, parse};
 use crate::metadata::prepare_write;
-use crate::produce::{Outcome, Outgoing, send_records};
 use crate::state::HttpState;
 
 /// The maximum size of a request's encoded records. A schema's defaults can make them far larger than the body.
@@ -303,7 +303,7 @@ async fn produce(
     }
     let records = request.records.into_iter();
     let records = Vec::from_iter(records.map(|(partition, record)| Outgoing { partition, record }));
-    let outcomes = send_records(state, caller, &topic, &records).await?;
+    let outcomes = send_records(&state.readers, caller, &topic, &records).await?;
     let response = response(schema_ids, &outcomes);
     if response.status() == StatusCode::FORBIDDEN {
         caller.audit_denial("Write", "Topic", name);

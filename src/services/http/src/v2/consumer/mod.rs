@@ -20,7 +20,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tailwater_client::{Committed, OffsetQuery, Position};
-use tailwater_service::{Caller, Quota, run_blocking};
+use tailwater_service::{Caller, Quota, run_blocking, with_permit};
 use tokio::time::Instant;
 
 use self::config::{CreateRequest, InstanceConfig, check_name};
@@ -32,7 +32,6 @@ use super::error::ProxyError;
 use super::json_response;
 use super::request::{List, PathParams, RequestBody};
 use crate::error::ApiError;
-use crate::limits::with_permit;
 use crate::state::HttpState;
 
 const READ_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);

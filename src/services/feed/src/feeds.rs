@@ -1,0 +1,92 @@
+//! The feeds of an instance, and their limits.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use tailwater_service::{Budget, GaugeGuard, Quota, lock};
+use tokio::sync::watch;
+
+use crate::feed::{Feed, FeedKey};
+use crate::{FeedError, Subscription};
+
+const FEEDS_MAX: usize = 256;
+const USER_FEEDS_MAX: usize = 64;
+const FALLBACKS_MAX: usize = 64;
+const RING_BYTES_MAX: usize = 4 << 20;
+/// The memory for the chunks of feeds, and again for those of fallback fetches. Fetches wait while it is used up. Rings
+/// take at most a quarter, and the rest is for evicted chunks that are still being sent.
+const CHUNKS_BYTES_MAX: usize = 256 << 20;
+
+/// The feeds of one instance of a gateway, and the limits that they share.
+pub struct Feeds {
+    running: Mutex<BTreeMap<FeedKey, Arc<Feed>>>,
+    quota: Quota<String>,
+    shared_fetches: Gauge,
+    pub(crate) fallback_fetches: Counter,
+    pub(crate) fallbacks: Budget,
+    pub(crate) shared_memory: Budget,
+    pub(crate) fallback_memory: Budget,
+}
+
+impl Feeds {
+    /// Creates an empty set. The metrics count the running feeds, and the fetches for a single subscriber.
+    #[must_use]
+    pub fn new(shared_fetches: Gauge, fallback_fetches: Counter) -> Arc<Self> {
+        Arc::new(Self {
+            running: Mutex::default(),
+            quota: Quota::new(FEEDS_MAX, USER_FEEDS_MAX),
+            shared_fetches,
+            fallback_fetches,
+            fallbacks: Budget::new(FALLBACKS_MAX),
+            shared_memory: Budget::new(CHUNKS_BYTES_MAX),
+            fallback_memory: Budget::new(CHUNKS_BYTES_MAX),
+        })
+    }
+
+    /// Returns a subscription's feed and its notifications. Starts the feed if it is not running.
+    pub(crate) fn join(
+        &self,
+        subscription: &Subscription,
+        topic_id: u128,
+    ) -> Result<(Arc<Feed>, watch::Receiver<Option<FeedError>>), FeedError> {
+        let caller = &subscription.caller;
+        let key = FeedKey {
+            login: caller.login_id(),
+            topic: Arc::clone(&subscription.topic),
+            topic_id,
+            format_id: subscription.renderer.format_id(),
+        };
+        let mut feeds = lock(&self.running);
+        if let Some(feed) = feeds.get(&key) {
+            return Ok((Arc::clone(feed), feed.changes.subscribe()));
+        }
+        let permit = self.quota.try_acquire(caller.name().to_owned());
+        let permit = permit.ok_or(FeedError::TooManyFeeds)?;
+        let gauge = GaugeGuard::new(&self.shared_fetches);
+        let feed = Arc::new(Feed::new(key.clone(), subscription));
+        let changes = feed.changes.subscribe();
+        feeds.insert(key, Arc::clone(&feed));
+        let running = Arc::clone(&feed).run();
+        tokio::spawn(async move {
+            running.await;
+            drop((permit, gauge));
+        });
+        Ok((feed, changes))
+    }
+
+    pub(crate) fn ring_bytes_max(&self) -> usize {
+        RING_BYTES_MAX.min(CHUNKS_BYTES_MAX / 4 / lock(&self.running).len().max(1))
+    }
+
+    pub(crate) fn remove(&self, key: &FeedKey) {
+        lock(&self.running).remove(key);
+    }
+
+    /// Removes a feed without subscribers. They join under the same lock, so none is left with a removed feed.
+    pub(crate) fn remove_if_unused(&self, feed: &Feed) -> bool {
+        let mut feeds = lock(&self.running);
+        feed.changes.receiver_count() == 0 && feeds.remove(&feed.key).is_some()
+    }
+}

@@ -1,0 +1,41 @@
+//! What gateways share, whatever their protocol: writing records ([`send_records`]) and following a topic.
+//!
+//! A *feed* fetches a topic for one login into a bounded ring, in the gateway's format ([`Render`]). Each [`Subscriber`]
+//! is only a position: it reads the ring when its connection can take more, and makes fallback fetches while it is
+//! behind the ring. The gateway must limit its subscribers, and end them when their credentials are revoked.
+//!
+//! ```no_run
+//! # async fn follow(subscription: tailwater_feed::Subscription) -> Result<(), tailwater_feed::FeedError> {
+//! let mut subscriber = subscription.subscribe(subscription.locate().await?)?;
+//! loop {
+//!     for event in subscriber.next(&subscription).await? {
+//!         println!("{:?}, resume at {}", event.record, event.position);
+//!     }
+//! }
+//! # }
+//! ```
+
+mod error;
+mod feed;
+mod feeds;
+mod position;
+mod render;
+mod ring;
+mod send;
+mod subscriber;
+mod subscription;
+mod topic;
+
+use std::time::Duration;
+
+pub use error::FeedError;
+pub use feeds::Feeds;
+pub use position::Position;
+pub use render::{Page, Render};
+pub use send::{Outcome, Outgoing, send_records};
+pub use subscriber::{BATCH_BYTES, Event, Subscriber};
+pub use subscription::{Start, Subscription};
+pub use topic::describe;
+
+/// The pause after a transient error.
+pub const RETRY_PAUSE: Duration = Duration::from_millis(500);
