@@ -61,8 +61,9 @@ impl Caller {
     /// up to 30 seconds old.
     pub async fn client(&self) -> Result<PooledClient, ServiceError> {
         self.login.check()?;
-        self.login
-            .observe(Box::pin(self.login.clients.take(&self.login.kafka)).await)
+        let connect = self.login.kafka.connect();
+        let client = self.login.clients.take(connect, ServiceError::Busy);
+        self.login.observe(Box::pin(client).await)
     }
 
     /// Opens a client that is not pooled, for a consumer or a transactional producer. The service must limit their number.

@@ -69,7 +69,7 @@ pub use error::{ServiceError, error_response};
 pub use login::LoginId;
 pub use metrics::GaugeGuard;
 pub use origin::{HostCheck, header_text, is_same_origin};
-pub use pool::PooledClient;
+pub use pool::{ClientPool, PooledClient};
 pub use quota::{Quota, QuotaPermit};
 pub use server::{ConnectionLimits, ConnectionPermit, Peer, limit_key, serve_router};
 pub use state_topic::create_state_topic;

@@ -1,20 +1,20 @@
-//! The pool of one login's Kafka clients.
+//! The pool of the Kafka clients of one login or console session.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tailwater_client::{Client, Tokio};
+use tailwater_client::{Client, Error, Tokio};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
-use crate::connector::Connector;
-use crate::{ServiceError, lock};
+use crate::lock;
 
-/// Maximum clients of one login. Further requests wait for up to [`QUEUE_TIMEOUT`].
+/// Maximum clients of one pool. Further requests wait for up to [`QUEUE_TIMEOUT`].
 pub(crate) const CLIENTS_MAX: usize = 32;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The age at which a client is no longer reused, which limits how stale its cached metadata can be.
+/// The age at which a client is no longer reused, which limits how stale its cached metadata can be. A broker checks
+/// credentials only for new connections, so this is also how long a deleted user keeps access to the console.
 const CLIENT_AGE_MAX: Duration = Duration::from_secs(30);
 /// One permit for each client in use in this process.
 static IN_USE: Semaphore = Semaphore::const_new(512);
@@ -27,7 +27,8 @@ struct IdleClient {
     _permit: SemaphorePermit<'static>,
 }
 
-pub(crate) struct ClientPool {
+/// Kafka clients that have the same credentials. Each is reused for up to 30 seconds.
+pub struct ClientPool {
     idle: Mutex<Vec<IdleClient>>,
     in_use: Arc<Semaphore>,
 }
@@ -42,18 +43,24 @@ pub struct PooledClient {
 }
 
 impl ClientPool {
-    pub(crate) fn new() -> Arc<Self> {
+    /// Creates an empty pool.
+    #[must_use]
+    pub fn new() -> Arc<Self> {
         Arc::new(Self {
             idle: Mutex::default(),
             in_use: Arc::new(Semaphore::new(CLIENTS_MAX)),
         })
     }
 
-    /// Returns an idle client, or connects with `kafka`.
-    pub(crate) async fn take(
+    /// Returns an idle client, or awaits `connect`, which must use the same credentials in every call.
+    ///
+    /// # Errors
+    /// Fails like `connect`, or with `busy` of the resource's name after waiting 10 seconds at a limit of clients.
+    pub async fn take<E: From<Error>>(
         self: &Arc<Self>,
-        kafka: &Connector,
-    ) -> Result<PooledClient, ServiceError> {
+        connect: impl Future<Output = Result<Client<Tokio>, Error>>,
+        busy: fn(&'static str) -> E,
+    ) -> Result<PooledClient, E> {
         let permits = async {
             Some((
                 Arc::clone(&self.in_use).acquire_owned().await.ok()?,
@@ -61,14 +68,14 @@ impl ClientPool {
             ))
         };
         let permits = timeout(QUEUE_TIMEOUT, permits).await.ok().flatten();
-        let permits = permits.ok_or(ServiceError::Busy("Kafka clients"))?;
+        let permits = permits.ok_or_else(|| busy("Kafka clients"))?;
         self.expire(Instant::now());
         let idle = lock(&self.idle)
             .pop()
             .map(|idle| (idle.client, idle.opened));
         let (client, opened) = match idle {
             Some(idle) => idle,
-            None => (kafka.connect().await?, Instant::now()),
+            None => (connect.await?, Instant::now()),
         };
         Ok(PooledClient {
             client: Some(client),
@@ -78,7 +85,8 @@ impl ClientPool {
         })
     }
 
-    pub(crate) fn expire(&self, now: Instant) {
+    /// Closes the idle clients that are too old at `now`. The owner calls this periodically.
+    pub fn expire(&self, now: Instant) {
         lock(&self.idle).retain(|idle| now < idle.opened + CLIENT_AGE_MAX);
     }
 }

@@ -10,16 +10,16 @@ use tailwater_client::{Client, Consumer, Tokio};
 use tailwater_schema::RegistryClient;
 use tailwater_schema::rest::authorization;
 use tailwater_service::{
-    HostCheck, Quota, QuotaPermit, SignInAttempts, run_blocking, supported_mechanisms,
+    HostCheck, PooledClient, Quota, QuotaPermit, SignInAttempts, run_blocking, supported_mechanisms,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::admin_api::AdminApi;
 use crate::error::{ConsoleError, Result};
 use crate::history::History;
 use crate::location::Location;
-use crate::session::{PooledClient, Session, Sessions};
+use crate::session::{Session, Sessions};
 use crate::{ConsoleConfig, kafka};
 
 /// Maximum requests that query the cluster at once. Others wait for up to [`QUEUE_TIMEOUT`].
@@ -119,14 +119,19 @@ impl Console {
     }
 
     /// Opens a new Kafka client as the session's user.
-    pub(crate) async fn connect(&self, session: &Session) -> Result<PooledClient> {
+    pub(crate) async fn connect(
+        &self,
+        session: &Session,
+    ) -> std::result::Result<Client<Tokio>, tailwater_client::Error> {
         let mut config = self.config.kafka.clone();
         config.sasl.clone_from(&session.credentials);
-        let client = Client::connect(Tokio, config).await?;
-        Ok(PooledClient {
-            client,
-            opened: Instant::now(),
-        })
+        Client::connect(Tokio, config).await
+    }
+
+    /// Returns a Kafka client from the session's pool.
+    pub(crate) async fn client(&self, session: &Session) -> Result<PooledClient> {
+        let connect = self.connect(session);
+        session.clients.take(connect, ConsoleError::Busy).await
     }
 
     /// Returns a client of the schema registry that acts as the session's user, if there is a registry.
@@ -161,7 +166,7 @@ impl Console {
 
     /// Opens a new consumer as the session's user.
     pub(crate) async fn consumer(&self, session: &Session) -> Result<Consumer<Tokio>> {
-        let mut consumer = Consumer::new(self.connect(session).await?.client);
+        let mut consumer = Consumer::new(self.connect(session).await?);
         consumer.poll_bytes_max = POLL_BYTES_MAX;
         Ok(consumer)
     }
@@ -195,8 +200,7 @@ pub(crate) struct Context {
     pub(crate) console: Arc<Console>,
     pub(crate) session: Arc<Session>,
     pub(crate) location: Location,
-    pub(crate) client: Client<Tokio>,
-    client_opened: Instant,
+    pub(crate) client: PooledClient,
     may_describe_cluster: bool,
 }
 
@@ -207,26 +211,14 @@ impl Context {
         session: &Arc<Session>,
         location: &Location,
     ) -> Result<Self> {
-        let PooledClient { mut client, opened } = match session.take_client() {
-            Some(pooled) => pooled,
-            None => console.connect(session).await?,
-        };
+        let mut client = console.client(session).await?;
         Ok(Self {
             may_describe_cluster: Box::pin(kafka::may_describe_cluster(&mut client)).await?,
             console: Arc::clone(console),
             session: Arc::clone(session),
             location: location.clone(),
             client,
-            client_opened: opened,
         })
-    }
-
-    /// Keeps the client for the session's next request.
-    pub(crate) fn close(self) {
-        self.session.return_client(PooledClient {
-            client: self.client,
-            opened: self.client_opened,
-        });
     }
 
     /// Returns the admin APIs, if the user may see their data. That also applies to what was sampled from them.

@@ -115,9 +115,7 @@ async fn show(
     console.history.mark_viewed();
     let page = console.limited(Box::pin(async {
         let mut cx = Context::open(&console, &session, &location.clone().without("notice")).await?;
-        let page = pages::render(&mut cx).await;
-        cx.close();
-        page
+        pages::render(&mut cx).await
     }));
     respond(&console, &session, &location, page.await)
 }

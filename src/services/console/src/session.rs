@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tailwater_client::{Client, SaslCredentials, Tokio};
+use tailwater_client::SaslCredentials;
+use tailwater_service::ClientPool;
 use tokio::time::{Instant, sleep};
 
 use crate::changes::Change;
@@ -17,11 +18,6 @@ const SESSIONS_MAX: usize = 256;
 const SESSIONS_PER_USER_MAX: usize = 16;
 const IDLE_MAX: Duration = Duration::from_mins(30);
 pub(crate) const LIFETIME_MAX: Duration = Duration::from_hours(12);
-/// Maximum idle Kafka clients per session. Further ones are closed after use.
-const IDLE_CLIENTS_MAX: usize = 2;
-/// The age at which a client is no longer reused. A broker checks credentials only for new connections, so this is how
-/// long a deleted user keeps access.
-const CLIENT_AGE_MAX: Duration = Duration::from_secs(60);
 /// Maximum unconfirmed changes, and maximum notices, per session. The oldest is dropped.
 const RECENT_MAX: usize = 16;
 /// The time for which a planned change can be confirmed.
@@ -31,12 +27,6 @@ const RECENT_AGE_MAX: Duration = Duration::from_mins(10);
 fn random_id() -> String {
     let bytes = tailwater_security::random_bytes::<16>();
     format!("{:032x}", u128::from_le_bytes(bytes))
-}
-
-/// A Kafka client that is authenticated as a session's user.
-pub(crate) struct PooledClient {
-    pub(crate) client: Client<Tokio>,
-    pub(crate) opened: Instant,
 }
 
 /// A few recent values under random IDs.
@@ -84,7 +74,7 @@ pub(crate) struct Session {
     has_ended: AtomicBool,
     /// The write rate of the topics that this user may describe.
     pub(crate) offset_rate: Mutex<OffsetRate>,
-    idle_clients: Mutex<Vec<PooledClient>>,
+    pub(crate) clients: Arc<ClientPool>,
 }
 
 impl Session {
@@ -98,7 +88,7 @@ impl Session {
             notices: Recent::new(),
             has_ended: AtomicBool::new(false),
             offset_rate: Mutex::default(),
-            idle_clients: Mutex::default(),
+            clients: ClientPool::new(),
         }
     }
 
@@ -106,21 +96,8 @@ impl Session {
         self.has_ended.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn take_client(&self) -> Option<PooledClient> {
-        self.expire(Instant::now());
-        lock(&self.idle_clients).pop()
-    }
-
-    /// Keeps a client for reuse. It must have no request in flight.
-    pub(crate) fn return_client(&self, client: PooledClient) {
-        let mut idle = lock(&self.idle_clients);
-        if idle.len() < IDLE_CLIENTS_MAX {
-            idle.push(client);
-        }
-    }
-
     fn expire(&self, now: Instant) {
-        lock(&self.idle_clients).retain(|client| now < client.opened + CLIENT_AGE_MAX);
+        self.clients.expire(now);
         self.planned.expire(now);
         self.notices.expire(now);
     }

@@ -57,26 +57,24 @@ pub(crate) async fn submit(
         );
     }
     let session = Session::new(Some((user.clone(), credentials)));
-    match console.limited(Box::pin(console.connect(&session))).await {
-        Ok(pooled) => session.return_client(pooled),
-        Err(error) => {
-            let reason = escape::one_line(&error.to_string());
-            tracing::warn!(user, %client, reason, "console sign-in failed");
-            return match error.is_authentication_failure() {
-                true => page(
-                    &console,
-                    &fields,
-                    StatusCode::UNAUTHORIZED,
-                    Some("The broker rejected these credentials."),
-                ),
-                false => page(
-                    &console,
-                    &fields,
-                    error.explain().status,
-                    Some(&format!("{}: {reason}", error.explain().title)),
-                ),
-            };
-        }
+    // The pool of a new session is empty, so the broker checks the credentials.
+    if let Err(error) = console.limited(Box::pin(console.client(&session))).await {
+        let reason = escape::one_line(&error.to_string());
+        tracing::warn!(user, %client, reason, "console sign-in failed");
+        return match error.is_authentication_failure() {
+            true => page(
+                &console,
+                &fields,
+                StatusCode::UNAUTHORIZED,
+                Some("The broker rejected these credentials."),
+            ),
+            false => page(
+                &console,
+                &fields,
+                error.explain().status,
+                Some(&format!("{}: {reason}", error.explain().title)),
+            ),
+        };
     }
     tracing::info!(user, %client, "console sign-in");
     console.sign_in_attempts.succeeded(client, &user);

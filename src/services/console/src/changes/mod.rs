@@ -272,9 +272,7 @@ pub(crate) async fn plan(
     fields: &Location,
 ) -> Result<Page> {
     let mut cx = Context::open(console, session, fields).await?;
-    let change = parse::change(&mut cx, kind, fields).await;
-    cx.close();
-    let change = change?;
+    let change = parse::change(&mut cx, kind, fields).await?;
     let ((verb, _, object), details) = (change.describe(), change.details());
     let body = html! {
         form.card.confirm #result method="post" action="/confirm" data-change {
@@ -337,7 +335,7 @@ async fn apply_and_log(
 ) -> Result<Location> {
     let result = console.limited(Box::pin(async {
         let connected = console.connect(&session).await?;
-        apply::apply(&console, &session, connected.client, &change)
+        apply::apply(&console, &session, connected, &change)
             .await
             .map_err(|error| match error.is_outcome_unknown() {
                 true => ConsoleError::Incomplete(error.to_string()),
