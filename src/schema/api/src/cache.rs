@@ -59,7 +59,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[allow(clippy::disallowed_methods, reason = "any instant will do")]
     fn evicts_at_both_limits_and_expires() {
         let (cache, now) = (ExpiringCache::default(), Instant::now());
         let after = |seconds: usize| Duration::from_secs(1 + seconds as u64);

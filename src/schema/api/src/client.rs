@@ -1,10 +1,6 @@
 //! A blocking client for a registry with Confluent's REST API.
-#![allow(
-    clippy::disallowed_methods,
-    reason = "the client runs outside the shards"
-)]
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -325,7 +321,7 @@ impl RegistryClient {
 /// The schemas that one schema references, directly or indirectly.
 #[derive(Default)]
 struct ReferenceClosure {
-    names: BTreeSet<String>,
+    names: HashSet<String>,
     /// Names and texts, each after those that it references.
     texts: Vec<(String, String)>,
     bytes: usize,

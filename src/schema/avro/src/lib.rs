@@ -15,11 +15,6 @@
 //! # Ok::<(), tailwater_schema_format::SchemaError>(())
 //! ```
 
-#![expect(
-    clippy::disallowed_types,
-    reason = "hash tables are only used for lookups, and their keys are untrusted, so the hasher must be random"
-)]
-
 mod compatibility;
 mod decode;
 mod encode;

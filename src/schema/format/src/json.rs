@@ -1,6 +1,6 @@
 //! A JSON value that keeps the order of object members.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fmt;
 
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
@@ -123,7 +123,7 @@ impl<'de> Visitor<'de> for JsonVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut access: A) -> Result<Json, A::Error> {
         let mut members: Vec<(String, Json)> = Vec::new();
-        let mut positions = BTreeMap::new();
+        let mut positions = HashMap::new();
         while let Some((name, value)) = access.next_entry::<String, Json>()? {
             let position = *positions.entry(name.clone()).or_insert(members.len());
             match members.get_mut(position) {

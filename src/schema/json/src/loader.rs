@@ -2,7 +2,7 @@
 //!
 //! `$dynamicRef` and `$recursiveRef` are resolved once: to the root schema's anchor if it has one, and otherwise as `$ref`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -33,10 +33,10 @@ pub(crate) fn load(documents: &[(&str, Value)]) -> Result<Graph, SchemaError> {
     let mut loader = Loader {
         nodes: Vec::new(),
         sources: Vec::new(),
-        loaded: BTreeMap::new(),
-        resources: BTreeMap::new(),
-        anchors: BTreeMap::new(),
-        patterns: BTreeMap::new(),
+        loaded: HashMap::new(),
+        resources: HashMap::new(),
+        anchors: HashMap::new(),
+        patterns: HashMap::new(),
         pattern_memory: Budget::new(
             "the size of the compiled patterns in bytes",
             PATTERN_MEMORY_BYTES_MAX,
@@ -95,11 +95,11 @@ struct Loader<'a> {
     nodes: Vec<Node>,
     /// The JSON and scope of each node.
     sources: Vec<(&'a Value, Scope)>,
-    loaded: BTreeMap<*const Value, NodeId>,
+    loaded: HashMap<*const Value, NodeId>,
     /// The node of each base URI.
-    resources: BTreeMap<Rc<str>, NodeId>,
-    anchors: BTreeMap<(Rc<str>, String), NodeId>,
-    patterns: BTreeMap<String, Arc<Pattern>>,
+    resources: HashMap<Rc<str>, NodeId>,
+    anchors: HashMap<(Rc<str>, String), NodeId>,
+    patterns: HashMap<String, Arc<Pattern>>,
     pattern_memory: Budget,
     keyword_bytes: Budget,
     /// The place of the current subschema, for errors.

@@ -1,6 +1,6 @@
 //! Validation of a record, in a number of steps that is linear in its size.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use jsonschema::{Draft, JsonType, Validator};
 use serde_json::{Map, Value};
@@ -231,7 +231,7 @@ impl Validation<'_> {
     }
 
     fn unique(&mut self, items: &[Value]) -> Outcome {
-        let mut seen = BTreeSet::new();
+        let mut seen = HashSet::new();
         for (index, item) in items.iter().enumerate() {
             let is_new = seen.insert(self.key(item)?);
             self.require(is_new, || {

@@ -3,7 +3,7 @@
 //! Messages are matched by name and fields by number. Whatever no rule here rejects is compatible: adding and
 //! reordering messages, any change to an enum, and adding, removing and renaming fields that are not required.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use prost_reflect::{
     Cardinality, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor, OneofDescriptor, Syntax,
@@ -60,7 +60,7 @@ struct Pair {
 struct Comparison {
     pairs: Vec<Pair>,
     /// Positions in `pairs`, by the full names in the reader and the writer.
-    positions: BTreeMap<(String, String), usize>,
+    positions: HashMap<(String, String), usize>,
     current: Option<usize>,
     steps: usize,
     found: Vec<Incompatibility>,

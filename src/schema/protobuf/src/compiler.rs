@@ -2,7 +2,7 @@
 //!
 //! Only parsed text enters the pool. A client's descriptor is printed first, so that it passes the same checks as text.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
@@ -139,7 +139,7 @@ impl Compiler {
         })?;
         let mut file = FileDescriptorProto::from(parsed);
         file.source_code_info = None;
-        let mut seen = BTreeSet::new();
+        let mut seen = HashSet::new();
         for import in &file.dependency {
             if !seen.insert(import) {
                 return Err(invalid_schema(format!("'{import}' is imported twice")));

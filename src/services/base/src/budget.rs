@@ -1,6 +1,6 @@
 //! Limits that last until a response has been sent, and limits at which a user waits.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
@@ -31,7 +31,7 @@ pub fn with_permit(bytes: Vec<u8>, permit: impl Send + 'static) -> Bytes {
 pub struct Budget {
     total: Arc<Semaphore>,
     user_max: usize,
-    users: Mutex<BTreeMap<String, Weak<Semaphore>>>,
+    users: Mutex<HashMap<String, Weak<Semaphore>>>,
 }
 
 impl Budget {

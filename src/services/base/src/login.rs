@@ -1,7 +1,7 @@
 //! A login: credentials that the broker has accepted, and the Kafka clients that use them.
 
 use std::any::{Any, TypeId};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ pub(crate) struct Login {
     verifying: tokio::sync::Mutex<Option<(Instant, ServiceError)>>,
     is_revoked: watch::Sender<bool>,
     producer: tokio::sync::Mutex<Option<SharedProducer>>,
-    state: Mutex<BTreeMap<TypeId, Arc<dyn Any + Send + Sync>>>,
+    state: Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>,
 }
 
 impl Login {

@@ -1,6 +1,6 @@
 //! Authentication of requests: the table of logins, and the attempts to add one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -52,8 +52,8 @@ struct Rejection {
 struct Table {
     /// The logins, with their last use.
     logins: BTreeMap<LoginId, (Arc<Login>, Instant)>,
-    attempts: BTreeMap<LoginId, Attempt>,
-    rejections: BTreeMap<LoginId, Rejection>,
+    attempts: HashMap<LoginId, Attempt>,
+    rejections: HashMap<LoginId, Rejection>,
 }
 
 impl Table {

@@ -1,6 +1,6 @@
 //! The cache of what the broker's ACLs allow one login to do.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ type ClientSlot = Option<(Client<Tokio>, Instant)>;
 
 #[derive(Default)]
 pub(crate) struct Permissions {
-    topics: Mutex<BTreeMap<String, (Entry, SemaphorePermit<'static>)>>,
+    topics: Mutex<HashMap<String, (Entry, SemaphorePermit<'static>)>>,
     cluster: Mutex<Option<Entry>>,
     /// The client and its last use. The lock makes concurrent misses share one request. It is not from the pool, because
     /// the requests that wait here may hold all of the pool's clients.

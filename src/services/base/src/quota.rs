@@ -1,13 +1,14 @@
 //! A limit on concurrent uses of a resource, in total and by each client or user.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::hash::Hash;
 use std::sync::{Arc, Mutex};
 
 use crate::lock;
 
 #[derive(Debug)]
 struct Counts<K> {
-    by_key: BTreeMap<K, usize>,
+    by_key: HashMap<K, usize>,
     total: usize,
 }
 
@@ -21,19 +22,19 @@ pub struct Quota<K> {
 
 /// One use of a [`Quota`], which ends when it is dropped.
 #[derive(Debug)]
-pub struct QuotaPermit<K: Ord + Clone> {
+pub struct QuotaPermit<K: Eq + Hash + Clone> {
     counts: Arc<Mutex<Counts<K>>>,
     key: K,
     units: usize,
 }
 
-impl<K: Ord + Clone> Quota<K> {
+impl<K: Eq + Hash + Clone> Quota<K> {
     /// Creates a quota of `total_max` permits, of which one key may hold `per_key_max`.
     #[must_use]
     pub fn new(total_max: usize, per_key_max: usize) -> Self {
         Self {
             counts: Arc::new(Mutex::new(Counts {
-                by_key: BTreeMap::new(),
+                by_key: HashMap::new(),
                 total: 0,
             })),
             total_max,
@@ -70,7 +71,7 @@ impl<K: Ord + Clone> Quota<K> {
     }
 }
 
-impl<K: Ord + Clone> QuotaPermit<K> {
+impl<K: Eq + Hash + Clone> QuotaPermit<K> {
     /// Returns the number of permits that this one counts as.
     #[must_use]
     pub fn units(&self) -> usize {
@@ -78,7 +79,7 @@ impl<K: Ord + Clone> QuotaPermit<K> {
     }
 }
 
-impl<K: Ord + Clone> Drop for QuotaPermit<K> {
+impl<K: Eq + Hash + Clone> Drop for QuotaPermit<K> {
     fn drop(&mut self) {
         let mut held = lock(&self.counts);
         held.total -= self.units;

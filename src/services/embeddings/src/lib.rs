@@ -8,7 +8,6 @@
 //! assert_eq!(model.embed(&["My parcel is late"])?[0].len(), 384);
 //! # Ok::<(), tailwater_embeddings::EmbeddingError>(())
 //! ```
-#![allow(clippy::disallowed_methods, reason = "services run outside the shards")]
 
 mod endpoint;
 mod hub;

@@ -1,6 +1,6 @@
 //! The fetch that the subscribers of one topic share.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ const FEED_FALLBACKS_MAX: usize = 8;
 const CHUNK_BYTES: usize = 256;
 
 /// The settings that subscribers must have in common to share a feed.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct FeedKey {
     pub(crate) login: LoginId,
     pub(crate) topic: Arc<str>,
@@ -86,7 +86,7 @@ impl Feed {
     /// Keeps one fetcher running for each leader, and returns the first error that retrying cannot resolve.
     async fn follow_metadata(self: &Arc<Self>) -> FeedError {
         let mut fetchers = JoinSet::new();
-        let mut assignment = BTreeMap::new();
+        let mut assignment = HashMap::new();
         let mut missing_lookups = 0;
         loop {
             match Box::pin(self.describe()).await {
@@ -248,8 +248,8 @@ impl Feed {
     }
 }
 
-fn partitions_by_fetcher(topic: &Topic) -> BTreeMap<Option<i32>, Vec<i32>> {
-    let mut fetchers = BTreeMap::<_, Vec<_>>::new();
+fn partitions_by_fetcher(topic: &Topic) -> HashMap<Option<i32>, Vec<i32>> {
+    let mut fetchers = HashMap::<_, Vec<_>>::new();
     for (index, partition) in (0..).zip(&topic.partitions) {
         let fetcher = partition.leader.map(|id| id % FETCHERS_MAX);
         fetchers.entry(fetcher).or_default().push(index);

@@ -1,6 +1,6 @@
 //! The feeds of an instance, and their limits.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use prometheus_client::metrics::counter::Counter;
@@ -21,7 +21,7 @@ const CHUNKS_BYTES_MAX: usize = 256 << 20;
 
 /// The feeds of one instance of a gateway, and the limits that they share.
 pub struct Feeds {
-    running: Mutex<BTreeMap<FeedKey, Arc<Feed>>>,
+    running: Mutex<HashMap<FeedKey, Arc<Feed>>>,
     quota: Quota<String>,
     shared_fetches: Gauge,
     pub(crate) fallback_fetches: Counter,

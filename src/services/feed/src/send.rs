@@ -1,6 +1,6 @@
 //! Writing without a transaction, through the producer that a login's requests share.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -97,7 +97,7 @@ fn may_succeed_alone(error: &Error) -> bool {
 
 /// Selects the failed records to resend, except those that would then follow a later one of their key or partition.
 fn indexes_to_resend(records: &[Outgoing], outcomes: &[Result<impl Sized, Error>]) -> Vec<usize> {
-    let (mut keys, mut partitions, mut indexes) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let (mut keys, mut partitions, mut indexes) = (HashSet::new(), HashSet::new(), Vec::new());
     let first_failed = outcomes.iter().take_while(|it| it.is_ok()).count();
     for index in (first_failed..records.len()).rev() {
         let (key, partition) = (

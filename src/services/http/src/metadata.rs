@@ -1,6 +1,6 @@
 //! Topic lookups that fail promptly, where the client would retry an unknown topic until its timeout.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -57,7 +57,7 @@ pub(crate) fn check_partition(topic: &str, partition: i32, count: usize) -> Resu
 
 /// The partition counts of the topics that a login has recently written to, each with its expiry.
 #[derive(Default)]
-struct WritableTopics(Mutex<BTreeMap<Arc<str>, (usize, Instant)>>);
+struct WritableTopics(Mutex<HashMap<Arc<str>, (usize, Instant)>>);
 
 /// Checks that a topic and a partition exist, and lets the broker create the topic as for a native producer.
 pub(crate) async fn prepare_write(

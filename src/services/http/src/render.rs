@@ -1,6 +1,6 @@
 //! Rendering of records as single lines of JSON.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use base64::Engine;
@@ -147,7 +147,7 @@ fn compact(json: &str, depth_max: usize) -> Option<String> {
 }
 
 /// The schema IDs, as their bytes, that the registry has rejected for one page.
-type UnknownSchemas = BTreeSet<Vec<u8>>;
+type UnknownSchemas = HashSet<Vec<u8>>;
 
 /// The settings with which one caller's records are rendered.
 #[derive(Clone)]

@@ -1,5 +1,4 @@
 //! The identity of an instance.
-#![allow(clippy::disallowed_methods, reason = "services run outside the shards")]
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io;

@@ -1,5 +1,4 @@
 //! Secrets that jobs refer to by name.
-#![allow(clippy::disallowed_methods, reason = "services run outside the shards")]
 
 use std::path::PathBuf;
 

@@ -1,6 +1,6 @@
 //! A bounded cache of parsed schemas.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use tailwater_schema::{Dependency, Schema, SchemaError, SchemaSource};
@@ -21,9 +21,9 @@ pub(crate) struct ParseCache(Mutex<Generations>);
 
 #[derive(Debug, Default)]
 struct Generations {
-    current: BTreeMap<Fingerprint, Arc<Schema>>,
+    current: HashMap<Fingerprint, Arc<Schema>>,
     current_bytes: usize,
-    previous: BTreeMap<Fingerprint, Arc<Schema>>,
+    previous: HashMap<Fingerprint, Arc<Schema>>,
 }
 
 impl ParseCache {

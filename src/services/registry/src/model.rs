@@ -25,7 +25,7 @@ pub(crate) fn is_blank(value: &Value) -> bool {
 }
 
 /// The SHA-256 digest of a sequence of byte strings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Fingerprint(pub(crate) [u8; 32]);
 
 impl Fingerprint {

@@ -1,6 +1,6 @@
 //! The rules for writes: which records a command appends, given the state. It does no I/O and parses no schemas.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -90,7 +90,7 @@ pub(crate) struct Batch {
     bytes: usize,
     is_closed: bool,
     subjects: BTreeSet<String>,
-    ids: BTreeMap<Fingerprint, i32>,
+    ids: HashMap<Fingerprint, i32>,
     max_id: i32,
 }
 

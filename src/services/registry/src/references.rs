@@ -1,6 +1,6 @@
 //! Transitive resolution of a schema's references.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use tailwater_schema::{DEPENDENCIES_MAX, Reference, check_limit};
@@ -25,7 +25,7 @@ pub(crate) fn resolve(
 ) -> Result<Vec<Resolved>, ApiError> {
     let mut resolver = Resolver {
         state,
-        names: BTreeSet::new(),
+        names: HashSet::new(),
         path: Vec::new(),
         resolved: Vec::new(),
     };
@@ -35,7 +35,7 @@ pub(crate) fn resolve(
 
 struct Resolver<'a> {
     state: &'a State,
-    names: BTreeSet<&'a str>,
+    names: HashSet<&'a str>,
     /// The versions that are being visited. Its length, and so the recursion, is limited by that of `names`.
     path: Vec<(&'a str, i32)>,
     resolved: Vec<Resolved>,

@@ -1,6 +1,6 @@
 //! The embedding models of indexes.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -76,7 +76,7 @@ pub(crate) struct EmbedderLoader {
     secrets: Secrets,
     allows_insecure: bool,
     /// Locked during a download or load, so that only one runs at a time.
-    loaded: Arc<Mutex<BTreeMap<String, Weak<LocalModel>>>>,
+    loaded: Arc<Mutex<HashMap<String, Weak<LocalModel>>>>,
 }
 
 impl EmbedderLoader {

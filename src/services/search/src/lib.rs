@@ -20,7 +20,6 @@
 //! // Serve the router, and give `search` to the job runtime.
 //! let router = search.router();
 //! ```
-#![allow(clippy::disallowed_methods, reason = "services run outside the shards")]
 
 mod decoder;
 mod document;

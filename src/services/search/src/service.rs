@@ -1,6 +1,6 @@
 //! The handling of a search: authorization, choice of the index, and forwarding to the instance that has it.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -65,7 +65,7 @@ pub struct SearchService {
     pub(crate) embedders: EmbedderLoader,
     searches: Quota<String>,
     /// Clients of other instances by URL, without authorization.
-    peers: Mutex<BTreeMap<String, AnalyticsClient>>,
+    peers: Mutex<HashMap<String, AnalyticsClient>>,
 }
 
 impl SearchService {

@@ -1,6 +1,6 @@
 //! Encoding of results as JSON, CSV and Parquet.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions, StringBuilder};
@@ -21,7 +21,7 @@ const COLUMN_CHUNK_BYTES: usize = 4 << 10;
 
 /// Describes the columns of `schema`. A name that is already taken gets a numeric suffix.
 pub(crate) fn describe_columns(schema: &Schema) -> Vec<Column> {
-    let mut taken = BTreeSet::new();
+    let mut taken = HashSet::new();
     let describe = |field: &FieldRef| {
         let (mut name, mut suffix) = (field.name().clone(), 1);
         while !taken.insert(name.clone()) {

@@ -3,7 +3,7 @@
 //! Delta Lake and most query engines ignore case, so a field whose name is taken gets the column `NAME__2`, or the next
 //! free number. The mapping follows from the column names alone, because not every table format can store more.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, HashSet};
 
 use arrow::datatypes::Fields;
 
@@ -16,7 +16,7 @@ const SUFFIX_MAX: u8 = 9;
 #[derive(Debug, Default)]
 pub(crate) struct ColumnNames {
     /// Column names in lower case.
-    taken: BTreeSet<String>,
+    taken: HashSet<String>,
     /// The position of each field's column.
     pub(crate) positions: BTreeMap<String, usize>,
 }

@@ -9,7 +9,6 @@ use crate::types::{Kind, split_name};
 
 #[test]
 #[ignore = "run by tests/schemas/avro-oracle"]
-#[expect(clippy::disallowed_methods, reason = "the pairs are in a real file")]
 fn agrees_with_java_avro() {
     let path = std::env::var("AVRO_ORACLE_PAIRS").expect("AVRO_ORACLE_PAIRS names the pairs file");
     let mut counts = BTreeMap::<&str, usize>::new();

@@ -9,7 +9,7 @@ mod constraints;
 mod containers;
 mod view;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{HashMap, HashSet};
 
 use jsonschema::JsonType;
 use tailwater_schema_format::{INCOMPATIBILITIES_MAX, Incompatibility, SchemaError, check_limit};
@@ -27,9 +27,9 @@ pub(crate) fn compare(writer: &Graph, reader: &Graph) -> Result<Vec<Incompatibil
     let mut comparison = Comparison {
         steps: Budget::new("the number of steps to compare the schemas", STEPS_MAX),
         depth: 0,
-        compatible: BTreeSet::new(),
+        compatible: HashSet::new(),
         assumptions: Vec::new(),
-        incompatible: BTreeMap::new(),
+        incompatible: HashMap::new(),
     };
     let found = comparison.compare(View::new(writer, ROOT), View::new(reader, ROOT))?;
     let mut report = Report::default();
@@ -78,10 +78,10 @@ struct Comparison {
     steps: Budget,
     depth: usize,
     /// The pairs that are compatible if those still being compared are. This ends the recursion of recursive schemas.
-    compatible: BTreeSet<Pair>,
+    compatible: HashSet<Pair>,
     /// The same pairs, in the order in which they were added.
     assumptions: Vec<Pair>,
-    incompatible: BTreeMap<Pair, Report>,
+    incompatible: HashMap<Pair, Report>,
 }
 
 impl Comparison {

@@ -3,7 +3,7 @@
 //! Each subschema is exactly one thing: a type, an enumeration, a combination and so on. One that is several, such as
 //! `type` beside `enum`, counts as an `allOf` of those facets, and a list of types counts as an `anyOf`.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 
 use jsonschema::JsonType;
 
@@ -55,7 +55,7 @@ const IMPLIED_TYPES: [(JsonType, &[&str]); 4] = [
 ];
 
 /// The part of a subschema that is compared.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Facet {
     Anything,
     Nothing,
@@ -140,7 +140,7 @@ impl<'a> View<'a> {
             Facet::OneOf => (Vec::new(), &node.one_of),
             _ => (Vec::new(), &[]),
         };
-        let mut seen = BTreeSet::new();
+        let mut seen = HashSet::new();
         let distinct = ids
             .iter()
             .filter(|&&id| seen.insert(self.graph.nodes[id].fingerprint));

@@ -219,7 +219,6 @@ impl AuditLog {
 }
 
 #[cfg(test)]
-#[expect(clippy::disallowed_methods, reason = "tests read the real file")]
 mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 

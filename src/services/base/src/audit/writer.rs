@@ -1,8 +1,4 @@
 //! The audit log's thread and its rotated file.
-#![expect(
-    clippy::disallowed_methods,
-    reason = "the services are not simulated, and this runs on its own thread"
-)]
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Write as _};

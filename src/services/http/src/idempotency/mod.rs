@@ -8,7 +8,7 @@
 mod index;
 mod writer;
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::fmt::Write;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -74,7 +74,7 @@ struct Job {
 
 /// A user name and a marker partition. A user's logins share the transactional ID, and so the writer.
 type WriterKey = (String, u8);
-type Queues = Arc<Mutex<BTreeMap<WriterKey, mpsc::Sender<Job>>>>;
+type Queues = Arc<Mutex<HashMap<WriterKey, mpsc::Sender<Job>>>>;
 
 /// The writers of an instance. Each is a task, so that a client that disconnects leaves no transaction open.
 pub(crate) struct Idempotency {

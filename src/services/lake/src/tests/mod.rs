@@ -1,5 +1,4 @@
 //! Tests of the commit protocols. A step is the moment before or after a request to the storage or the catalog.
-#![allow(clippy::disallowed_methods, reason = "the tests inspect real files")]
 
 mod fixture;
 mod tables;

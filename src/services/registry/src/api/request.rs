@@ -1,6 +1,6 @@
 //! Parsing of paths, query parameters and request bodies.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use axum::extract::Query;
 use axum::http::{HeaderMap, Uri, header};
@@ -50,7 +50,7 @@ pub(super) fn parse_version(text: &str) -> Result<VersionSelector, ApiError> {
 }
 
 /// The query parameters of a request.
-pub(super) struct Params(BTreeMap<String, String>);
+pub(super) struct Params(HashMap<String, String>);
 
 impl Params {
     pub(super) fn parse(uri: &Uri) -> Result<Self, ApiError> {

@@ -1,6 +1,6 @@
 //! The endpoints that take a schema or change the state.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A lock for each subject with contended registrations. Without it, each commit would make all the others stale.
 #[derive(Default)]
-pub(super) struct SubjectLocks(Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>);
+pub(super) struct SubjectLocks(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
 impl SubjectLocks {
     async fn acquire(&self, subject: &str) -> OwnedMutexGuard<()> {

@@ -10,7 +10,7 @@ mod settings;
 mod socket;
 mod values;
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
@@ -53,7 +53,7 @@ struct PostgresServer {
     service: Arc<SqlService>,
     tls: Option<TlsAcceptor>,
     /// The cancel signal of each session, by its process ID and secret key, which are both random.
-    sessions: Mutex<BTreeMap<(i32, i32), Weak<Notify>>>,
+    sessions: Mutex<HashMap<(i32, i32), Weak<Notify>>>,
 }
 
 pub(crate) async fn serve(

@@ -1,6 +1,6 @@
 //! An authenticated session: the simple and the extended query protocol.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{RecordBatch, StringArray};
@@ -39,8 +39,8 @@ pub(super) struct Session<'a> {
     caller: &'a Caller,
     socket: &'a mut MessageSocket,
     settings: Settings,
-    statements: BTreeMap<String, PreparedStatement>,
-    portals: BTreeMap<String, Portal>,
+    statements: HashMap<String, PreparedStatement>,
+    portals: HashMap<String, Portal>,
     transaction: TransactionStatus,
     /// The text to which the position of an error refers.
     current: StatementText,
@@ -70,8 +70,8 @@ impl<'a> Session<'a> {
             caller,
             socket,
             settings,
-            statements: BTreeMap::new(),
-            portals: BTreeMap::new(),
+            statements: HashMap::new(),
+            portals: HashMap::new(),
             transaction: TransactionStatus::Idle,
             current: StatementText::default(),
         }

@@ -1,10 +1,5 @@
 //! One reader of a scan: it fetches records and decodes them into batches.
 
-#![expect(
-    clippy::disallowed_types,
-    reason = "producers choose the keys, so their hashes must be unpredictable"
-)]
-
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;

@@ -3,11 +3,6 @@
 //! SQL can make DataFusion allocate outside its memory pool, overflow the stack, or compute without yielding. In a process
 //! of its own, the kernel limits the first, and killing it ends the last. `process` is the service's side, and `child` the
 //! worker's.
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "services run outside the shards"
-)]
 
 mod child;
 mod process;

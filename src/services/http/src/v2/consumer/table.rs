@@ -1,7 +1,7 @@
 //! The consumer instances of this process: ownership, limits and expiry.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The name of an instance. It includes the login, so no caller can find or collide with another's instances.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub(super) struct InstanceKey {
     pub(super) login: LoginId,
     pub(super) group: String,
@@ -79,7 +79,7 @@ struct TableEntry {
 
 /// All instances. Each has a task that closes it, and counts against the limits until that has ended.
 pub(super) struct InstanceTable {
-    entries: Arc<Mutex<BTreeMap<InstanceKey, TableEntry>>>,
+    entries: Arc<Mutex<HashMap<InstanceKey, TableEntry>>>,
     quota: Quota<String>,
 }
 
