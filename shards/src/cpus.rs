@@ -7,13 +7,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Returns the CPUs that this process may run on, in ascending order.
-pub fn usable_cpus() -> io::Result<Vec<usize>> {
-    let affinity = rustix::thread::sched_getaffinity(None)?;
-    Ok((0..rustix::thread::CpuSet::MAX_CPU)
-        .filter(|&cpu| affinity.is_set(cpu))
-        .collect())
-}
+pub use tailwater_shards_api::usable_cpus;
 
 /// Pins the calling thread to `cpu`.
 pub(crate) fn pin(cpu: usize) -> io::Result<()> {

@@ -2,12 +2,16 @@
 //!
 //! They are a crate of their own so that a change to the runtime does not recompile the commands or the services.
 
+mod affinity;
 pub mod object_store;
 mod priority;
+mod stage;
 
 use std::fmt;
 
+pub use affinity::usable_cpus;
 pub use priority::lower_thread_priority;
+pub use stage::Stage;
 
 /// The zero-based id of a shard. A shard is one core's executor and the state it owns.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -60,6 +60,7 @@ mod partition_state;
 mod record;
 pub mod request;
 pub mod security;
+pub mod shadow_status;
 mod state;
 mod topic_admin;
 mod topic_name;

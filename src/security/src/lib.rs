@@ -16,6 +16,7 @@ mod authorizer;
 mod mapping;
 mod oauth_bearer;
 mod principal;
+mod protocol;
 mod quota;
 mod quota_table;
 mod scram;
@@ -37,6 +38,7 @@ pub use authorizer::{CachingAuthorizer, Rules};
 pub use mapping::Mapping;
 pub use oauth_bearer::{Bearer, client_first_bearer, parse_bearer};
 pub use principal::{ANONYMOUS, Principal, roles_of};
+pub use protocol::{Mechanism, Protocol};
 pub use quota::{Bucket, Buckets};
 pub use quota_table::{Entity, EntityName, QuotaKey, QuotaTable};
 pub use scram::{

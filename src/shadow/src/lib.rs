@@ -34,7 +34,8 @@ use tailwater_shards::{ShardId, Task, spawn};
 pub use config::{Pattern, ShadowConfig};
 use rate_limiter::RateLimiter;
 use shared_state::SharedState;
-pub use status::{STATUS_CONFIG, Status, TopicState, TopicStatus};
+pub use status::status_of;
+pub use tailwater_metadata::shadow_status::{STATUS_CONFIG, Status, TopicState, TopicStatus};
 
 /// The shadow's process-wide state, shared by all shards.
 #[derive(Debug)]
@@ -74,7 +75,7 @@ impl Shadow {
     /// Returns the mirroring status of each topic, up to 100 ms old. Can be called from any thread.
     pub fn status(&self) -> Status {
         match &*self.shared_state.image.load() {
-            Some(image) => Status::of(image, Some(self)),
+            Some(image) => status_of(image, Some(self)),
             None => Status::default(),
         }
     }

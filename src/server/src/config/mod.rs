@@ -26,7 +26,8 @@ use crate::memory::request_memory::large_frames_bytes;
 use crate::observability::series_limits::SeriesLimits;
 
 pub(crate) use cluster::CLUSTER_LISTENER;
-pub use security::{FirstUser, Mechanism, OAuth, Protocol, Sasl, SecurityConfig};
+pub use security::{FirstUser, OAuth, Sasl, SecurityConfig};
+pub use tailwater_security::{Mechanism, Protocol};
 
 /// The Kafka config key for the maximum request size.
 const REQUEST_BYTES_MAX: &str = "socket.request.max.bytes";

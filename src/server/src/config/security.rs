@@ -1,9 +1,9 @@
-//! Security settings: listener protocols, SASL mechanisms, and the settings that all listeners share.
+//! Security settings: a listener's SASL settings, and the settings that all listeners share.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tailwater_security::Scram;
+use tailwater_security::Mechanism;
 use tailwater_security::oauth::Expected;
 use tailwater_security::tls::{Keystore, Secret};
 
@@ -31,37 +31,6 @@ pub struct FirstUser {
     pub password: Secret,
 }
 
-/// A listener's security protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Protocol {
-    /// Whether connections use TLS.
-    pub uses_tls: bool,
-    /// Whether clients authenticate with SASL.
-    pub uses_sasl: bool,
-}
-
-impl Protocol {
-    /// Returns the protocol's name in Kafka.
-    pub fn name(self) -> &'static str {
-        match (self.uses_tls, self.uses_sasl) {
-            (false, false) => "PLAINTEXT",
-            (true, false) => "SSL",
-            (false, true) => "SASL_PLAINTEXT",
-            (true, true) => "SASL_SSL",
-        }
-    }
-
-    /// Parses a Kafka security protocol name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        let all = [(false, false), (true, false), (false, true), (true, true)];
-        let all = all.map(|(uses_tls, uses_sasl)| Self {
-            uses_tls,
-            uses_sasl,
-        });
-        all.into_iter().find(|protocol| protocol.name() == name)
-    }
-}
-
 /// A listener's SASL settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sasl {
@@ -84,41 +53,4 @@ pub struct OAuth {
     pub keys_trust: Option<Keystore>,
     /// The interval between reloads of the keys.
     pub keys_refresh: Duration,
-}
-
-/// A SASL mechanism.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Mechanism {
-    /// SCRAM: proves knowledge of the password without sending it.
-    Scram(Scram),
-    /// PLAIN: sends the password.
-    Plain,
-    /// OAUTHBEARER: sends a token from an identity provider.
-    OAuthBearer,
-}
-
-impl Mechanism {
-    /// All supported mechanisms.
-    pub const ALL: [Self; 4] = [
-        Self::Scram(Scram::Sha256),
-        Self::Scram(Scram::Sha512),
-        Self::Plain,
-        Self::OAuthBearer,
-    ];
-
-    /// Parses a mechanism name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL
-            .into_iter()
-            .find(|mechanism| mechanism.name() == name)
-    }
-
-    /// Returns the mechanism's registered name.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Scram(scram) => scram.name(),
-            Self::Plain => "PLAIN",
-            Self::OAuthBearer => "OAUTHBEARER",
-        }
-    }
 }

@@ -6,7 +6,7 @@ use tailwater_metadata::config::{
 };
 use tailwater_metadata::{MetadataError, error_code};
 use tailwater_security::Operation;
-use tailwater_shadow::{STATUS_CONFIG, Status};
+use tailwater_shadow::{STATUS_CONFIG, status_of};
 use tailwater_shards::YieldBudget;
 use tailwater_wire::messages::describe_configs_request::DescribeConfigsResource;
 use tailwater_wire::messages::describe_configs_response::{
@@ -87,7 +87,7 @@ fn requests_only(query: &ConfigQuery, kind: ResourceKind, name: &str) -> bool {
 /// Returns the status of shadow topics (those mirrored from another cluster) as a config entry, so that reading the
 /// status needs no separate port or permission.
 fn shadow_status(shard: &Shard) -> ConfigEntry {
-    let status = Status::of(&shard.broker.image(), shard.shadow.as_deref());
+    let status = status_of(&shard.broker.image(), shard.shadow.as_deref());
     let json = serde_json::to_string(&status).expect("it is plain data");
     read_only(STATUS_CONFIG, json)
 }
