@@ -1,260 +1,370 @@
-//! The implementation of the `tailwater` binary: argument parsing, configuration, broker startup and client commands.
+//! The client commands. They work with any broker that implements the Kafka protocol.
+//!
+//! Results go to standard output and everything else to standard error. Exit codes: 0 success, 1 request rejected or
+//! problem found, 2 usage error, 3 no response in time, 4 differences found by `apply --diff`. An interrupted command
+//! terminates by the signal, which shells report as 130.
 
-// This crate runs outside the shards, so it may use blocking file I/O and print.
-#![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::print_stderr)]
+// Commands print text from brokers and other clients: use `notice!` and `TerminalSafe`, which escape it.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
 
-mod admin_views;
-mod arguments;
-mod banner;
-mod boot;
-mod broker_metrics;
-#[cfg(feature = "tools")]
-mod commands;
-mod doctor;
-pub mod embedded;
-mod encryption;
-mod escape;
-mod logging;
-mod machine;
-mod monitoring;
-mod offline;
-mod panic_hook;
-#[cfg(feature = "tools")]
-mod playground;
-#[cfg(feature = "tools")]
-mod playground_cluster;
-mod plural;
-#[cfg(feature = "tools")]
-mod progress;
-mod remote_storage;
-mod secure;
-#[cfg_attr(not(feature = "tools"), path = "services/disabled.rs")]
-mod services;
-mod settings;
-mod verify;
-mod verify_bucket;
-mod version;
+mod acls;
+mod admin_api;
+mod analytics;
+mod apply;
+mod bench;
+mod bundle;
+mod check;
+mod client_file;
+mod cluster;
+mod completions;
+mod configs;
+mod connections;
+mod consume;
+mod credentials;
+mod demo_data;
+mod dlq;
+mod dry_run;
+mod escapes;
+mod export;
+mod groups;
+mod info;
+mod interrupt;
+mod json;
+mod latency;
+mod offset_range;
+mod offsets;
+mod output;
+mod produce;
+mod profiles;
+mod quickstart;
+mod quotas;
+mod registry;
+mod restore;
+mod schemas;
+mod service_client;
+mod service_url;
+mod shadow;
+mod shell;
+mod spellings;
+mod target;
+mod terminal;
+mod times;
+mod tokens;
+mod tool_properties;
+mod top;
+mod topic_changes;
+mod topics;
+mod transactions;
+mod users;
 
-use std::process::ExitCode;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::io::ErrorKind;
 
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
-use signal_hook::flag::register_conditional_shutdown;
-use signal_hook::iterator::Signals;
-use tailwater_admin::StatusHandle;
-use tailwater_server::{Counters, Server, Shutdown};
-use tailwater_shadow::ShadowConfig;
+use clap::Subcommand;
+use tailwater_analytics_api::AnalyticsError;
+use tailwater_client::Error;
+use tailwater_schema::RegistryError;
 
-use arguments::Action;
-use escape::notice;
-use logging::COUNTERS_TARGET;
-use monitoring::Monitoring;
-use services::ServicesPlan;
-use settings::CommandLine;
+use crate::escape::notice;
 
-/// Exit status when the configuration, data directory or host is unusable.
-const EXIT_FAILURE: u8 = 1;
+pub(crate) use check::UNKNOWN;
+pub(crate) use completions::complete;
+pub(crate) use demo_data::{index_demo_orders, produce_demo_orders};
+pub(crate) use service_client::{service_client, service_credentials};
+pub(crate) use shadow::Source;
+pub(crate) use spellings::canonical_arguments;
+pub(crate) use target::{Target, config as client_config};
+pub(crate) use terminal::shell_word;
 
-/// Runs the command given by the process arguments and returns its exit code.
-pub fn run() -> ExitCode {
-    #[cfg(feature = "tools")]
-    commands::complete(arguments::command);
-    let action = match arguments::parse(std::env::args_os()) {
-        Ok(action) => action,
-        // Monitoring systems would read clap's exit status 2 as CRITICAL.
-        #[cfg(feature = "tools")]
-        Err(error) if error.use_stderr() && arguments::is_check(std::env::args_os()) => {
-            let _ = error.print();
-            return ExitCode::from(commands::UNKNOWN);
-        }
-        Err(error) => error.exit(),
-    };
-    let done = match action {
-        Action::Serve {
-            line,
-            playground,
-            secure,
-        } => serve(line, playground, secure, None),
-        #[cfg(feature = "tools")]
-        Action::PlaygroundCluster { line, nodes } => playground_cluster::run(line, nodes),
-        #[cfg(feature = "tools")]
-        Action::Shadow {
-            line,
-            secure,
-            source,
-        } => source
-            .config()
-            .and_then(|shadow| serve(line, false, secure, Some(shadow))),
-        #[cfg(feature = "tools")]
-        Action::Services(command) => command.run(),
-        Action::ConfigExample => {
-            print!("{}", settings::example(boot::kafka_keys()));
-            Ok(())
-        }
-        Action::Verify { dir, wal_dir, keys } => verify::verify(&dir, wal_dir.as_deref(), &keys),
-        Action::VerifyBucket {
-            url,
-            cluster_id,
-            keys,
-        } => verify_bucket::verify(&url, cluster_id, &keys),
-        Action::Keys(command) => command.run(),
-        Action::Doctor {
-            line,
-            secure,
-            json,
-            client,
-        } => doctor::doctor(&line, secure, json, client.as_deref()),
-        #[cfg(feature = "tools")]
-        Action::Client(command) => return ExitCode::from(commands::run(&command)),
+/// Kafka's UNKNOWN_TOPIC_OR_PARTITION error code.
+const TOPIC_UNKNOWN: i16 = 3;
+
+/// Exit code when a request is rejected or a problem is found.
+const FAILURE: u8 = 1;
+const USAGE_ERROR: u8 = 2;
+const NO_RESPONSE: u8 = 3;
+/// Exit code of `apply --diff` when the cluster differs from the file.
+const DIFFERS: u8 = 4;
+/// The exit status that shells report after SIGINT.
+const INTERRUPTED: i32 = 130;
+
+/// A Kafka-compatible broker with predictable tail latency
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// List the cluster's brokers
+    Info(info::Info),
+    /// Show the health of a cluster, move replicas, and add or remove nodes
+    #[command(subcommand)]
+    Cluster(cluster::Cluster),
+    /// List, describe, create, alter, delete, export and import topics
+    #[command(subcommand, alias = "topic")]
+    Topics(topics::Topics),
+    /// List, describe, reset and delete consumer groups
+    #[command(subcommand, aliases = ["group", "consumer-groups"])]
+    Groups(groups::Groups),
+    /// Describe and change the configuration of brokers and topics
+    #[command(subcommand)]
+    Configs(configs::Configs),
+    /// List, describe and abort transactions, and find hanging ones
+    #[command(subcommand, aliases = ["transaction", "txn"])]
+    Transactions(transactions::Transactions),
+    /// List, print, register, check and delete the schemas in a schema registry
+    #[command(alias = "schema")]
+    Schemas(schemas::Schemas),
+    /// Make topics, configurations, ACLs, quotas, schemas, sinks and indexes match a YAML file, or export such a file
+    Apply(apply::Apply),
+    /// Produce records from an argument, standard input, a file or a template
+    Produce(produce::Produce),
+    /// Consume and print records from a topic
+    Consume(consume::Consume),
+    /// Run an SQL query on topics
+    #[command(alias = "sql")]
+    Query(analytics::Query),
+    /// Find records by words, fields or meaning, through an index
+    Search(analytics::Search),
+    /// Manage the jobs that write topics to Iceberg, Delta Lake or Parquet tables
+    #[command(alias = "sink")]
+    Sinks(analytics::Jobs<analytics::SinkOptions>),
+    /// Manage the jobs that index topics for search
+    #[command(alias = "index")]
+    Indexes(analytics::Jobs<analytics::IndexOptions>),
+    /// Replay the records of a dead-letter topic
+    #[command(subcommand)]
+    Dlq(dlq::Dlq),
+    /// Show live throughput and latency by shard, stage, topic, partition, client or group
+    Top(top::Top),
+    /// Measure throughput and latency with a named load, on a temporary topic
+    Bench(bench::Bench),
+    /// Show request latency broken down by stage
+    Latency(latency::Latency),
+    /// List client connections with their traffic and memory use
+    Connections(connections::Connections),
+    /// List partitions with their throughput, size and slow requests
+    Partitions(top::Partitions),
+    /// Write diagnostics for a bug report to a file
+    Bundle(bundle::Bundle),
+    /// Check lag, latency, disk usage or readiness, with Nagios exit codes
+    Check {
+        #[command(subcommand)]
+        check: check::Check,
+        #[command(flatten)]
+        output: output::Output,
+    },
+    /// List, add and remove SASL users
+    #[command(subcommand, alias = "user")]
+    Users(users::Users),
+    /// List, add and remove ACLs
+    #[command(subcommand, alias = "acl")]
+    Acls(acls::Acls),
+    /// List and set quotas for users, client IDs and IP addresses
+    #[command(subcommand, alias = "quota")]
+    Quotas(quotas::Quotas),
+    /// List, create and expire delegation tokens
+    #[command(subcommand, alias = "token")]
+    Tokens(tokens::Tokens),
+    /// Run a broker that mirrors topics from another Kafka cluster, or monitor, verify and promote those topics
+    #[command(subcommand)]
+    Shadow(shadow::Shadow),
+    /// Rebuild a data directory from a tiered storage bucket, after the loss of all disks
+    Restore(restore::Restore),
+    /// Manage named connection profiles
+    Profile {
+        #[command(subcommand)]
+        profile: profiles::Profile,
+        #[command(flatten)]
+        output: output::Output,
+    },
+    /// Set up a first broker: answer a few questions, check the host and write a configuration file
+    Quickstart(quickstart::Quickstart),
+    /// Run commands in an interactive shell
+    Shell(shell::Shell),
+    /// Print a shell completion script
+    Completions(completions::Completions),
+}
+
+/// A usage error: invalid arguments or settings.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Usage(pub(crate) String);
+
+/// The broker is unreachable or did not respond in time.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct NoResponse(pub(crate) String);
+
+/// Returns whether the error means that the reader of standard output has closed the pipe.
+fn is_closed_pipe(error: &anyhow::Error) -> bool {
+    let mut io = error
+        .chain()
+        .filter_map(|cause| cause.downcast_ref::<std::io::Error>());
+    io.any(|error| error.kind() == ErrorKind::BrokenPipe) && error.downcast_ref::<Error>().is_none()
+}
+
+/// Lists the SCRAM credentials of all users, connecting with the client properties file `settings`.
+pub(crate) fn credentials_of(
+    settings: &std::path::Path,
+) -> anyhow::Result<Vec<tailwater_client::ScramCredentialInfo>> {
+    let mut client = target::Target::of_file(settings).connect()?;
+    Ok(tailwater_client::block_on(client.credentials())?)
+}
+
+fn exit_code(error: &anyhow::Error) -> u8 {
+    match error.downcast_ref::<Error>() {
+        Some(error) if error.is_connection_failure() => NO_RESPONSE,
+        Some(Error::Usage(_)) => USAGE_ERROR,
+        Some(_) => FAILURE,
+        None if error.downcast_ref::<Usage>().is_some() => USAGE_ERROR,
+        None if error.downcast_ref::<NoResponse>().is_some() => NO_RESPONSE,
+        None if matches!(error.downcast_ref(), Some(RegistryError::Unreachable(_))) => NO_RESPONSE,
+        None if matches!(error.downcast_ref(), Some(AnalyticsError::Unreachable(_))) => NO_RESPONSE,
+        None if error.downcast_ref::<apply::Differs>().is_some() => DIFFERS,
+        None => FAILURE,
+    }
+}
+
+/// Runs a command and returns its exit code.
+pub(crate) fn run(command: &Command) -> u8 {
+    let done = match command {
+        Command::Info(info) => info.run(),
+        Command::Cluster(cluster) => cluster.run(),
+        Command::Topics(topics) => topics.run(),
+        Command::Groups(groups) => groups.run(),
+        Command::Configs(configs) => configs.run(),
+        Command::Transactions(transactions) => transactions.run(),
+        Command::Schemas(schemas) => schemas.run(),
+        Command::Apply(apply) => apply.run(),
+        Command::Produce(produce) => produce.run(),
+        Command::Consume(consume) => consume.run(),
+        Command::Query(query) => query.run(),
+        Command::Search(search) => search.run(),
+        Command::Sinks(sinks) => sinks.run(),
+        Command::Indexes(indexes) => indexes.run(),
+        Command::Dlq(dlq::Dlq::Replay(replay)) => replay.run(),
+        Command::Top(top) => top.run(),
+        Command::Bench(bench) => bench.run(),
+        Command::Latency(latency) => latency.run(),
+        Command::Connections(connections) => connections.run(),
+        Command::Partitions(partitions) => partitions.run(),
+        Command::Bundle(bundle) => bundle.run(),
+        Command::Check { check, output } => return check.run(output),
+        Command::Users(users) => users.run(),
+        Command::Acls(acls) => acls.run(),
+        Command::Quotas(quotas) => quotas.run(),
+        Command::Tokens(tokens) => tokens.run(),
+        Command::Shadow(shadow) => shadow.run(),
+        Command::Restore(restore) => restore.run(),
+        Command::Profile { profile, output } => profile.run(output),
+        Command::Quickstart(quickstart) => quickstart.run(),
+        Command::Shell(shell) => shell.run(),
+        Command::Completions(completions) => completions.run(),
     };
     match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(to_message) => {
-            notice!("tailwater: {to_message}");
-            ExitCode::from(EXIT_FAILURE)
-        }
-    }
-}
-
-/// Runs the broker until SIGTERM or SIGINT. The error is a message for the user.
-#[cfg_attr(
-    not(feature = "tools"),
-    expect(unused, reason = "only used by the playground")
-)]
-fn serve(
-    mut line: CommandLine,
-    playground: bool,
-    secure: bool,
-    shadow: Option<ShadowConfig>,
-) -> Result<(), String> {
-    #[cfg(feature = "tools")]
-    let playground = playground.then(playground::Playground::new);
-    #[cfg(not(feature = "tools"))]
-    let playground = playground.then_some(());
-    #[cfg(feature = "tools")]
-    if let Some(playground) = &playground {
-        playground.add_flags(&mut line);
-    }
-    #[cfg(feature = "tools")]
-    playground_cluster::exit_with_parent();
-    let mut settings = boot::settings(&line).map_err(to_message)?;
-    let _memory_dir = boot::in_memory::create_dir(&mut settings)?;
-    let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
-    let mut config = boot::server_config(&settings).map_err(to_message)?;
-    boot::follow(&mut config, shadow);
-    let admin_address = boot::admin_address(&settings).map_err(to_message)?;
-    let mut guard = boot::admin_auth(&settings, &config)?;
-    let is_encrypted = guard.tls.is_some();
-    let without_effect = boot::without_effect(&config);
-    let otlp = boot::otlp_config(&settings, &config).map_err(to_message)?;
-    let services = ServicesPlan::for_broker(&settings, &config, &mut guard, playground.is_some())?;
-    let service_urls = services.as_ref().map_or_else(Vec::new, ServicesPlan::urls);
-    logging::start(logging::LogFormat::of(&settings)?)?;
-    panic_hook::abort_on_panic();
-    logging::log_warnings(&settings);
-    secure::exclude_secrets_from_core_dump(&settings, &config, &guard);
-    let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
-    remote_storage::check_before_first_startup(&config)?;
-    let signals = signals().map_err(to_message)?;
-    let mut monitoring = Monitoring::start(admin_address, guard, otlp)?;
-    let running = Server::start(config).map_err(to_message)?;
-    let counters = running.counters();
-    let status = monitoring.status();
-    if playground.is_some() {
-        // Only `serve --playground` stops on SIGHUP, because a regular broker may be meant to outlive its terminal.
-        signals.handle().add_signal(SIGHUP).map_err(to_message)?;
-    }
-    let listening = listen(signals, running.shutdown_handle(), counters.clone(), status);
-    let listening = listening.map_err(to_message)?;
-    is_starting.store(false, Ordering::SeqCst);
-    if let Some(status) = monitoring.status() {
-        // The views come first, because they tell whether a cluster node is ready.
-        status.set_views(admin_views::views(&running));
-        status.set_serving(running.metrics());
-        if let Some((_, url)) = service_urls.iter().find(|(name, _)| name == "console") {
-            status.set_console_url(url.clone());
-        }
-    }
-    monitoring.start_exporter()?;
-    let admin_address = monitoring.admin_address();
-    let _supervisor = services
-        .map(|plan| plan.start(&running, admin_address))
-        .transpose()?;
-    // Print the banner last, because a script that waits for it may stop the broker immediately.
-    let scheme = if is_encrypted { "https" } else { "http" };
-    let admin_at = admin_address.map(|address| format!("{scheme}://{address}"));
-    let block = banner::startup_banner(&running, admin_at, &service_urls, &without_effect);
-    print_banner(&block);
-    print_banner(&secure.map_or_else(String::new, |secure| secure.next()));
-    #[cfg(feature = "tools")]
-    if playground.is_some() {
-        playground::Playground::begin(running.addr(), &service_urls).map_err(to_message)?;
-    }
-    let ended = running.join().map_err(to_message);
-    listening.close();
-    log_counters(&counters);
-    ended
-}
-
-/// Prints startup text. Unlike `print!`, it does not panic if standard output is closed: the broker must keep running.
-fn print_banner(text: &str) {
-    let _closed = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
-}
-
-fn to_message(error: impl std::fmt::Display) -> String {
-    error.to_string()
-}
-
-/// Makes SIGTERM and SIGINT exit the process immediately while the returned flag is set, that is, during startup. The
-/// next startup replays the WAL. An explicit handler is needed because in a container the broker runs as PID 1, for
-/// which the kernel applies no default signal action.
-fn exit_on_signal_during_startup() -> std::io::Result<Arc<AtomicBool>> {
-    let is_starting = Arc::new(AtomicBool::new(true));
-    for signal in [SIGTERM, SIGINT] {
-        register_conditional_shutdown(signal, 128 + signal, Arc::clone(&is_starting))?;
-    }
-    Ok(is_starting)
-}
-
-/// Registers SIGUSR1 so that it no longer kills the process. A signal received during startup is handled afterwards.
-fn signals() -> std::io::Result<Signals> {
-    Signals::new([SIGUSR1])
-}
-
-/// Spawns the signal thread. SIGTERM or SIGINT starts a graceful shutdown, and a second one exits immediately. SIGUSR1
-/// logs the counters.
-fn listen(
-    mut signals: Signals,
-    shutdown: Shutdown,
-    counters: Counters,
-    status: Option<StatusHandle>,
-) -> std::io::Result<signal_hook::iterator::Handle> {
-    let handle = signals.handle();
-    handle.add_signal(SIGTERM)?;
-    handle.add_signal(SIGINT)?;
-    std::thread::Builder::new()
-        .name("signals".to_owned())
-        .spawn(move || {
-            let mut is_stopping = false;
-            for signal in signals.forever() {
-                if signal == SIGUSR1 {
-                    log_counters(&counters);
-                } else if is_stopping {
-                    std::process::exit(128 + SIGINT);
-                } else {
-                    is_stopping = true;
-                    if let Some(status) = &status {
-                        status.set_stopping();
-                    }
-                    shutdown.trigger();
-                }
+        Ok(()) => 0,
+        // The reader, such as `head`, has all the output it wants.
+        Err(error) if is_closed_pipe(&error) => 0,
+        Err(error) => {
+            notice!("tailwater: {error:#}");
+            if let Some(step) = hint(&error) {
+                notice!("  {step}");
             }
-        })?;
-    Ok(handle)
+            exit_code(&error)
+        }
+    }
 }
 
-/// Logs the counter totals as one multi-line event.
-fn log_counters(counters: &Counters) {
-    tracing::info!(target: COUNTERS_TARGET, "counters since startup:\n{counters}");
+/// Returns a hint on how to fix the error, if one is known.
+fn hint(error: &anyhow::Error) -> Option<&'static str> {
+    const NO_LEADER: i16 = 5;
+    const MESSAGE_TOO_LARGE: i16 = 10;
+    const TOPIC_EXISTS: i16 = 36;
+    const INVALID_CONFIG: i16 = 40;
+    const SECURITY_DISABLED: i16 = 54;
+    const STORAGE_ERROR: i16 = 56;
+    const SASL_AUTHENTICATION_FAILED: i16 = 58;
+    const GROUP_UNKNOWN: i16 = 69;
+    const TRANSACTIONAL_ID_UNKNOWN: i16 = 105;
+    const NOT_JOINED: &str = "check the broker's log; a cluster node accepts clients only once it has joined the cluster, \
+         which needs a majority of the voters, or all of them for a new cluster";
+    if let Some(error) = error.downcast_ref() {
+        return registry::hint(error);
+    }
+    if let Some(error) = error.downcast_ref() {
+        return analytics::hint(error);
+    }
+    // A broker that is running says more about the cause than one that is down.
+    let attempts = error.downcast_ref::<Error>()?.attempts();
+    let error = attempts.min_by_key(|error| matches!(error, Error::Unreachable { .. }))?;
+    let step = match error {
+        Error::TimedOut { .. } => NOT_JOINED,
+        Error::TlsHandshake { reason, .. } if reason.kind() == ErrorKind::TimedOut => NOT_JOINED,
+        Error::Unreachable { .. } => {
+            "start a broker with `tailwater serve`, or select another one with -b HOST:PORT"
+        }
+        Error::AdvertisedUnreachable { .. } => {
+            "the broker must advertise an address that clients can reach: set --advertise (advertised.listeners in Kafka)"
+        }
+        Error::NotKafka { .. } => {
+            "check the port; if it requires TLS, use -X security.protocol=SASL_SSL or a client properties file (-F FILE)"
+        }
+        Error::SaslRequired { .. } => {
+            "set security.protocol=SASL_SSL (SASL_PLAINTEXT without TLS), sasl.mechanism, sasl.username and \
+             sasl.password, with -X KEY=VALUE or in a client properties file (-F FILE)"
+        }
+        Error::TlsHandshake { .. } => {
+            "check the CA (ssl.truststore.location or ssl.ca.location), that the broker's certificate has \
+             this host name, and the client certificate (ssl.keystore.location) if one is required"
+        }
+        _ => match error.code() {
+            Some(TOPIC_UNKNOWN) => "list the existing topics with `tailwater topics list`",
+            Some(NO_LEADER) => {
+                "check the partition leaders with `tailwater topics describe`, or select other partitions with -p"
+            }
+            Some(SASL_AUTHENTICATION_FAILED) => {
+                "check the credentials; the broker's log has the reason"
+            }
+            Some(MESSAGE_TOO_LARGE) => {
+                "raise the limit with `tailwater configs set max.message.bytes=BYTES --topic TOPIC`"
+            }
+            Some(STORAGE_ERROR) => {
+                "the broker cannot use its disk or its bucket for this partition; its log has the reason"
+            }
+            Some(TOPIC_EXISTS) => "use `tailwater topics alter` to change the existing topic",
+            Some(GROUP_UNKNOWN) => "list the existing groups with `tailwater groups list`",
+            Some(TRANSACTIONAL_ID_UNKNOWN) => {
+                "list the known IDs with `tailwater transactions list`"
+            }
+            Some(INVALID_CONFIG) => tiered_storage_hint(&error.to_string())?,
+            Some(SECURITY_DISABLED) => {
+                "ACLs need an authorizer: start the broker with --secure, or set authorizer.class.name"
+            }
+            _ if error.is_unauthorized() => {
+                "an administrator can grant the permission with `tailwater acls allow`"
+            }
+            _ => return None,
+        },
+    };
+    Some(step)
+}
+
+/// Returns a hint for a rejected tiered storage configuration. These errors differ only in Kafka's message.
+fn tiered_storage_hint(message: &str) -> Option<&'static str> {
+    const HINTS: [(&str, &str); 4] = [
+        (
+            "invalid to disable remote storage",
+            "pass each KEY=VALUE separately, without the comma, in the same command",
+        ),
+        (
+            "Tiered Storage functionality is disabled",
+            "start every broker with --remote-storage URL (remote.log.storage.system.enable in Kafka)",
+        ),
+        (
+            "only supports topics with cleanup.policy=delete",
+            "a topic cannot be both compacted and tiered; with --remote-storage, compacted topics are backed up anyway",
+        ),
+        (
+            "When `remote.log.copy.disable` is set",
+            "set local.retention.ms=-2 and local.retention.bytes=-2 in the same command",
+        ),
+    ];
+    let found = HINTS.iter().find(|(text, _)| message.contains(text));
+    found.map(|(_, hint)| *hint)
 }
