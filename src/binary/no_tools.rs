@@ -1,36 +1,41 @@
-//! The interface of the `services` module in a build without the `tools` feature, which has no services.
+//! The edition without the `tools` feature, which has no client commands, playground or services.
 
-use std::net::SocketAddr;
+use std::process::ExitCode;
 
-use tailwater_admin::AdminAuth;
-use tailwater_server::{RunningServer, ServerConfig};
+use clap::{ArgMatches, Command};
+use tailwater_node::Node;
+use tailwater_settings::CommandLine;
 
-use crate::settings::Settings;
+use super::{command, finish, service_keys};
 
-/// Services that are ready to start. There are never any.
-pub(crate) enum ServicesPlan {}
+/// Adds no commands.
+pub(super) fn augment(root: Command) -> Command {
+    root
+}
 
-impl ServicesPlan {
-    /// Fails if a service is enabled.
-    pub(crate) fn for_broker(
-        settings: &Settings,
-        _: &ServerConfig,
-        _: &mut AdminAuth,
-        _: bool,
-    ) -> Result<Option<Self>, String> {
-        match settings.value("services") {
-            None | Some(("" | "none", _)) => Ok(None),
-            Some(_) => {
-                Err("this binary has no services: build it with `--features tools`".to_owned())
-            }
-        }
+/// Parses the process arguments, or exits.
+pub(super) fn parse() -> ArgMatches {
+    command().get_matches()
+}
+
+/// Runs `serve`.
+pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
+    let own = matches.subcommand_matches("serve");
+    Ok(finish(serve(
+        own.expect("the node runs every other command"),
+    )))
+}
+
+fn serve(matches: &ArgMatches) -> Result<(), String> {
+    let line = CommandLine::of(matches, service_keys());
+    let node = Node::configure(&line, matches.get_flag("secure"), None)?;
+    if !matches!(
+        node.settings.value("services"),
+        None | Some(("" | "none", _))
+    ) {
+        return Err("this binary has no services: build it with `--features tools`".to_owned());
     }
-
-    pub(crate) fn urls(&self) -> Vec<(String, String)> {
-        match *self {}
-    }
-
-    pub(crate) fn start(self, _: &RunningServer, _: Option<SocketAddr>) -> Result<(), String> {
-        match self {}
-    }
+    let running = node.start()?;
+    running.print_banner();
+    running.join(|| ())
 }

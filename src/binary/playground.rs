@@ -3,7 +3,9 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use crate::settings::CommandLine;
+use tailwater_node::ADMIN_DEFAULT;
+use tailwater_settings::CommandLine;
+use tailwater_terminal::{notice, print_banner};
 
 /// A temporary data directory, deleted on drop.
 #[derive(Debug)]
@@ -19,9 +21,6 @@ Playground: producing demo records to the topic `orders`. Everything is deleted 
 const ANALYTICS_STEPS: &str = "  tailwater query 'SELECT item, count(*) FROM orders GROUP BY item'
   tailwater search orders 'customer:alice AND status:failed'
 ";
-
-/// The address of the admin API, unless `--admin` is given.
-pub(crate) const ADMIN_DEFAULT: &str = "127.0.0.1:9644";
 
 /// Prefix of the directory name, which ends with the process ID.
 const PREFIX: &str = "tailwater-playground-";
@@ -70,16 +69,16 @@ impl Playground {
         service_urls: &[(String, String)],
     ) -> std::io::Result<()> {
         let orders = move || {
-            if let Err(error) = crate::commands::produce_demo_orders(&[addr]) {
+            if let Err(error) = tailwater_cli::produce_demo_orders(&[addr]) {
                 tracing::warn!("demo producer stopped: {error}");
             }
         };
         std::thread::Builder::new()
             .name("orders".to_owned())
             .spawn(orders)?;
-        crate::print_banner(NEXT_STEPS);
+        print_banner(NEXT_STEPS);
         if Self::start_index(service_urls)? {
-            crate::print_banner(ANALYTICS_STEPS);
+            print_banner(ANALYTICS_STEPS);
         }
         Ok(())
     }
@@ -94,7 +93,7 @@ impl Playground {
             return Ok(false);
         };
         let create = move || {
-            if let Err(error) = crate::commands::index_demo_orders(&url) {
+            if let Err(error) = tailwater_cli::index_demo_orders(&url) {
                 tracing::warn!(%error, "cannot create the demo index");
             }
         };
@@ -108,7 +107,7 @@ impl Playground {
 impl Drop for Playground {
     fn drop(&mut self) {
         if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            eprintln!("cannot delete {}: {error}", self.0.display());
+            notice!("cannot delete {}: {error}", self.0.display());
         }
     }
 }

@@ -15,11 +15,13 @@ use std::time::{Duration, Instant};
 use rustix::process::{Signal, set_parent_process_death_signal};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
+use tailwater_node::{ADMIN_DEFAULT, key_variables, usable_cpus};
+use tailwater_service_host::{NO_SERVICES, ServicesPlan};
+use tailwater_settings::{CommandLine, logging, parse_listen_address};
+use tailwater_terminal::{print_banner, service_lines, to_message, version};
 
-use crate::playground::{ADMIN_DEFAULT, Playground};
-use crate::services::{NO_SERVICES, ServicesPlan, is_services_key};
-use crate::settings::{CommandLine, parse_listen_address};
-use crate::{boot, logging, machine, print_banner, to_message};
+use super::playground::Playground;
+use crate::catalog;
 
 /// The environment variable that marks a process as a node of a playground.
 const NODE_MARKER: &str = "_TAILWATER_PLAYGROUND_NODE";
@@ -54,13 +56,15 @@ pub(crate) fn exit_with_parent() {
 
 /// Runs `count` nodes until SIGTERM, SIGINT or SIGHUP. The error is a message for the user.
 pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
-    let settings = boot::settings(&line).map_err(to_message)?;
+    let settings = tailwater_node::settings(&line)?;
     // Declared before the nodes, so that the directory is deleted after they are killed.
     let playground = Playground::new();
     fs::create_dir_all(playground.dir()).map_err(to_message)?;
-    let services = ServicesPlan::for_playground_cluster(&settings, playground.dir())?;
+    let services = ServicesPlan::for_playground_cluster(catalog(), &settings, playground.dir())?;
+    let services = services.map(|plan| plan.without_variables(key_variables(&settings)));
     logging::start(logging::LogFormat::of(&settings)?)?;
-    line.flags.retain(|(name, _)| !is_services_key(name));
+    line.flags
+        .retain(|(name, _)| !catalog().is_services_key(name));
     line.flags.push(("services", NO_SERVICES.to_owned()));
     let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM, SIGUSR1]).map_err(to_message)?;
     let mut nodes = configure(line, count, &playground)?;
@@ -131,7 +135,7 @@ fn configure(
     let voters = (1..=count).map(|id| format!("{id}@{}", after(listen, 2 * id - 1)));
     let voters = voters.collect::<Vec<_>>().join(",");
     let program = std::env::current_exe().map_err(to_message)?;
-    let cpus = machine::usable_cpus().into_iter().cycle();
+    let cpus = usable_cpus().into_iter().cycle();
     let node = |(id, cpu): (u16, usize)| {
         let (clients, admin) = (after(listen, 2 * (id - 1)), after(admin, id - 1));
         let dir = playground.dir().join(format!("node-{id}"));
@@ -208,7 +212,7 @@ fn supervise(nodes: &mut [Node], signals: &mut Signals) -> Result<(), String> {
 /// Produces demo records on a thread, which starts again after an error because the user may stop any number of nodes.
 fn produce_demo_data(brokers: Vec<SocketAddr>) -> io::Result<()> {
     let orders = move || {
-        while crate::commands::produce_demo_orders(&brokers).is_err() {
+        while tailwater_cli::produce_demo_orders(&brokers).is_err() {
             std::thread::sleep(RETRY_INTERVAL);
         }
     };
@@ -221,7 +225,7 @@ fn produce_demo_data(brokers: Vec<SocketAddr>) -> io::Result<()> {
 fn banner(nodes: &[Node], service_urls: &[(String, String)]) -> String {
     let mut text = format!(
         "tailwater {}: a playground cluster of {} nodes\n",
-        crate::version::version(),
+        version(),
         nodes.len()
     );
     for node in nodes {
@@ -238,7 +242,7 @@ fn banner(nodes: &[Node], service_urls: &[(String, String)]) -> String {
             "  node {id}    PID {pid}, clients {clients}, admin http://{admin}, log {log}"
         );
     }
-    text += &crate::banner::service_lines(service_urls);
+    text += &service_lines(service_urls);
     let bootstrap: Vec<String> = nodes.iter().map(|node| node.clients.to_string()).collect();
     let (bootstrap, own) = (bootstrap.join(","), std::process::id());
     let first = nodes.first().map_or(0, Node::pid);

@@ -4,8 +4,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use tailwater_cli::embedded::EmbeddedServer;
 use tailwater_client::{Address, Client, Config, Thread, block_on};
+use tailwater_node::embedded::EmbeddedServer;
 use tailwater_server::NodeStatus;
 use tailwater_shards::{Engine, Failure, Shutdown};
 

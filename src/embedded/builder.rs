@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use tailwater_cli::embedded::{self, EmbeddedError};
+use tailwater_node::embedded::{self, EmbeddedError};
 use tailwater_shards::Engine;
 
 use super::{Broker, Error};

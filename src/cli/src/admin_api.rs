@@ -5,8 +5,10 @@ use std::time::Duration;
 use anyhow::bail;
 use clap::Args;
 use serde_json::Value;
+use tailwater_settings::client::credentials;
+use tailwater_terminal::Usage;
 
-use super::{NoResponse, Usage, credentials};
+use crate::NoResponse;
 
 /// Timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,14 +25,14 @@ pub(crate) struct AdminApiClient {
 }
 
 impl AdminApiClient {
-    pub(super) fn address(&self) -> String {
+    pub(crate) fn address(&self) -> String {
         let variable = std::env::var("TAILWATER_ADMIN_URL").ok();
         let address = self.admin.clone().or(variable);
         address.unwrap_or_else(|| "127.0.0.1:9644".to_owned())
     }
 
     /// Sends a GET request and returns the status and body.
-    pub(super) fn get(&self, path: &str) -> anyhow::Result<(i32, String)> {
+    pub(crate) fn get(&self, path: &str) -> anyhow::Result<(i32, String)> {
         let address = self.address();
         // User input may contain characters that are not valid in a URL.
         let path: String = path
@@ -58,7 +60,7 @@ impl AdminApiClient {
     }
 
     /// Sends a GET request and parses the JSON response.
-    pub(super) fn json(&self, path: &str) -> anyhow::Result<Value> {
+    pub(crate) fn json(&self, path: &str) -> anyhow::Result<Value> {
         match self.get(path)? {
             (200, text) => Ok(serde_json::from_str(&text)?),
             (400, message) if !message.trim().is_empty() => {
@@ -74,7 +76,7 @@ impl AdminApiClient {
 }
 
 /// Returns each shard's value of a metric from OpenMetrics text.
-pub(super) fn shard_values(metrics: &str, name: &str) -> Vec<f64> {
+pub(crate) fn shard_values(metrics: &str, name: &str) -> Vec<f64> {
     let prefix = format!("{name}{{shard=\"");
     let lines = metrics.lines().filter(|line| line.starts_with(&prefix));
     let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok());
@@ -82,13 +84,13 @@ pub(super) fn shard_values(metrics: &str, name: &str) -> Vec<f64> {
 }
 
 /// Converts a JSON number from nanoseconds to microseconds.
-pub(super) fn us(nanos: &Value) -> Value {
+pub(crate) fn us(nanos: &Value) -> Value {
     let nanos = nanos.as_u64();
     nanos.map_or(Value::Null, |nanos| (nanos / 1_000).into())
 }
 
 /// Formats nanoseconds in a readable unit.
-pub(super) fn duration(nanos: u64) -> String {
+pub(crate) fn duration(nanos: u64) -> String {
     match nanos {
         0..10_000 => format!("{nanos} ns"),
         10_000..10_000_000 => format!("{} us", nanos / 1_000),
@@ -98,7 +100,7 @@ pub(super) fn duration(nanos: u64) -> String {
 }
 
 /// Returns the longest stage in a JSON object of stage times.
-pub(super) fn longest(stages: &Value) -> Option<(&str, u64)> {
+pub(crate) fn longest(stages: &Value) -> Option<(&str, u64)> {
     let stages = stages.as_object()?.iter();
     let stages = stages.map(|(name, nanos)| (name.as_str(), nanos.as_u64().unwrap_or(0)));
     stages.max_by_key(|(_, nanos)| *nanos)

@@ -6,11 +6,10 @@ use anyhow::Context;
 use clap::Args;
 use serde_json::{Map, Value, json};
 use tailwater_client::block_on;
+use tailwater_terminal::{Progress, notice};
 
-use super::admin_api::AdminApiClient;
-use super::output::ClusterArgs;
-use crate::escape::notice;
-use crate::progress::Progress;
+use crate::admin_api::AdminApiClient;
+use crate::output::ClusterArgs;
 
 /// Arguments of `bundle`.
 #[derive(Debug, Args)]
@@ -86,7 +85,7 @@ impl Bundle {
         Ok(json!(self.admin_api.get(path)?.1))
     }
 
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         self.cluster_args
             .change(&self.output.to_string_lossy(), |_| {
                 self.write().map(|()| true)
@@ -102,7 +101,7 @@ impl Bundle {
             ("connections", "/v1/connections"),
         ];
         let progress = Progress::steps("collecting", (1 + TEXTS.len() + OBJECTS.len()) as u64);
-        let mut bundle = json!({"version": crate::version::version()});
+        let mut bundle = json!({"version": tailwater_terminal::version()});
         let mut add = |name: &str, query: &dyn Fn() -> anyhow::Result<Value>| {
             progress.set_status(name);
             bundle[name] = value_or_error(query());

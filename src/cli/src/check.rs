@@ -5,12 +5,13 @@ use std::io::Write as _;
 
 use clap::{Args, Subcommand};
 use tailwater_client::block_on;
+use tailwater_settings::client::Target;
+use tailwater_terminal::counted;
+use tailwater_terminal::table::Column;
 
-use super::admin_api::{AdminApiClient, duration};
-use super::latency::seconds;
-use super::output::{Column, Output};
-use super::target::Target;
-use crate::plural::counted;
+use crate::admin_api::{AdminApiClient, duration};
+use crate::latency::seconds;
+use crate::output::Output;
 
 /// The `check` subcommands.
 #[derive(Debug, Subcommand)]
@@ -80,7 +81,7 @@ const OK: u8 = 0;
 const WARNING: u8 = 1;
 const CRITICAL: u8 = 2;
 /// Exit code when the state cannot be determined, including after a usage error.
-pub(crate) const UNKNOWN: u8 = 3;
+pub const UNKNOWN: u8 = 3;
 
 impl Thresholds {
     fn exit_code(self, found: f64) -> u8 {
@@ -95,7 +96,7 @@ impl Thresholds {
 
 impl Check {
     /// Runs the check, prints one line and returns the exit code.
-    pub(super) fn run(&self, output: &Output) -> u8 {
+    pub(crate) fn run(&self, output: &Output) -> u8 {
         if output.is_help() {
             return output.print(&COLUMNS, Vec::new()).map_or(UNKNOWN, |()| OK);
         }
@@ -108,7 +109,7 @@ impl Check {
             false => writeln!(
                 std::io::stdout(),
                 "{word} - {}",
-                crate::escape::one_line(&line)
+                tailwater_terminal::one_line(&line)
             )
             .map_err(Into::into),
         };

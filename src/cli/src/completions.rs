@@ -8,10 +8,8 @@ use clap::Args;
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 use tailwater_client::{Client, Thread, block_on};
-
-use super::Usage;
-use super::target::{BlockingClient, Target};
-use super::terminal::is_shell_word;
+use tailwater_settings::client::{BlockingClient, Target};
+use tailwater_terminal::{Usage, is_shell_word};
 
 /// The environment variable through which a shell requests completions.
 const COMPLETE_VARIABLE: &str = "COMPLETE";
@@ -27,7 +25,7 @@ pub(crate) struct Completions {
 }
 
 impl Completions {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         let shells = Shells::builtins();
         let shell = shells.completer(&self.shell);
         let shell = shell.ok_or_else(|| {
@@ -49,7 +47,7 @@ impl Completions {
 }
 
 /// If a shell is requesting completions, prints them and exits.
-pub(crate) fn complete(command: fn() -> clap::Command) {
+pub fn complete(command: fn() -> clap::Command) {
     CompleteEnv::with_factory(command)
         .var(COMPLETE_VARIABLE)
         .complete();
@@ -79,7 +77,7 @@ fn known(
 }
 
 /// Returns a completer for topic names.
-pub(super) fn topics() -> ArgValueCompleter {
+pub(crate) fn topics() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
         known(current, |client| {
             let cluster = block_on(client.describe(None)).unwrap_or_default();
@@ -89,7 +87,7 @@ pub(super) fn topics() -> ArgValueCompleter {
 }
 
 /// Returns a completer for group names.
-pub(super) fn groups() -> ArgValueCompleter {
+pub(crate) fn groups() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
         known(current, |client| {
             let groups = block_on(client.list_groups()).unwrap_or_default();

@@ -4,13 +4,14 @@ use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use tailwater_client::{ConfigChange, ConfigResource, ConfigSource, DescribedConfigs, block_on};
 use tailwater_metadata::config::BrokerSettings;
+use tailwater_settings::client::{BlockingClient, credentials};
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{Usage, notice};
 
-use super::dry_run::report_change;
-use super::output::{ClusterArgs, Column, Row};
-use super::target::BlockingClient;
-use super::topics::pairs;
-use super::{Usage, completions, credentials};
-use crate::escape::notice;
+use crate::completions;
+use crate::dry_run::report_change;
+use crate::output::ClusterArgs;
+use crate::topics::pairs;
 
 /// The `configs` subcommands.
 #[derive(Debug, Subcommand)]
@@ -116,7 +117,7 @@ const COLUMNS: [Column; 4] = [
 ];
 
 /// Returns whether the value of a broker configuration key is a secret. Keys of plug-ins are judged by their names.
-pub(super) fn is_secret(key: &str) -> bool {
+pub(crate) fn is_secret(key: &str) -> bool {
     match BrokerSettings::base_name(key) {
         Some(_) => BrokerSettings::is_secret(key),
         None => ["password", "secret", "jaas", "token", "key"]
@@ -127,12 +128,12 @@ pub(super) fn is_secret(key: &str) -> bool {
 
 /// Returns whether a broker configuration key exists, given the entries of a broker. Kafka stores a misspelled key
 /// without an error.
-pub(super) fn is_broker_key(key: &str, described: &DescribedConfigs) -> bool {
+pub(crate) fn is_broker_key(key: &str, described: &DescribedConfigs) -> bool {
     BrokerSettings::is_known_key(key) || described.contains_key(key)
 }
 
 /// Changes a resource's configuration and reports it. Returns whether it was changed.
-pub(super) fn alter(
+pub(crate) fn alter(
     client: &mut BlockingClient,
     resource: &ConfigResource,
     changes: &[ConfigChange],
@@ -286,7 +287,7 @@ impl ChangeOptions {
 }
 
 impl Configs {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self {
             Configs::Describe(describe) => {
                 let resource = describe.scope.resource()?;

@@ -2,9 +2,10 @@
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
+use tailwater_terminal::table::Column;
 
-use super::admin_api::{AdminApiClient, us};
-use super::output::{Column, Output};
+use crate::admin_api::{AdminApiClient, us};
+use crate::output::Output;
 
 /// The sort key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -61,7 +62,7 @@ const COLUMNS: [Column; 13] = [
 ];
 
 impl Connections {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         if self.output.is_help() {
             return self.output.print(&COLUMNS, Vec::new());
         }

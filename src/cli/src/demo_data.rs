@@ -11,7 +11,7 @@ use tailwater_client::{
 };
 use tailwater_metadata::error_code::TOPIC_ALREADY_EXISTS;
 
-use super::produce::ValueTemplate;
+use crate::produce::ValueTemplate;
 
 /// `CUSTOMER` stands for the record's key.
 const ORDER: &str = r#"{"id":{{i}},"customer":"CUSTOMER","item":"{{choice:lamp:chair:table:shelf:rug}}","count":{{random:1:5}},"price":{{random:5:400}},"status":"{{choice:paid:paid:shipped:failed}}","at":"{{time}}"}"#;
@@ -24,7 +24,7 @@ const INDEX_TIMEOUT: Duration = Duration::from_secs(120);
 const REPLICAS: usize = 3;
 
 /// Creates the topic `orders` on the local brokers unless it exists, and produces to it until an error occurs.
-pub(crate) fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
+pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
     let address = |addr: &SocketAddr| Address {
         host: match addr.ip().is_unspecified() {
             true => "localhost".to_owned(),
@@ -68,7 +68,7 @@ pub(crate) fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> 
 }
 
 /// Creates a search index of `orders`, once that topic and the analytics service at `url` are ready.
-pub(crate) fn index_demo_orders(url: &str) -> anyhow::Result<()> {
+pub fn index_demo_orders(url: &str) -> anyhow::Result<()> {
     let client = AnalyticsClient::new(url, None)?;
     let spec = JobSpec::from_settings(
         JobKind::Index,

@@ -18,15 +18,14 @@ use tailwater_client::{
     Client, Codec, Committed, Compression, Config, GroupMetadata, Record, Tokio, Topic,
     TransactionConfig, TransactionalProducer,
 };
+use tailwater_settings::client::Target;
 use tailwater_source::{RecordChunk, TopicReader, TopicSnapshot};
+use tailwater_terminal::table::Column;
+use tailwater_terminal::{Progress, Usage, counted, notice};
 
-use super::dry_run::report_change;
-use super::output::{Column, Output};
-use super::target::Target;
-use super::{Usage, completions};
-use crate::escape::notice;
-use crate::plural::counted;
-use crate::progress::Progress;
+use crate::completions;
+use crate::dry_run::report_change;
+use crate::output::Output;
 
 /// The prefix of the transactional ID and the consumer groups.
 const ID_PREFIX: &str = "tailwater-replay";
@@ -117,7 +116,7 @@ struct Selection {
 }
 
 impl Replay {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         if self.output.is_help() {
             return self.output.print(&COLUMNS, Vec::new());
         }

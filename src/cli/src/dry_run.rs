@@ -1,8 +1,7 @@
 //! Irreversible commands do a dry run unless `--execute` is given.
 
 use clap::Args;
-
-use crate::escape::notice;
+use tailwater_terminal::notice;
 
 /// The `--execute` option.
 #[derive(Debug, Clone, Copy, Args)]
@@ -16,7 +15,7 @@ pub(crate) struct Execute {
 }
 
 /// Reports a change that was made, or that was only validated because of `--dry-run`. Returns whether it was made.
-pub(super) fn report_change(is_dry_run: bool, done: &str) -> bool {
+pub(crate) fn report_change(is_dry_run: bool, done: &str) -> bool {
     match is_dry_run {
         true => notice!("dry run, nothing was changed: would have {done}"),
         false => notice!("{done}"),
@@ -26,7 +25,7 @@ pub(super) fn report_change(is_dry_run: bool, done: &str) -> bool {
 
 impl Execute {
     /// Returns whether `--execute` was given. If not, prints a hint.
-    pub(super) fn is_confirmed(self) -> bool {
+    pub(crate) fn is_confirmed(self) -> bool {
         if self.dry_run {
             notice!("dry run, nothing was changed");
         } else if !self.execute {

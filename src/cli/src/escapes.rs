@@ -1,9 +1,9 @@
 //! Backslash escapes in format strings.
 
-use super::Usage;
+use tailwater_terminal::Usage;
 
 /// Decodes the escapes `\n`, `\t`, `\r`, `\0`, `\\` and `\xFF`.
-pub(super) fn unescape(text: &str) -> Result<Vec<u8>, Usage> {
+pub(crate) fn unescape(text: &str) -> Result<Vec<u8>, Usage> {
     let mut bytes = Vec::new();
     let mut rest = text.chars();
     while let Some(c) = rest.next() {

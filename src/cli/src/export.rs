@@ -14,17 +14,15 @@ use serde_json::{Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use tailwater_client::{NewTopic, Producer, ProducerConfig, Thread, block_on};
+use tailwater_settings::client::{BlockingClient, Target};
+use tailwater_terminal::table::Column;
+use tailwater_terminal::{Progress, TerminalSafe, counted, notice, shell_word};
 
-use super::dry_run::Execute;
-use super::offset_range::RangeReader;
-use super::offsets::{OffsetSpec, Range};
-use super::output::{ClusterArgs, Column};
-use super::target::{BlockingClient, Target};
-use super::terminal::{TerminalSafe, shell_word};
-use super::{TOPIC_UNKNOWN, completions, json};
-use crate::escape::notice;
-use crate::plural::counted;
-use crate::progress::Progress;
+use crate::dry_run::Execute;
+use crate::offset_range::RangeReader;
+use crate::offsets::{OffsetSpec, Range};
+use crate::output::ClusterArgs;
+use crate::{TOPIC_UNKNOWN, completions, json};
 
 #[derive(Debug, Args)]
 pub(crate) struct Export {
@@ -79,7 +77,7 @@ fn remove_on_signal(mut signals: Signals, file: PathBuf) -> std::io::Result<()> 
 /// Calls `fill` to write to `path` or standard output. A regular file appears atomically, once it is complete.
 ///
 /// The second argument of `fill` tells whether the output is a terminal.
-pub(super) fn write_output(
+pub(crate) fn write_output(
     path: Option<&Path>,
     fill: impl FnOnce(&mut dyn Write, bool) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
@@ -122,7 +120,7 @@ pub(super) fn write_output(
 }
 
 impl Export {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self.output.as_ref().filter(|path| path.as_os_str() != "-") {
             Some(file) => self.cluster_args.change(&file.to_string_lossy(), |target| {
                 self.export(target).map(|()| true)
@@ -238,7 +236,7 @@ impl Import {
         Ok(Some(count))
     }
 
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         let mut lines = self.open()?.lines();
         let first = lines.next().transpose()?.unwrap_or_default();
         let (topic, is_export) = self.definition(&first)?;

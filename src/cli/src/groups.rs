@@ -9,14 +9,14 @@ use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use serde_json::json;
 use tailwater_client::{Committed, Consumer, Group, Lag, OffsetQuery, block_on};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{Usage, counted, notice};
 
-use super::dry_run::Execute;
-use super::offsets::{OffsetSpec, Range};
-use super::output::{ClusterArgs, Column, Row};
-use super::target::BlockingClient;
-use super::{Usage, completions, times};
-use crate::escape::notice;
-use crate::plural::counted;
+use crate::dry_run::Execute;
+use crate::offsets::{OffsetSpec, Range};
+use crate::output::ClusterArgs;
+use crate::{completions, times};
 
 /// The `groups` subcommands.
 #[derive(Debug, Subcommand)]
@@ -210,7 +210,7 @@ fn offsets(
 }
 
 /// Returns the age in seconds of the oldest unconsumed record, for each partition that has one.
-pub(super) fn lag_seconds(
+pub(crate) fn lag_seconds(
     client: BlockingClient,
     lag: &BTreeMap<(Arc<str>, i32), Lag>,
 ) -> anyhow::Result<BTreeMap<(Arc<str>, i32), f64>> {
@@ -230,7 +230,7 @@ pub(super) fn lag_seconds(
 }
 
 impl Groups {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self {
             Groups::List { cluster_args, .. } => {
                 let rows = |client: &mut BlockingClient| {

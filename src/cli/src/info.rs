@@ -3,9 +3,10 @@
 use clap::Args;
 use serde_json::json;
 use tailwater_client::block_on;
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::table::Column;
 
-use super::output::{ClusterArgs, Column};
-use super::target::BlockingClient;
+use crate::output::ClusterArgs;
 
 /// Arguments of `info`.
 #[derive(Debug, Args)]
@@ -27,7 +28,7 @@ const COLUMNS: [Column; 6] = [
 ];
 
 impl Info {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         let rows = |client: &mut BlockingClient| {
             let cluster = block_on(client.describe(None))?;
             let partitions = || cluster.topics.values().flat_map(|topic| &topic.partitions);

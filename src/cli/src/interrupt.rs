@@ -8,14 +8,14 @@ use signal_hook::flag;
 
 /// The first terminating signal, once it has arrived. A second one terminates the process immediately.
 #[derive(Debug)]
-pub(super) struct Interrupt {
+pub(crate) struct Interrupt {
     /// The signal's number, or 0.
     signal: Arc<AtomicUsize>,
 }
 
 impl Interrupt {
     /// Installs the handlers for the rest of the process's life.
-    pub(super) fn catch() -> std::io::Result<Self> {
+    pub(crate) fn catch() -> std::io::Result<Self> {
         let (signal, is_raised) = (
             Arc::new(AtomicUsize::new(0)),
             Arc::new(AtomicBool::new(false)),
@@ -31,12 +31,12 @@ impl Interrupt {
         Ok(Self { signal })
     }
 
-    pub(super) fn is_raised(&self) -> bool {
+    pub(crate) fn is_raised(&self) -> bool {
         self.signal.load(Ordering::SeqCst) != 0
     }
 
     /// Terminates the process by the signal that arrived, if any, so that the shell sees it.
-    pub(super) fn terminate_if_raised(&self) {
+    pub(crate) fn terminate_if_raised(&self) {
         let signal = self.signal.load(Ordering::SeqCst) as i32;
         if signal != 0 {
             // This fails only for an unknown signal.

@@ -83,7 +83,7 @@ fn to_json_record<'a>(
 }
 
 /// Writes a record as one line of JSON.
-pub(super) fn write_record(
+pub(crate) fn write_record(
     out: &mut impl Write,
     topic: &str,
     partition: i32,
@@ -95,7 +95,7 @@ pub(super) fn write_record(
 }
 
 /// Returns a record as JSON in which keys and values that are valid JSON are embedded, for use with jq.
-pub(super) fn with_parsed_json(topic: &str, partition: i32, record: &Record) -> String {
+pub(crate) fn with_parsed_json(topic: &str, partition: i32, record: &Record) -> String {
     let text = serde_json::to_string(&to_json_record(topic, partition, record, true));
     text.expect("a record always serializes to JSON")
 }
@@ -147,7 +147,7 @@ fn to_bytes(json: &RawValue) -> anyhow::Result<Option<Option<Bytes>>> {
 }
 
 /// Parses a line into a record and its partition, if it specifies one.
-pub(super) fn to_record(line: &str) -> anyhow::Result<(Option<i32>, Record)> {
+pub(crate) fn to_record(line: &str) -> anyhow::Result<(Option<i32>, Record)> {
     let of: Read<'_> = serde_json::from_str(line)?;
     let plain = |json: &RawValue, what: &str| {
         let bytes = to_bytes(json)?;

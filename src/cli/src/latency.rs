@@ -6,13 +6,12 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 use tailwater_client::block_on;
+use tailwater_settings::client::Target;
+use tailwater_terminal::table::Column;
+use tailwater_terminal::{Usage, counted, notice};
 
-use super::Usage;
-use super::admin_api::{AdminApiClient, duration, longest};
-use super::output::{Column, Output};
-use super::target::Target;
-use crate::escape::notice;
-use crate::plural::counted;
+use crate::admin_api::{AdminApiClient, duration, longest};
+use crate::output::Output;
 
 /// Arguments of `latency`.
 #[derive(Debug, Args)]
@@ -72,7 +71,7 @@ const PROBE: [Column; 2] = [
 ];
 
 /// Parses a duration such as `90`, `1m` or `1h` into seconds.
-pub(super) fn seconds(text: &str) -> Result<u64, Usage> {
+pub(crate) fn seconds(text: &str) -> Result<u64, Usage> {
     let invalid = || {
         Usage(format!(
             "invalid duration `{text}`: expected a value such as 30s, 1m or 1h"
@@ -99,8 +98,8 @@ fn bar(before: u64, nanos: u64, all: u64) -> String {
 }
 
 /// Returns one table row per stage, in processing order.
-pub(super) fn waterfall(stages: &Value) -> Vec<Vec<Value>> {
-    let order = tailwater_shards::Stage::ALL.iter();
+pub(crate) fn waterfall(stages: &Value) -> Vec<Vec<Value>> {
+    let order = tailwater_shards_api::Stage::ALL.iter();
     let passed = order
         .filter_map(|stage| Some((stage.name(), stages[stage.name()].as_u64()?)))
         .filter(|(_, nanos)| *nanos > 0);
@@ -123,7 +122,7 @@ pub(super) fn waterfall(stages: &Value) -> Vec<Vec<Value>> {
 }
 
 /// Prints the time spent in each stage as a waterfall chart.
-pub(super) fn print_waterfall(output: &Output, stages: &Value) -> anyhow::Result<()> {
+pub(crate) fn print_waterfall(output: &Output, stages: &Value) -> anyhow::Result<()> {
     output.print(&STAGES, waterfall(stages))
 }
 
@@ -141,7 +140,7 @@ fn slowest_follower(response: &Value) -> Option<(i64, u64)> {
 }
 
 impl Latency {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         if self.output.is_help() {
             let columns: &[Column] = match (self.slow, self.probe) {
                 (Some(_), _) => &SLOW,

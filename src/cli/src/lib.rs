@@ -3,7 +3,16 @@
 //! Results go to standard output and everything else to standard error. Exit codes: 0 success, 1 request rejected or
 //! problem found, 2 usage error, 3 no response in time, 4 differences found by `apply --diff`. An interrupted command
 //! terminates by the signal, which shells report as 130.
+//!
+//! ```
+//! use tailwater_cli::{augment, run};
+//!
+//! let matches = augment(clap::Command::new("tailwater")).get_matches_from(["tailwater", "bench", "--list"]);
+//! assert_eq!(run(&matches, augment)?, 0);
+//! # Ok::<(), clap::Error>(())
+//! ```
 
+#![allow(clippy::disallowed_methods, reason = "commands run outside the shards")]
 // Commands print text from brokers and other clients: use `notice!` and `TerminalSafe`, which escape it.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
@@ -14,13 +23,11 @@ mod apply;
 mod bench;
 mod bundle;
 mod check;
-mod client_file;
 mod cluster;
 mod completions;
 mod configs;
 mod connections;
 mod consume;
-mod credentials;
 mod demo_data;
 mod dlq;
 mod dry_run;
@@ -36,18 +43,13 @@ mod offsets;
 mod output;
 mod produce;
 mod profiles;
-mod quickstart;
 mod quotas;
 mod registry;
-mod restore;
 mod schemas;
-mod service_client;
 mod service_url;
 mod shadow;
 mod shell;
 mod spellings;
-mod target;
-mod terminal;
 mod times;
 mod tokens;
 mod tool_properties;
@@ -59,21 +61,16 @@ mod users;
 
 use std::io::ErrorKind;
 
-use clap::Subcommand;
+use clap::{ArgMatches, FromArgMatches as _, Subcommand};
 use tailwater_analytics_api::AnalyticsError;
 use tailwater_client::Error;
 use tailwater_schema::RegistryError;
+use tailwater_terminal::{Usage, notice};
 
-use crate::escape::notice;
-
-pub(crate) use check::UNKNOWN;
-pub(crate) use completions::complete;
-pub(crate) use demo_data::{index_demo_orders, produce_demo_orders};
-pub(crate) use service_client::{service_client, service_credentials};
-pub(crate) use shadow::Source;
-pub(crate) use spellings::canonical_arguments;
-pub(crate) use target::{Target, config as client_config};
-pub(crate) use terminal::shell_word;
+pub use check::UNKNOWN;
+pub use completions::complete;
+pub use demo_data::{index_demo_orders, produce_demo_orders};
+pub use spellings::canonical_arguments;
 
 /// Kafka's UNKNOWN_TOPIC_OR_PARTITION error code.
 const TOPIC_UNKNOWN: i16 = 3;
@@ -164,8 +161,6 @@ pub(crate) enum Command {
     /// Run a broker that mirrors topics from another Kafka cluster, or monitor, verify and promote those topics
     #[command(subcommand)]
     Shadow(shadow::Shadow),
-    /// Rebuild a data directory from a tiered storage bucket, after the loss of all disks
-    Restore(restore::Restore),
     /// Manage named connection profiles
     Profile {
         #[command(subcommand)]
@@ -173,18 +168,11 @@ pub(crate) enum Command {
         #[command(flatten)]
         output: output::Output,
     },
-    /// Set up a first broker: answer a few questions, check the host and write a configuration file
-    Quickstart(quickstart::Quickstart),
     /// Run commands in an interactive shell
     Shell(shell::Shell),
     /// Print a shell completion script
     Completions(completions::Completions),
 }
-
-/// A usage error: invalid arguments or settings.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct Usage(pub(crate) String);
 
 /// The broker is unreachable or did not respond in time.
 #[derive(Debug, thiserror::Error)]
@@ -197,14 +185,6 @@ fn is_closed_pipe(error: &anyhow::Error) -> bool {
         .chain()
         .filter_map(|cause| cause.downcast_ref::<std::io::Error>());
     io.any(|error| error.kind() == ErrorKind::BrokenPipe) && error.downcast_ref::<Error>().is_none()
-}
-
-/// Lists the SCRAM credentials of all users, connecting with the client properties file `settings`.
-pub(crate) fn credentials_of(
-    settings: &std::path::Path,
-) -> anyhow::Result<Vec<tailwater_client::ScramCredentialInfo>> {
-    let mut client = target::Target::of_file(settings).connect()?;
-    Ok(tailwater_client::block_on(client.credentials())?)
 }
 
 fn exit_code(error: &anyhow::Error) -> u8 {
@@ -221,9 +201,20 @@ fn exit_code(error: &anyhow::Error) -> u8 {
     }
 }
 
-/// Runs a command and returns its exit code.
-pub(crate) fn run(command: &Command) -> u8 {
-    let done = match command {
+/// Adds the client commands to `root`.
+pub fn augment(root: clap::Command) -> clap::Command {
+    Command::augment_subcommands(root)
+}
+
+/// Runs the subcommand in `matches` and returns its exit code. `completed` adds the commands that `shell` completes.
+///
+/// # Errors
+/// The subcommand is not one that [`augment`] added.
+pub fn run(
+    matches: &ArgMatches,
+    completed: fn(clap::Command) -> clap::Command,
+) -> Result<u8, clap::Error> {
+    let done = match &Command::from_arg_matches(matches)? {
         Command::Info(info) => info.run(),
         Command::Cluster(cluster) => cluster.run(),
         Command::Topics(topics) => topics.run(),
@@ -245,18 +236,21 @@ pub(crate) fn run(command: &Command) -> u8 {
         Command::Connections(connections) => connections.run(),
         Command::Partitions(partitions) => partitions.run(),
         Command::Bundle(bundle) => bundle.run(),
-        Command::Check { check, output } => return check.run(output),
+        Command::Check { check, output } => return Ok(check.run(output)),
         Command::Users(users) => users.run(),
         Command::Acls(acls) => acls.run(),
         Command::Quotas(quotas) => quotas.run(),
         Command::Tokens(tokens) => tokens.run(),
         Command::Shadow(shadow) => shadow.run(),
-        Command::Restore(restore) => restore.run(),
         Command::Profile { profile, output } => profile.run(output),
-        Command::Quickstart(quickstart) => quickstart.run(),
-        Command::Shell(shell) => shell.run(),
+        Command::Shell(shell) => shell.run(completed),
         Command::Completions(completions) => completions.run(),
     };
+    Ok(finish(done))
+}
+
+/// Prints a command's error, if any, and returns its exit code.
+pub fn finish(done: anyhow::Result<()>) -> u8 {
     match done {
         Ok(()) => 0,
         // The reader, such as `head`, has all the output it wants.

@@ -5,18 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_client::{Consumer, Fetched, OffsetQuery, OffsetReset, Thread, block_on};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::{Usage, counted, notice};
 
-use super::Usage;
-use super::offsets::{OffsetSpec, Range};
-use super::target::BlockingClient;
-use crate::escape::notice;
-use crate::plural::counted;
+use crate::offsets::{OffsetSpec, Range};
 
 /// Maximum wait of one fetch.
-pub(super) const WAIT: Duration = Duration::from_millis(500);
+pub(crate) const WAIT: Duration = Duration::from_millis(500);
 
 /// Tells the user that reading continues at another offset.
-pub(super) fn report_reset(reset: &OffsetReset) {
+pub(crate) fn report_reset(reset: &OffsetReset) {
     let ((topic, index), from, to) = (&reset.partition, reset.from, reset.to);
     match from < to {
         true => notice!(
@@ -31,7 +29,7 @@ pub(super) fn report_reset(reset: &OffsetReset) {
 }
 
 /// A consumer that reads a topic's partitions up to their stop offsets.
-pub(super) struct RangeReader {
+pub(crate) struct RangeReader {
     consumer: Consumer<Thread>,
     topic: Arc<str>,
     /// Each partition's log start and end offset when the reader was created.
@@ -45,7 +43,7 @@ pub(super) struct RangeReader {
 
 impl RangeReader {
     /// Looks up the offsets of the `requested` partitions, or of all partitions if `requested` is empty.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         mut client: BlockingClient,
         topic: &str,
         requested: &[i32],
@@ -101,19 +99,19 @@ impl RangeReader {
     }
 
     /// Continues at the log start, instead of failing, when records are deleted before they are read.
-    pub(super) fn skip_deleted(&mut self) {
+    pub(crate) fn skip_deleted(&mut self) {
         self.consumer.reset = Some(OffsetQuery::Earliest);
     }
 
     /// Continues reading each partition from its stop offset.
-    pub(super) fn resume_at_end(&mut self) {
+    pub(crate) fn resume_at_end(&mut self) {
         for (index, stop) in &self.stops {
             self.consumer.assign(&self.topic, *index, *stop);
         }
     }
 
     /// Resolves `spec` in each partition. Returns the partition number, its log start offset and the resolved offset.
-    pub(super) fn resolve_offsets(
+    pub(crate) fn resolve_offsets(
         &mut self,
         spec: OffsetSpec,
     ) -> anyhow::Result<Vec<(i32, i64, i64)>> {
@@ -126,7 +124,7 @@ impl RangeReader {
     }
 
     /// Restricts each partition to `range`.
-    pub(super) fn limit_to(&mut self, range: Range) -> anyhow::Result<()> {
+    pub(crate) fn limit_to(&mut self, range: Range) -> anyhow::Result<()> {
         if let Some(OffsetSpec::AfterStart(count)) = range.to {
             let text = format!(
                 "+{count} is only valid as a start offset; use -n to limit the number of records"
@@ -216,7 +214,7 @@ impl RangeReader {
     }
 
     /// Fetches records, waiting briefly if there are none.
-    pub(super) fn poll(&mut self) -> anyhow::Result<Vec<Fetched>> {
+    pub(crate) fn poll(&mut self) -> anyhow::Result<Vec<Fetched>> {
         let fetched = block_on(self.consumer.poll(WAIT))?;
         for reset in self.consumer.resets() {
             let (topic, index) = &reset.partition;
@@ -232,7 +230,7 @@ impl RangeReader {
     }
 
     /// Drops the records that are still to be skipped.
-    pub(super) fn skip(&mut self, mut fetched: Fetched) -> Fetched {
+    pub(crate) fn skip(&mut self, mut fetched: Fetched) -> Fetched {
         if let Some(left) = self.skips.get_mut(&fetched.partition) {
             let skipped = fetched
                 .records
@@ -245,20 +243,20 @@ impl RangeReader {
     }
 
     /// Returns the number of offsets that are still to be read.
-    pub(super) fn offsets_left(&self) -> u64 {
+    pub(crate) fn offsets_left(&self) -> u64 {
         let stops = self.stops.iter();
         let left = stops.map(|(index, stop)| stop.saturating_sub(self.position(*index)).max(0));
         left.map(i64::cast_unsigned).fold(0, u64::saturating_add)
     }
 
     /// Returns the exclusive offset at which reading a partition stops, unless following.
-    pub(super) fn stop_offset(&self, index: i32) -> i64 {
+    pub(crate) fn stop_offset(&self, index: i32) -> i64 {
         self.stops.get(&index).copied().unwrap_or(0)
     }
 
     /// Returns whether every partition has reached its stop offset. Unless following, finished partitions are no longer
     /// fetched.
-    pub(super) fn is_done(&mut self) -> bool {
+    pub(crate) fn is_done(&mut self) -> bool {
         let done: Vec<i32> = self
             .stops
             .iter()

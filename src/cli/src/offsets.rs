@@ -1,12 +1,13 @@
 //! Parses offset and time ranges: `start`, `end`, `-5`, `+5`, `100:200`, `@-1m:end`, `@2026-01-15T14:30`.
 
 use jiff::Zoned;
+use tailwater_terminal::Usage;
 
-use super::{Usage, times};
+use crate::times;
 
 /// A position, resolved separately in each partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum OffsetSpec {
+pub(crate) enum OffsetSpec {
     Start,
     End,
     /// This many records before the end.
@@ -20,13 +21,13 @@ pub(super) enum OffsetSpec {
 
 /// A range of positions. If `to` is `None`, the range ends at the current end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Range {
-    pub(super) from: OffsetSpec,
-    pub(super) to: Option<OffsetSpec>,
+pub(crate) struct Range {
+    pub(crate) from: OffsetSpec,
+    pub(crate) to: Option<OffsetSpec>,
 }
 
 impl Range {
-    pub(super) fn parse(text: &str, now: &Zoned) -> Result<Self, Usage> {
+    pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Self, Usage> {
         if let Some(times) = text.strip_prefix('@') {
             return between_times(times, now);
         }

@@ -1,16 +1,13 @@
-//! `profile`: named connection profiles, stored in `$XDG_CONFIG_HOME/tailwater/profiles.json` or
-//! `~/.config/tailwater/profiles.json`.
+//! `profile`: manages named connection profiles.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-
-use anyhow::Context;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
+use tailwater_settings::client::profiles::{self, Cluster, ProfileStore};
+use tailwater_settings::client::{client_config, credentials};
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{Usage, notice};
 
-use super::output::{Column, Output, Row};
-use super::{Usage, credentials, target};
-use crate::escape::notice;
+use crate::output::Output;
 
 /// The `profile` subcommands.
 #[derive(Debug, Subcommand)]
@@ -51,29 +48,6 @@ pub(crate) struct Add {
     setting: Vec<String>,
 }
 
-/// A profile's bootstrap servers and client settings.
-#[derive(Debug, Clone)]
-pub(super) struct Cluster {
-    pub(super) bootstrap: String,
-    pub(super) settings: Vec<String>,
-}
-
-impl Default for Cluster {
-    fn default() -> Self {
-        Self {
-            bootstrap: "localhost:9092".to_owned(),
-            settings: Vec::new(),
-        }
-    }
-}
-
-/// The contents of the profiles file.
-#[derive(Debug, Default)]
-struct ProfileStore {
-    used: Option<String>,
-    profiles: BTreeMap<String, Cluster>,
-}
-
 const COLUMNS: [Column; 4] = [
     Column("profile", "profile name"),
     Column("active", "whether the profile is used by default"),
@@ -81,79 +55,9 @@ const COLUMNS: [Column; 4] = [
     Column("settings", "client properties"),
 ];
 
-/// Returns the named profile, or else the active one, or else the defaults.
-pub(super) fn chosen(name: Option<&str>) -> anyhow::Result<Cluster> {
-    let mut store = read()?;
-    let Some(name) = name.map(str::to_owned).or(store.used) else {
-        return Ok(Cluster::default());
-    };
-    let found = store.profiles.remove(&name);
-    found.ok_or_else(|| {
-        Usage(format!(
-            "profile {name} does not exist: see `tailwater profile list`"
-        ))
-        .into()
-    })
-}
-
-fn path() -> anyhow::Result<PathBuf> {
-    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
-    let home = || set("HOME").map(|home| PathBuf::from(home).join(".config"));
-    let dir = set("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home);
-    let dir = dir.context("cannot locate the profiles file: set XDG_CONFIG_HOME or HOME")?;
-    Ok(dir.join("tailwater").join("profiles.json"))
-}
-
-fn read() -> anyhow::Result<ProfileStore> {
-    // Without a home directory there are no profiles.
-    let Ok(path) = path() else {
-        return Ok(ProfileStore::default());
-    };
-    let text = match std::fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            return Ok(ProfileStore::default());
-        }
-        Err(error) => return Err(error).context(path.display().to_string()),
-    };
-    let store: Value = serde_json::from_str(&text).context(path.display().to_string())?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let profiles = store["profiles"].as_object().into_iter().flatten();
-    let profiles = profiles.map(|(name, of)| {
-        let settings = of["settings"].as_array().into_iter().flatten();
-        let cluster = Cluster {
-            bootstrap: text(&of["bootstrap"]),
-            settings: settings.map(text).collect(),
-        };
-        (name.clone(), cluster)
-    });
-    Ok(ProfileStore {
-        used: store["used"].as_str().map(str::to_owned),
-        profiles: profiles.collect(),
-    })
-}
-
-/// Replaces the profiles file atomically.
-fn write(store: &ProfileStore) -> anyhow::Result<()> {
-    let profiles = store.profiles.iter().map(|(name, cluster)| {
-        let of = json!({"bootstrap": cluster.bootstrap, "settings": cluster.settings});
-        (name.clone(), of)
-    });
-    let profiles: serde_json::Map<String, Value> = profiles.collect();
-    let text = serde_json::to_string_pretty(&json!({"used": store.used, "profiles": profiles}))?;
-    let path = path()?;
-    let fresh = path.with_extension("new");
-    let written = path
-        .parent()
-        .map_or(Ok(()), std::fs::create_dir_all)
-        .and_then(|()| std::fs::write(&fresh, text + "\n"))
-        .and_then(|()| std::fs::rename(&fresh, &path));
-    written.context(path.display().to_string())
-}
-
 impl Profile {
-    pub(super) fn run(&self, output: &Output) -> anyhow::Result<()> {
-        let mut store = read()?;
+    pub(crate) fn run(&self, output: &Output) -> anyhow::Result<()> {
+        let mut store = profiles::read()?;
         let known = |store: &ProfileStore, name: &str| match store.profiles.contains_key(name) {
             true => Ok(()),
             false => Err(Usage(format!("profile {name} does not exist"))),
@@ -164,7 +68,7 @@ impl Profile {
                 add.setting
                     .iter()
                     .try_for_each(|one| credentials::check_no_secret(one))?;
-                target::config(&add.bootstrap, &add.setting)?;
+                client_config(&add.bootstrap, &add.setting)?;
                 let cluster = Cluster {
                     bootstrap: add.bootstrap.clone(),
                     settings: add.setting.clone(),
@@ -192,7 +96,7 @@ impl Profile {
                 store.used = store.used.filter(|used| used != name);
                 (name, "was removed")
             }
-            Profile::List => return output.print(&COLUMNS, store.rows()),
+            Profile::List => return output.print(&COLUMNS, rows(&store)),
             Profile::Show { name } => {
                 let name = name.clone().or(store.used.clone()).ok_or_else(|| {
                     Usage(
@@ -202,27 +106,25 @@ impl Profile {
                 })?;
                 known(&store, &name)?;
                 store.profiles.retain(|other, _| *other == name);
-                return output.print(&COLUMNS, store.rows());
+                return output.print(&COLUMNS, rows(&store));
             }
         };
         output.change(name, || {
-            write(&store)?;
+            profiles::write(&store)?;
             notice!("profile {name} {done}");
             Ok(true)
         })
     }
 }
 
-impl ProfileStore {
-    fn rows(&self) -> Vec<Row> {
-        let row = |(name, cluster): (&String, &Cluster)| {
-            vec![
-                json!(name),
-                json!(self.used.as_ref() == Some(name)),
-                json!(cluster.bootstrap),
-                json!(cluster.settings.join(" ")),
-            ]
-        };
-        self.profiles.iter().map(row).collect()
-    }
+fn rows(store: &ProfileStore) -> Vec<Row> {
+    let row = |(name, cluster): (&String, &Cluster)| {
+        vec![
+            json!(name),
+            json!(store.used.as_ref() == Some(name)),
+            json!(cluster.bootstrap),
+            json!(cluster.settings.join(" ")),
+        ]
+    };
+    store.profiles.iter().map(row).collect()
 }

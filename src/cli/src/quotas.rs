@@ -4,10 +4,10 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_client::security::QuotaKey;
 use tailwater_client::{QuotaEntity, block_on};
+use tailwater_terminal::table::Column;
+use tailwater_terminal::{Usage, notice};
 
-use super::Usage;
-use super::output::{ClusterArgs, Column};
-use crate::escape::notice;
+use crate::output::ClusterArgs;
 
 /// The `quotas` subcommands.
 #[derive(Debug, Subcommand)]
@@ -60,7 +60,7 @@ const COLUMNS: [Column; 4] = [
     Column("kafka_name", "Kafka's name for the quota"),
 ];
 
-pub(super) fn format_entity(entity: &QuotaEntity) -> String {
+pub(crate) fn format_entity(entity: &QuotaEntity) -> String {
     let part = |(kind, name): &(String, Option<String>)| {
         format!("{kind}={}", name.as_deref().unwrap_or("default"))
     };
@@ -68,7 +68,7 @@ pub(super) fn format_entity(entity: &QuotaEntity) -> String {
 }
 
 /// Parses `NAME=VALUE` into Kafka's name for the quota and its value, which is `None` to remove it.
-pub(super) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
+pub(crate) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
     let invalid = || {
         Usage(format!(
             "invalid quota `{text}`: expected NAME=VALUE, such as produce=10MB or fetch=none"
@@ -96,7 +96,7 @@ pub(super) fn quota(text: &str) -> Result<(String, Option<f64>), Usage> {
 }
 
 /// Returns the short name of a quota, given Kafka's name.
-pub(super) fn short_name(kafka_name: &str) -> &str {
+pub(crate) fn short_name(kafka_name: &str) -> &str {
     let known = NAMES.iter().find(|(_, key)| key.name() == kafka_name);
     known.map_or(kafka_name, |(short_name, _)| short_name)
 }
@@ -124,7 +124,7 @@ impl Set {
 }
 
 impl Quotas {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self {
             Quotas::Set(set) => {
                 let entity = set.entity()?;

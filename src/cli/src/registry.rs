@@ -6,10 +6,10 @@ use tailwater_client::Record;
 use tailwater_schema::{
     EncodeOptions, RegisteredSchema, RegistryClient, RegistryError, subject_name,
 };
+use tailwater_settings::client::Target;
+use tailwater_terminal::Usage;
 
-use super::Usage;
-use super::service_url::ServiceUrl;
-use super::target::Target;
+use crate::service_url::ServiceUrl;
 
 /// The argument that selects a schema registry.
 #[derive(Debug, Clone, Default, Args)]
@@ -21,7 +21,7 @@ pub(crate) struct RegistryArgs {
 }
 
 impl RegistryArgs {
-    pub(super) fn url(&self) -> ServiceUrl<'_> {
+    pub(crate) fn url(&self) -> ServiceUrl<'_> {
         ServiceUrl {
             flag: self.registry_url.as_deref(),
             variable: "TAILWATER_REGISTRY_URL",
@@ -30,7 +30,7 @@ impl RegistryArgs {
     }
 
     /// Returns a client, or `None` if no registry is named and the broker is not at the default address. Does not connect.
-    pub(super) fn client_if_known(
+    pub(crate) fn client_if_known(
         &self,
         target: &Target,
     ) -> anyhow::Result<Option<RegistryClient>> {
@@ -43,14 +43,14 @@ impl RegistryArgs {
     }
 
     /// Returns a client. Does not connect.
-    pub(super) fn client(&self, target: &Target) -> anyhow::Result<RegistryClient> {
+    pub(crate) fn client(&self, target: &Target) -> anyhow::Result<RegistryClient> {
         let missing = || Usage("name the schema registry with --registry-url URL".to_owned());
         Ok(self.client_if_known(target)?.ok_or_else(missing)?)
     }
 }
 
 /// Returns a hint on how to fix a registry error, if one is known.
-pub(super) fn hint(error: &RegistryError) -> Option<&'static str> {
+pub(crate) fn hint(error: &RegistryError) -> Option<&'static str> {
     match error {
         RegistryError::Unreachable(_) => Some(
             "start it with `tailwater serve --services registry`, or select another one with --registry-url URL",
@@ -82,7 +82,7 @@ pub(crate) struct EncodeArgs {
 }
 
 /// Converts JSON keys and values to the wire format of their schemas.
-pub(super) struct RecordEncoder {
+pub(crate) struct RecordEncoder {
     key: Option<RegisteredSchema>,
     value: Option<RegisteredSchema>,
     value_options: EncodeOptions,
@@ -90,7 +90,7 @@ pub(super) struct RecordEncoder {
 
 impl EncodeArgs {
     /// Fetches the selected schemas.
-    pub(super) fn encoder(&self, topic: &str, target: &Target) -> anyhow::Result<RecordEncoder> {
+    pub(crate) fn encoder(&self, topic: &str, target: &Target) -> anyhow::Result<RecordEncoder> {
         let fetch = |selected: &Option<String>, is_key| {
             let Some(selected) = selected else {
                 return anyhow::Ok(None);
@@ -115,7 +115,7 @@ impl EncodeArgs {
 
 impl RecordEncoder {
     /// Encodes a record's key and value. Null stays null.
-    pub(super) fn encode(&self, mut record: Record) -> anyhow::Result<Record> {
+    pub(crate) fn encode(&self, mut record: Record) -> anyhow::Result<Record> {
         let key_options = EncodeOptions::default();
         for (name, part, schema, options) in [
             ("key", &mut record.key, &self.key, &key_options),

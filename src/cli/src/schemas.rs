@@ -10,14 +10,12 @@ use tailwater_schema::{
     CompatibilityLevel, Json, Reference, RegistryClient, RegistryError, SchemaSource, SchemaType,
     SubjectVersion,
 };
+use tailwater_settings::client::Target;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{TerminalSafe, Usage, counted, notice};
 
-use super::Usage;
-use super::output::{Column, Output, Row};
-use super::registry::RegistryArgs;
-use super::target::Target;
-use super::terminal::TerminalSafe;
-use crate::escape::notice;
-use crate::plural::counted;
+use crate::output::Output;
+use crate::registry::RegistryArgs;
 
 /// Arguments of `schemas`.
 #[derive(Debug, Args)]
@@ -115,7 +113,7 @@ fn parse_reference(text: &str) -> Result<Reference, String> {
 }
 
 /// Returns the schema format that a file name suggests.
-pub(super) fn type_of_file(path: &Path) -> Option<SchemaType> {
+pub(crate) fn type_of_file(path: &Path) -> Option<SchemaType> {
     match path.extension()?.to_str()? {
         "avsc" => Some(SchemaType::Avro),
         "proto" => Some(SchemaType::Protobuf),
@@ -157,7 +155,7 @@ fn version_row(found: &SubjectVersion) -> Row {
 }
 
 impl Schemas {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         if self.output.is_help() {
             return self.print_help();
         }

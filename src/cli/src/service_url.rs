@@ -5,30 +5,29 @@ use std::net::IpAddr;
 use tailwater_client::PORT;
 use tailwater_schema::rest::{authorization, is_confidential};
 use tailwater_security::tls::{Keystore, Secret};
-
-use super::credentials::Credentials;
-use super::target::{self, Target};
-use crate::escape::notice;
+use tailwater_settings::client::credentials::Credentials;
+use tailwater_settings::client::{Target, client_config};
+use tailwater_terminal::notice;
 
 /// The sources of a service's URL, in their order of precedence.
-pub(super) struct ServiceUrl<'a> {
-    pub(super) flag: Option<&'a str>,
+pub(crate) struct ServiceUrl<'a> {
+    pub(crate) flag: Option<&'a str>,
     /// The name of the environment variable.
-    pub(super) variable: &'static str,
+    pub(crate) variable: &'static str,
     /// The URL for a broker at the default address.
-    pub(super) local: &'static str,
+    pub(crate) local: &'static str,
 }
 
 /// The settings of a service's client.
-pub(super) struct Endpoint {
-    pub(super) url: String,
-    pub(super) trust: Option<Keystore>,
-    pub(super) authorization: Option<Secret>,
+pub(crate) struct Endpoint {
+    pub(crate) url: String,
+    pub(crate) trust: Option<Keystore>,
+    pub(crate) authorization: Option<Secret>,
 }
 
 impl ServiceUrl<'_> {
     /// Returns the URL that the user has named.
-    pub(super) fn named(&self) -> Option<String> {
+    pub(crate) fn named(&self) -> Option<String> {
         let variable = || {
             std::env::var(self.variable)
                 .ok()
@@ -38,13 +37,13 @@ impl ServiceUrl<'_> {
     }
 
     /// Returns the endpoint, or `None` if no URL is named and the broker is not at the default address.
-    pub(super) fn resolve(&self, target: &Target) -> anyhow::Result<Option<Endpoint>> {
+    pub(crate) fn resolve(&self, target: &Target) -> anyhow::Result<Option<Endpoint>> {
         let (bootstrap, settings) = target.resolved()?;
         let Some(url) = self.named() else {
             let is_local = |host: &str| {
                 host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
             };
-            let brokers = target::config(&bootstrap, &[])?.bootstrap;
+            let brokers = client_config(&bootstrap, &[])?.bootstrap;
             let is_default = brokers.iter().all(|one| is_local(&one.host))
                 && brokers.iter().any(|one| one.port == PORT);
             // Any local user could be listening on this port, so it gets no credentials.
@@ -56,7 +55,7 @@ impl ServiceUrl<'_> {
         };
         // The variable may have been set for another cluster than this profile's.
         let mut credentials = match self.flag {
-            Some(_) => target::config(&bootstrap, &settings)?.sasl,
+            Some(_) => client_config(&bootstrap, &settings)?.sasl,
             None => None,
         };
         if credentials.take_if(|_| !is_confidential(&url)).is_some() {

@@ -5,16 +5,14 @@ use std::ffi::OsString;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
 use rustyline::hint::Hinter;
 use rustyline::validate::Validator;
 use rustyline::{Context, Editor, Helper};
-
-use super::{Command, Usage};
-use crate::escape::notice;
+use tailwater_terminal::{Usage, notice};
 
 /// Arguments of `shell`.
 #[derive(Debug, Args)]
@@ -22,13 +20,6 @@ pub(crate) struct Shell {}
 
 /// The line editor's tab completion.
 struct ShellHelper(RefCell<clap::Command>);
-
-fn commands() -> clap::Command {
-    let command = clap::Command::new("tailwater")
-        .no_binary_name(true)
-        .subcommand_required(true);
-    Command::augment_subcommands(command)
-}
 
 impl Completer for ShellHelper {
     type Candidate = String;
@@ -64,11 +55,16 @@ impl Validator for ShellHelper {}
 impl Helper for ShellHelper {}
 
 impl Shell {
-    #[expect(clippy::unused_self, reason = "same signature as the other commands")]
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    #[expect(
+        clippy::unused_self,
+        reason = "a method, like those of the other commands"
+    )]
+    pub(crate) fn run(
+        &self,
+        add_commands: fn(clap::Command) -> clap::Command,
+    ) -> anyhow::Result<()> {
         let mut editor: Editor<ShellHelper, _> = Editor::new()?;
-        // The completer's copy of the command expects a program name.
-        let completed = commands().no_binary_name(false);
+        let completed = add_commands(clap::Command::new("tailwater").subcommand_required(true));
         editor.set_helper(Some(ShellHelper(RefCell::new(completed))));
         // Catch SIGINT instead of ignoring it, because child processes would inherit an ignored signal.
         let unread = Arc::new(AtomicBool::new(false));

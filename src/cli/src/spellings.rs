@@ -52,7 +52,7 @@ const ARGUMENT_FLAGS: [(&str, [&str; 2]); 3] = [
 
 /// Returns the arguments, which start with the program name, in the form that `root` parses. Anything that is not
 /// recognized stays as it is, for clap to report.
-pub(crate) fn canonical_arguments(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
+pub fn canonical_arguments(root: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
     let mut rest = VecDeque::from(arguments);
     let mut path: Vec<OsString> = rest.pop_front().into_iter().collect();
     let (mut command, mut shared) = (root, Vec::new());
@@ -150,92 +150,4 @@ fn take_argument_flags(command: &Command, rest: &mut VecDeque<OsString>) -> Vec<
         }
     }
     values
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::arguments::{command, parse};
-
-    fn words(line: &str) -> Vec<OsString> {
-        let words = ["tailwater"].into_iter().chain(line.split_whitespace());
-        words.map(OsString::from).collect()
-    }
-
-    #[test]
-    fn rewrites_to_the_canonical_form() {
-        let root = command();
-        for (typed, canonical) in [
-            (
-                "-b h --format=json topic -Xa=b ls",
-                "topics list -b h --format=json -Xa=b",
-            ),
-            ("topics --topic t --create", "topics create t"),
-            (
-                "topics --alter --topic=t --delete k",
-                "topics alter t --delete k",
-            ),
-            ("topic -b h produce --topic t v", "produce t -b h v"),
-            ("security user ls", "users list"),
-            ("groups --delete --group a --group b", "groups delete a b"),
-            ("groups reset g --topic t", "groups reset g --topic t"),
-            ("groups delete g --group -y", "groups delete g --group -y"),
-            ("produce t -- --topic x", "produce t -- --topic x"),
-            ("shadow --admin a --from b", "shadow --admin a --from b"),
-            ("topics -b", "topics -b"),
-            ("", ""),
-        ] {
-            assert_eq!(
-                canonical_arguments(&root, words(typed)),
-                words(canonical),
-                "{typed}"
-            );
-        }
-    }
-
-    #[test]
-    fn accepts_everyday_kafka_and_rpk_invocations() {
-        for line in [
-            "topics --bootstrap-server h --create --topic t --partitions 3 --replication-factor 1 --config a=b --if-not-exists",
-            "topics --list --exclude-internal --command-config f",
-            "topics --alter --topic t --partitions 6",
-            "consume --bootstrap-server h --topic t --from-beginning --max-messages 1 --group g --consumer.config f",
-            "produce --broker-list h --topic t --producer-property client.id=c --request-required-acks -1",
-            "consumer-groups --describe --all-groups --members",
-            "groups --reset-offsets --group g --all-topics --to-earliest --dry-run",
-            "groups --reset-offsets --group g --topic t --shift-by -2 --execute",
-            "configs --entity-type brokers --entity-default --alter --add-config a=b",
-            "configs --describe --entity-type topics --entity-name t --all",
-            "acls --add --allow-principal User:a --operation Read --topic t --resource-pattern-type PREFIXED",
-            "acls --remove --allow-principal User:a --consumer --topic t --group g",
-            "acls --list --topic t",
-            "transactions --bootstrap-server h describe --transactional-id x",
-            "transactions abort --topic t --partition 0 --start-offset 5",
-            "--brokers h topic create t -p 3 -r 1 --topic-config a=b",
-            "topic alter-config t --set a=b --delete c",
-            "topic add-partitions t --num 2",
-            "topic trim-prefix t --offset 5 --partitions 0 --no-confirm",
-            "topic consume t --offset start --num 1 -g g",
-            "group seek g --to start --topics a,b",
-            "cluster info -X brokers=h",
-            "cluster health",
-            "topic create a b -p 3",
-            "topic delete a b",
-            "groups --list --state",
-            "consume --topic t --property print.key=true --formatter-property key.separator=:",
-            "produce --topic t --property parse.key=true --reader-property key.separator=:",
-            "groups --describe --group g --state",
-            "groups --describe --group g --offsets",
-            "cluster config get k",
-            "cluster txn list",
-            "security acl create --allow-principal a --operation read,write --topic t",
-            "acl user create a -p env:P",
-            "--admin h --format json latency produce",
-            "-b h apply export",
-        ] {
-            if let Err(error) = parse(words(line).into_iter()) {
-                panic!("{line}: {error}");
-            }
-        }
-    }
 }

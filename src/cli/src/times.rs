@@ -2,12 +2,11 @@
 
 use jiff::civil::DateTime;
 use jiff::{Span, Timestamp, ToSpan, Zoned};
-
-use super::Usage;
+use tailwater_terminal::Usage;
 
 /// Parses a time into Unix milliseconds. Accepts `now`, `today`, `yesterday`, `-5m` (five minutes ago),
 /// `2026-01-15T14:30` (local time), `2026-01-15T14:30Z`, or Unix milliseconds.
-pub(super) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
+pub(crate) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
     let invalid = || {
         Usage(format!(
             "invalid time `{text}`: expected a value such as yesterday, -5m, 2026-01-15T14:30 or Unix milliseconds"
@@ -38,7 +37,7 @@ pub(super) fn parse_time(text: &str, now: &Zoned) -> Result<i64, Usage> {
 }
 
 /// Returns the Unix time in milliseconds that lies `span` before `now`, for a span such as `5m`, `1h30m` or `2 days`.
-pub(super) fn time_before(span: &str, now: &Zoned) -> Option<i64> {
+pub(crate) fn time_before(span: &str, now: &Zoned) -> Option<i64> {
     let span: Span = span.parse().ok()?;
     let at = now.checked_sub(span).ok()?;
     (at <= *now).then(|| at.timestamp().as_millisecond())

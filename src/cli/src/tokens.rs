@@ -9,11 +9,12 @@ use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use serde_json::json;
 use tailwater_client::{DelegationToken, block_on};
+use tailwater_settings::client::Target;
+use tailwater_settings::properties;
+use tailwater_terminal::notice;
+use tailwater_terminal::table::Column;
 
-use super::output::{ClusterArgs, Column};
-use super::target::Target;
-use crate::escape::notice;
-use crate::settings::properties;
+use crate::output::ClusterArgs;
 
 /// The `tokens` subcommands.
 #[derive(Debug, Subcommand)]
@@ -119,7 +120,7 @@ impl Create {
 }
 
 impl Tokens {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self {
             Tokens::Create(create) => {
                 let name = create.to.to_string_lossy();

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use super::Usage;
-use super::topics::pairs;
+use tailwater_terminal::Usage;
+
+use crate::topics::pairs;
 
 /// Formatter or reader properties. The last value of a repeated key applies.
 #[derive(Debug)]
-pub(super) struct ToolProperties(BTreeMap<String, String>);
+pub(crate) struct ToolProperties(BTreeMap<String, String>);
 
 impl ToolProperties {
     /// Parses `KEY=VALUE` arguments, and rejects keys that are not in `supported`.
-    pub(super) fn parse(arguments: &[String], supported: &[&str]) -> Result<Self, Usage> {
+    pub(crate) fn parse(arguments: &[String], supported: &[&str]) -> Result<Self, Usage> {
         let values: BTreeMap<String, String> = pairs(arguments)?.into_iter().collect();
         if let Some(key) = values.keys().find(|key| !supported.contains(&key.as_str())) {
             return Err(Usage(format!(
@@ -23,7 +24,7 @@ impl ToolProperties {
     }
 
     /// Returns a boolean property. Rejects other values than `true` and `false`, which Kafka reads as `false`.
-    pub(super) fn flag(&self, key: &str, default: bool) -> Result<bool, Usage> {
+    pub(crate) fn flag(&self, key: &str, default: bool) -> Result<bool, Usage> {
         let Some(value) = self.0.get(key) else {
             return Ok(default);
         };
@@ -32,7 +33,7 @@ impl ToolProperties {
     }
 
     /// Returns `key.separator`, a tab by default. As in Kafka, backslash escapes are not decoded.
-    pub(super) fn key_separator(&self) -> &[u8] {
+    pub(crate) fn key_separator(&self) -> &[u8] {
         let separator = self.0.get("key.separator");
         separator.map_or("\t", String::as_str).as_bytes()
     }

@@ -1,14 +1,13 @@
 //! Applies one change to several topics and reports a partial failure.
 
 use tailwater_client::Error;
-
-use crate::escape::notice;
+use tailwater_terminal::notice;
 
 /// Calls `change` for each topic. Continues after a rejection, but stops at a connection failure.
 ///
 /// Returns the last error and prints the earlier ones. If there are several topics, the error names all that failed or
 /// were not attempted. `verb` is the action, such as `create`.
-pub(super) fn change_each(
+pub(crate) fn change_each(
     verb: &str,
     topics: &[String],
     mut change: impl FnMut(&str) -> anyhow::Result<()>,

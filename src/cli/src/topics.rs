@@ -8,16 +8,16 @@ use clap::{Args, Subcommand};
 use jiff::Zoned;
 use serde_json::json;
 use tailwater_client::{ConfigChange, ConfigResource, NewTopic, Topic, block_on};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{Usage, counted, notice};
 
-use super::dry_run::{Execute, report_change};
-use super::offset_range::RangeReader;
-use super::offsets::{OffsetSpec, Range};
-use super::output::{ClusterArgs, Column, Row};
-use super::target::BlockingClient;
-use super::topic_changes::change_each;
-use super::{Usage, completions, configs, export};
-use crate::escape::notice;
-use crate::plural::counted;
+use crate::dry_run::{Execute, report_change};
+use crate::offset_range::RangeReader;
+use crate::offsets::{OffsetSpec, Range};
+use crate::output::ClusterArgs;
+use crate::topic_changes::change_each;
+use crate::{completions, configs, export};
 
 /// The `topics` subcommands.
 #[derive(Debug, Subcommand)]
@@ -251,7 +251,7 @@ const RATES: [Column; 3] = [
 ];
 
 /// Parses `KEY=VALUE` arguments.
-pub(super) fn pairs(pairs: &[String]) -> Result<Vec<(String, String)>, Usage> {
+pub(crate) fn pairs(pairs: &[String]) -> Result<Vec<(String, String)>, Usage> {
     let pair = |pair: &String| {
         let (key, value) = pair.split_once('=').ok_or_else(|| {
             Usage(format!(
@@ -264,7 +264,7 @@ pub(super) fn pairs(pairs: &[String]) -> Result<Vec<(String, String)>, Usage> {
 }
 
 impl Topics {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self {
             Topics::List(list) => list.run(),
             Topics::Describe(describe) => describe.run(),

@@ -13,14 +13,13 @@ use serde_json::json;
 use tailwater_client::{
     Cluster, ErrorCode, OpenTransaction, Position, TransactionDescription, block_on,
 };
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{Usage, counted, notice, shell_word};
 
-use super::dry_run::Execute;
-use super::output::{ClusterArgs, Column, Row};
-use super::target::BlockingClient;
-use super::terminal::shell_word;
-use super::{Usage, completions, times};
-use crate::escape::notice;
-use crate::plural::counted;
+use crate::dry_run::Execute;
+use crate::output::ClusterArgs;
+use crate::{completions, times};
 
 /// The `transactions` subcommands.
 #[derive(Debug, Subcommand)]
@@ -228,7 +227,7 @@ fn still_open(
 }
 
 impl Transactions {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self {
             Transactions::List {
                 state,

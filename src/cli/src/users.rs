@@ -9,12 +9,12 @@ use serde_json::json;
 use tailwater_client::block_on;
 use tailwater_client::security::tls::Secret;
 use tailwater_client::security::{ITERATIONS_DEFAULT, Scram};
+use tailwater_settings::client::credentials;
+use tailwater_terminal::table::Column;
+use tailwater_terminal::{Usage, notice};
 
-use super::dry_run::Execute;
-use super::output::{ClusterArgs, Column};
-
-use super::{Usage, credentials};
-use crate::escape::notice;
+use crate::dry_run::Execute;
+use crate::output::ClusterArgs;
 
 /// The `users` subcommands.
 #[derive(Debug, Subcommand)]
@@ -64,7 +64,7 @@ const COLUMNS: [Column; 3] = [
 ];
 
 impl Users {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
         match self {
             Users::List { cluster_args } => cluster_args.show(&COLUMNS, |client| {
                 let all = block_on(client.credentials())?.into_iter();

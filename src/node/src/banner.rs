@@ -6,9 +6,7 @@ use std::time::{Duration, Instant};
 use tailwater_server::{ClusterInfo, Engine, ListenerInfo, PollMode, RunningServer, ShardInfo};
 use tailwater_shadow::{Shadow, TopicStatus};
 use tailwater_shards::BootError;
-
-use crate::plural::counted;
-use crate::version::version;
+use tailwater_terminal::{counted, service_lines, version};
 
 /// Maximum time that the startup banner waits for the source cluster of shadow (mirrored) topics. Clients are served in
 /// the meantime.
@@ -73,12 +71,6 @@ pub(crate) fn startup_banner(
         info.staging,
         info.recovery,
     )
-}
-
-/// Formats a line for each service's name and URL.
-pub(crate) fn service_lines(urls: &[(String, String)]) -> String {
-    let line = |(name, url): &(String, String)| format!("  {name:<9} {url}\n");
-    urls.iter().map(line).collect()
 }
 
 /// Formats a cluster node's ID, rack, cluster listener and voters.

@@ -3,15 +3,16 @@
 
 use tailwater_admin::Admin;
 use tailwater_server::{RunningServer, Server};
+use tailwater_settings::{Settings, SettingsError, Source, Warning};
 use tailwater_shards::MemoryDir;
+use tailwater_terminal::version;
 
 use crate::admin_views;
 use crate::boot::{self, KafkaKeys, in_memory};
-use crate::settings::{KEYS, Settings, SettingsError, Warning};
-use crate::version::version;
 
 /// Prefixes of the keys that only the `tailwater` binary applies.
-const BINARY_ONLY_PREFIXES: [&str; 6] = [
+const BINARY_ONLY_PREFIXES: [&str; 7] = [
+    "analytics",
     "console",
     "http",
     "log-format",
@@ -79,15 +80,15 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
 
 /// Loads the settings, with defaults that leave most of the host to the program.
 fn settings(pairs: &[(String, String)]) -> Result<Settings, SettingsError> {
-    let mut settings = Settings::load_embedded(pairs, &KafkaKeys)?;
-    let is_binary_only = |name: &str| {
+    let is_binary_only = |(name, _): &(String, String)| {
         let mut prefixes = BINARY_ONLY_PREFIXES.iter();
         prefixes.any(|prefix| name.starts_with(prefix))
     };
-    let mut names = KEYS.iter().map(|key| key.name);
-    if let Some(name) = names.find(|name| is_binary_only(name) && settings.is_set(name)) {
+    let (binary_only, pairs): (Vec<_>, Vec<_>) = pairs.iter().cloned().partition(is_binary_only);
+    let mut settings = Settings::load_embedded(&pairs, &KafkaKeys)?;
+    if let Some((name, value)) = binary_only.first() {
         let reason = "not available in an embedded broker: remove it, or run `tailwater serve`";
-        return Err(settings.reject(name, reason.to_owned()));
+        return Err(settings.bad(name, value, &Source::Builder, reason.to_owned()));
     }
     settings.put_default("listen", "127.0.0.1:0");
     settings.put_default("memory", "256MiB");

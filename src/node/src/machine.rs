@@ -8,7 +8,7 @@ const SHARD_MEMORY_BYTES: u64 = 640 << 20;
 const MEMORY_BYTES_UNKNOWN: u64 = 1 << 30;
 
 /// Returns the CPUs that this process may run on, or CPU 0 if they cannot be determined.
-pub(crate) fn usable_cpus() -> Vec<usize> {
+pub fn usable_cpus() -> Vec<usize> {
     shards::usable_cpus()
         .ok()
         .filter(|cpus| !cpus.is_empty())

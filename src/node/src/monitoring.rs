@@ -3,8 +3,7 @@
 use std::net::SocketAddr;
 
 use tailwater_admin::{Admin, AdminAuth, AdminThread, OtlpConfig, OtlpExporter, StatusHandle};
-
-use crate::version::version;
+use tailwater_terminal::version;
 
 /// The admin thread, if anything needs it, and the exporter. Dropping it stops both.
 pub(crate) struct Monitoring {

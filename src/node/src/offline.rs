@@ -3,8 +3,9 @@
 use std::sync::{Arc, Mutex, mpsc};
 
 use tailwater_shards as shards;
+use tailwater_terminal::to_message;
 
-use crate::{machine, to_message};
+use crate::machine;
 
 /// Runs `work` on a new shard and returns its output. The error is a message for the user.
 pub(crate) fn run_on_shard<T: Send + 'static>(

@@ -6,10 +6,10 @@ use tailwater_broker::{BackupError, MetadataBackup, choose_cluster};
 use tailwater_encryption::MasterKeys;
 use tailwater_server::ServerConfig;
 use tailwater_shards::object_store::{DirectoryStore, ObjectStore};
+use tailwater_terminal::to_message;
 use tailwater_tiered::{Bucket, RemoteConfig};
 
 use crate::offline::run_on_shard;
-use crate::to_message;
 
 /// Opens the store at `url` without sending it a request. Call it off the shards: the store's threads get the caller's
 /// CPU affinity.
@@ -65,16 +65,6 @@ pub(crate) fn check_before_first_startup(config: &ServerConfig) -> Result<(), St
         }
         _ => Ok(()),
     }
-}
-
-/// Returns the names of this process's environment variables that may hold a cloud provider's credentials.
-#[cfg(feature = "tools")]
-pub(crate) fn credential_variables() -> Vec<String> {
-    const PREFIXES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "IDENTITY_"];
-    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    names
-        .filter(|name| PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
-        .collect()
 }
 
 /// Parses a cluster ID, either in Kafka's base64 form or as the UUID that names the cluster's prefix in a bucket.

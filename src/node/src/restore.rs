@@ -12,17 +12,15 @@ use tailwater_broker::restore::{
 };
 use tailwater_metadata::{OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
 use tailwater_storage::StorageConfig;
+use tailwater_terminal::table::{Column, Row, table};
+use tailwater_terminal::{
+    Progress, TerminalSafe, Usage, counted, is_shell_word, notice, shell_word,
+};
 use tailwater_tiered::RemoteConfig;
 use uuid::Uuid;
 
-use super::output::{Column, Row, table};
-use super::terminal::{TerminalSafe, is_shell_word};
-use super::{Usage, shell_word};
 use crate::encryption::KeyArgs;
-use crate::escape::notice;
 use crate::offline::run_on_shard;
-use crate::plural::counted;
-use crate::progress::Progress;
 use crate::remote_storage;
 
 const COLUMNS: [Column; 8] = [
@@ -38,7 +36,7 @@ const COLUMNS: [Column; 8] = [
 
 /// The arguments of `restore`.
 #[derive(Debug, Args)]
-pub(crate) struct Restore {
+pub struct Restore {
     /// The lost cluster's --remote-storage URL. A cluster that still uses it can no longer upload afterwards
     url: String,
     /// Data directory to create. It must be empty or hold an interrupted restore
@@ -64,7 +62,11 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    /// Restores the directory and prints the report.
+    ///
+    /// # Errors
+    /// The bucket or the keys are unusable, or the directory cannot be written.
+    pub fn run(&self) -> anyhow::Result<()> {
         let keys = self.keys.load().map_err(anyhow::Error::msg)?;
         let is_encrypted = keys.is_some();
         let store = remote_storage::open(&self.url).map_err(Usage)?;

@@ -18,10 +18,12 @@ use rcgen::{
 use serde_json::json;
 use tailwater_admin::AdminAuth;
 use tailwater_server::ServerConfig;
+use tailwater_settings::secrets::exclude_memory_from_core_dump;
+use tailwater_settings::{Settings, Source, advertised, jaas, properties};
 use tailwater_storage::SECURE_DIR_NAME;
+use tailwater_terminal::to_message;
 
-use crate::settings::{Settings, Source, advertised, jaas, properties};
-use crate::{boot, encryption, machine, to_message};
+use crate::{boot, encryption, machine};
 
 /// The admin user's name.
 const ADMIN: &str = "admin";
@@ -148,13 +150,6 @@ pub(crate) fn exclude_secrets_from_core_dump(
         || settings.value("otlp-headers").is_some();
     if has_secrets {
         exclude_memory_from_core_dump();
-    }
-}
-
-/// Excludes this process's memory from its core dump.
-pub(crate) fn exclude_memory_from_core_dump() {
-    if let Err(error) = fs::write("/proc/self/coredump_filter", "0") {
-        tracing::warn!(%error, "cannot exclude keys and passwords from core dumps");
     }
 }
 

@@ -1,209 +1,172 @@
-//! The implementation of the `tailwater` binary: argument parsing, configuration, broker startup and client commands.
+//! Runs a broker that has the process to itself: it sets up logging, signal handlers and the panic hook.
 
-// This crate runs outside the shards, so it may use blocking file I/O and print.
-#![allow(clippy::disallowed_methods, clippy::print_stdout, clippy::print_stderr)]
-
-mod admin_views;
-mod arguments;
-mod banner;
-mod boot;
-mod broker_metrics;
-#[cfg(feature = "tools")]
-mod commands;
-mod doctor;
-pub mod embedded;
-mod encryption;
-mod escape;
-mod logging;
-mod machine;
-mod monitoring;
-mod offline;
-mod panic_hook;
-#[cfg(feature = "tools")]
-mod playground;
-#[cfg(feature = "tools")]
-mod playground_cluster;
-mod plural;
-#[cfg(feature = "tools")]
-mod progress;
-mod remote_storage;
-mod secure;
-#[cfg_attr(not(feature = "tools"), path = "services/disabled.rs")]
-mod services;
-mod settings;
-mod verify;
-mod verify_bucket;
-mod version;
-
-use std::process::ExitCode;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::flag::register_conditional_shutdown;
-use signal_hook::iterator::Signals;
-use tailwater_admin::StatusHandle;
-use tailwater_server::{Counters, Server, Shutdown};
+use signal_hook::iterator::{Handle, Signals};
+use tailwater_admin::{AdminAuth, OtlpConfig, StatusHandle};
+use tailwater_server::{Counters, RunningServer, Server, ServerConfig, Shutdown};
+use tailwater_settings::logging::{self, COUNTERS_TARGET, LogFormat};
+use tailwater_settings::{CommandLine, Settings};
 use tailwater_shadow::ShadowConfig;
+use tailwater_shards::MemoryDir;
+use tailwater_terminal::{print_banner, to_message};
 
-use arguments::Action;
-use escape::notice;
-use logging::COUNTERS_TARGET;
-use monitoring::Monitoring;
-use services::ServicesPlan;
-use settings::CommandLine;
+use crate::monitoring::Monitoring;
+use crate::{admin_views, banner, boot, panic_hook, remote_storage, secure};
 
-/// Exit status when the configuration, data directory or host is unusable.
-const EXIT_FAILURE: u8 = 1;
+/// A broker with a valid configuration, before it starts.
+pub struct Node {
+    /// The merged settings. Their warnings are logged at startup.
+    pub settings: Settings,
+    /// The server's configuration.
+    pub config: ServerConfig,
+    /// The protection of the admin API.
+    pub admin_auth: AdminAuth,
+    /// The name and URL of each service that runs beside the broker, for the banner and the admin API.
+    pub service_urls: Vec<(String, String)>,
+    /// Whether SIGHUP stops the broker. It does not by default, because a broker may be meant to outlive its terminal.
+    pub stops_on_hangup: bool,
+    admin_address: Option<SocketAddr>,
+    otlp: Option<OtlpConfig>,
+    /// The commands that `--secure` suggests after the banner.
+    next_steps: String,
+    memory_dir: Option<MemoryDir>,
+}
 
-/// Runs the command given by the process arguments and returns its exit code.
-pub fn run() -> ExitCode {
-    #[cfg(feature = "tools")]
-    commands::complete(arguments::command);
-    let action = match arguments::parse(std::env::args_os()) {
-        Ok(action) => action,
-        // Monitoring systems would read clap's exit status 2 as CRITICAL.
-        #[cfg(feature = "tools")]
-        Err(error) if error.use_stderr() && arguments::is_check(std::env::args_os()) => {
-            let _ = error.print();
-            return ExitCode::from(commands::UNKNOWN);
+/// A broker that runs until SIGTERM or SIGINT.
+pub struct RunningNode {
+    server: RunningServer,
+    monitoring: Monitoring,
+    signals: Handle,
+    admin_url: Option<String>,
+    service_urls: Vec<(String, String)>,
+    without_effect: Vec<String>,
+    next_steps: String,
+    _memory_dir: Option<MemoryDir>,
+}
+
+impl Node {
+    /// Loads and validates the settings. With `secure`, the first call generates certificates and an admin user.
+    ///
+    /// # Errors
+    /// A setting is invalid. The error is a message for the user.
+    pub fn configure(
+        line: &CommandLine,
+        secure: bool,
+        shadow: Option<ShadowConfig>,
+    ) -> Result<Self, String> {
+        let mut settings = boot::settings(line)?;
+        let memory_dir = boot::in_memory::create_dir(&mut settings)?;
+        let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
+        let mut config = boot::server_config(&settings)?;
+        boot::follow(&mut config, shadow);
+        Ok(Self {
+            admin_address: boot::admin_address(&settings)?,
+            admin_auth: boot::admin_auth(&settings, &config)?,
+            otlp: boot::otlp_config(&settings, &config)?,
+            next_steps: secure.map_or_else(String::new, |secure| secure.next()),
+            service_urls: Vec::new(),
+            stops_on_hangup: false,
+            settings,
+            config,
+            memory_dir,
+        })
+    }
+
+    /// Starts the broker. A process can call this only once.
+    ///
+    /// # Errors
+    /// A port, the data directory or the host is unusable. The error is a message for the user.
+    pub fn start(self) -> Result<RunningNode, String> {
+        logging::start(LogFormat::of(&self.settings)?)?;
+        panic_hook::abort_on_panic();
+        logging::log_warnings(&self.settings);
+        secure::exclude_secrets_from_core_dump(&self.settings, &self.config, &self.admin_auth);
+        let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
+        remote_storage::check_before_first_startup(&self.config)?;
+        let signals = signals().map_err(to_message)?;
+        let scheme = if self.admin_auth.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        let without_effect = boot::without_effect(&self.config);
+        let mut monitoring = Monitoring::start(self.admin_address, self.admin_auth, self.otlp)?;
+        let server = Server::start(self.config).map_err(to_message)?;
+        if self.stops_on_hangup {
+            signals.handle().add_signal(SIGHUP).map_err(to_message)?;
         }
-        Err(error) => error.exit(),
-    };
-    let done = match action {
-        Action::Serve {
-            line,
-            playground,
-            secure,
-        } => serve(line, playground, secure, None),
-        #[cfg(feature = "tools")]
-        Action::PlaygroundCluster { line, nodes } => playground_cluster::run(line, nodes),
-        #[cfg(feature = "tools")]
-        Action::Shadow {
-            line,
-            secure,
-            source,
-        } => source
-            .config()
-            .and_then(|shadow| serve(line, false, secure, Some(shadow))),
-        #[cfg(feature = "tools")]
-        Action::Services(command) => command.run(),
-        Action::ConfigExample => {
-            print!("{}", settings::example(boot::kafka_keys()));
-            Ok(())
+        let signals = listen(
+            signals,
+            server.shutdown_handle(),
+            server.counters(),
+            monitoring.status(),
+        )
+        .map_err(to_message)?;
+        is_starting.store(false, Ordering::SeqCst);
+        if let Some(status) = monitoring.status() {
+            // The views come first, because they tell whether a cluster node is ready.
+            status.set_views(admin_views::views(&server));
+            status.set_serving(server.metrics());
+            if let Some((_, url)) = self.service_urls.iter().find(|(name, _)| name == "console") {
+                status.set_console_url(url.clone());
+            }
         }
-        Action::Verify { dir, wal_dir, keys } => verify::verify(&dir, wal_dir.as_deref(), &keys),
-        Action::VerifyBucket {
-            url,
-            cluster_id,
-            keys,
-        } => verify_bucket::verify(&url, cluster_id, &keys),
-        Action::Keys(command) => command.run(),
-        Action::Doctor {
-            line,
-            secure,
-            json,
-            client,
-        } => doctor::doctor(&line, secure, json, client.as_deref()),
-        #[cfg(feature = "tools")]
-        Action::Client(command) => return ExitCode::from(commands::run(&command)),
-    };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(to_message) => {
-            notice!("tailwater: {to_message}");
-            ExitCode::from(EXIT_FAILURE)
-        }
+        monitoring.start_exporter()?;
+        Ok(RunningNode {
+            admin_url: monitoring
+                .admin_address()
+                .map(|address| format!("{scheme}://{address}")),
+            server,
+            monitoring,
+            signals,
+            service_urls: self.service_urls,
+            without_effect,
+            next_steps: self.next_steps,
+            _memory_dir: self.memory_dir,
+        })
     }
 }
 
-/// Runs the broker until SIGTERM or SIGINT. The error is a message for the user.
-#[cfg_attr(
-    not(feature = "tools"),
-    expect(unused, reason = "only used by the playground")
-)]
-fn serve(
-    mut line: CommandLine,
-    playground: bool,
-    secure: bool,
-    shadow: Option<ShadowConfig>,
-) -> Result<(), String> {
-    #[cfg(feature = "tools")]
-    let playground = playground.then(playground::Playground::new);
-    #[cfg(not(feature = "tools"))]
-    let playground = playground.then_some(());
-    #[cfg(feature = "tools")]
-    if let Some(playground) = &playground {
-        playground.add_flags(&mut line);
+impl RunningNode {
+    /// Returns the server.
+    pub fn server(&self) -> &RunningServer {
+        &self.server
     }
-    #[cfg(feature = "tools")]
-    playground_cluster::exit_with_parent();
-    let mut settings = boot::settings(&line).map_err(to_message)?;
-    let _memory_dir = boot::in_memory::create_dir(&mut settings)?;
-    let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
-    let mut config = boot::server_config(&settings).map_err(to_message)?;
-    boot::follow(&mut config, shadow);
-    let admin_address = boot::admin_address(&settings).map_err(to_message)?;
-    let mut guard = boot::admin_auth(&settings, &config)?;
-    let is_encrypted = guard.tls.is_some();
-    let without_effect = boot::without_effect(&config);
-    let otlp = boot::otlp_config(&settings, &config).map_err(to_message)?;
-    let services = ServicesPlan::for_broker(&settings, &config, &mut guard, playground.is_some())?;
-    let service_urls = services.as_ref().map_or_else(Vec::new, ServicesPlan::urls);
-    logging::start(logging::LogFormat::of(&settings)?)?;
-    panic_hook::abort_on_panic();
-    logging::log_warnings(&settings);
-    secure::exclude_secrets_from_core_dump(&settings, &config, &guard);
-    let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
-    remote_storage::check_before_first_startup(&config)?;
-    let signals = signals().map_err(to_message)?;
-    let mut monitoring = Monitoring::start(admin_address, guard, otlp)?;
-    let running = Server::start(config).map_err(to_message)?;
-    let counters = running.counters();
-    let status = monitoring.status();
-    if playground.is_some() {
-        // Only `serve --playground` stops on SIGHUP, because a regular broker may be meant to outlive its terminal.
-        signals.handle().add_signal(SIGHUP).map_err(to_message)?;
-    }
-    let listening = listen(signals, running.shutdown_handle(), counters.clone(), status);
-    let listening = listening.map_err(to_message)?;
-    is_starting.store(false, Ordering::SeqCst);
-    if let Some(status) = monitoring.status() {
-        // The views come first, because they tell whether a cluster node is ready.
-        status.set_views(admin_views::views(&running));
-        status.set_serving(running.metrics());
-        if let Some((_, url)) = service_urls.iter().find(|(name, _)| name == "console") {
-            status.set_console_url(url.clone());
-        }
-    }
-    monitoring.start_exporter()?;
-    let admin_address = monitoring.admin_address();
-    let _supervisor = services
-        .map(|plan| plan.start(&running, admin_address))
-        .transpose()?;
-    // Print the banner last, because a script that waits for it may stop the broker immediately.
-    let scheme = if is_encrypted { "https" } else { "http" };
-    let admin_at = admin_address.map(|address| format!("{scheme}://{address}"));
-    let block = banner::startup_banner(&running, admin_at, &service_urls, &without_effect);
-    print_banner(&block);
-    print_banner(&secure.map_or_else(String::new, |secure| secure.next()));
-    #[cfg(feature = "tools")]
-    if playground.is_some() {
-        playground::Playground::begin(running.addr(), &service_urls).map_err(to_message)?;
-    }
-    let ended = running.join().map_err(to_message);
-    listening.close();
-    log_counters(&counters);
-    ended
-}
 
-/// Prints startup text. Unlike `print!`, it does not panic if standard output is closed: the broker must keep running.
-fn print_banner(text: &str) {
-    let _closed = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
-}
+    /// Returns the bound address of the admin API, if it is enabled.
+    pub fn admin_address(&self) -> Option<SocketAddr> {
+        self.monitoring.admin_address()
+    }
 
-fn to_message(error: impl std::fmt::Display) -> String {
-    error.to_string()
+    /// Prints the banner. Start everything else first, because a script that waits for it may stop the broker at once.
+    pub fn print_banner(&self) {
+        print_banner(&banner::startup_banner(
+            &self.server,
+            self.admin_url.clone(),
+            &self.service_urls,
+            &self.without_effect,
+        ));
+        print_banner(&self.next_steps);
+    }
+
+    /// Waits until the broker has stopped. Then calls `on_stopped`, while the admin API and an in-memory data directory
+    /// still exist.
+    ///
+    /// # Errors
+    /// The broker failed. The error is a message for the user.
+    pub fn join(self, on_stopped: impl FnOnce()) -> Result<(), String> {
+        let counters = self.server.counters();
+        let ended = self.server.join().map_err(to_message);
+        self.signals.close();
+        log_counters(&counters);
+        on_stopped();
+        ended
+    }
 }
 
 /// Makes SIGTERM and SIGINT exit the process immediately while the returned flag is set, that is, during startup. The
@@ -229,7 +192,7 @@ fn listen(
     shutdown: Shutdown,
     counters: Counters,
     status: Option<StatusHandle>,
-) -> std::io::Result<signal_hook::iterator::Handle> {
+) -> std::io::Result<Handle> {
     let handle = signals.handle();
     handle.add_signal(SIGTERM)?;
     handle.add_signal(SIGINT)?;

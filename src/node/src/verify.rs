@@ -9,12 +9,10 @@ use tailwater_metadata::config::BrokerSettings;
 use tailwater_storage::{
     MetadataReplay, StorageConfig, StorageError, VerifyReport, check_keys, verify_with_progress,
 };
+use tailwater_terminal::{Progress, counted};
 
 use crate::encryption::KeyArgs;
 use crate::offline::run_on_shard;
-use crate::plural::counted;
-#[cfg(feature = "tools")]
-use crate::progress::Progress;
 
 /// Verifies a data directory without modifying it. Returns an error if problems are found, so that scripts can detect
 /// them.
@@ -42,7 +40,7 @@ pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>, keys: &KeyArgs) -> Resu
         counted(report.partitions, "partition"),
     );
     for problem in &report.problems {
-        println!("{}", crate::escape::one_line(&problem.to_string()));
+        println!("{}", tailwater_terminal::one_line(&problem.to_string()));
     }
     match report.problems.len() {
         0 => {
@@ -54,18 +52,12 @@ pub(crate) fn verify(dir: &Path, wal_dir: Option<&Path>, keys: &KeyArgs) -> Resu
 }
 
 /// Returns a function that shows the verified and total bytes. The bar is erased when its last clone is dropped.
-#[cfg(feature = "tools")]
 fn progress_bar() -> impl Fn(u64, u64) + Clone + Send + Sync {
     let progress = Arc::new(Progress::bytes("verifying", Some(0)));
     move |done_bytes, total_bytes| {
         progress.set_total(total_bytes);
         progress.set_position(done_bytes);
     }
-}
-
-#[cfg(not(feature = "tools"))]
-fn progress_bar() -> impl Fn(u64, u64) + Clone + Send + Sync {
-    |_, _| {}
 }
 
 fn run(config: StorageConfig) -> Result<VerifyReport, String> {

@@ -5,14 +5,13 @@ use std::sync::Arc;
 
 use tailwater_broker::{BackupError, MetadataBackup, choose_cluster};
 use tailwater_metadata::MetadataState;
+use tailwater_terminal::{counted, one_line, to_message};
 use tailwater_tiered::{Bucket, BucketReport, RemoteConfig, RemoteError};
 use uuid::Uuid;
 
 use crate::encryption::KeyArgs;
-use crate::escape::one_line;
 use crate::offline::run_on_shard;
-use crate::plural::counted;
-use crate::{remote_storage, to_message};
+use crate::remote_storage;
 
 const ORPHANS_SHOWN: usize = 10;
 const PARTITIONS_SHOWN: usize = 10;

@@ -11,12 +11,12 @@ const CLIENT_PORT: u16 = 9092;
 const CLUSTER_PORT: u16 = 9093;
 
 /// Parses a listen address. A host name is resolved and its first address is used.
-pub(crate) fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
+pub fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
     resolve(host_and_port(text, CLIENT_PORT)?)
 }
 
 /// Like [`parse_listen_address`], for the cluster listener.
-pub(crate) fn parse_cluster_listen_address(text: &str) -> Result<SocketAddr, String> {
+pub fn parse_cluster_listen_address(text: &str) -> Result<SocketAddr, String> {
     resolve(host_and_port(text, CLUSTER_PORT)?)
 }
 
@@ -30,12 +30,12 @@ fn resolve((host, port): (&str, u16)) -> Result<SocketAddr, String> {
 
 /// Parses an advertised address into host (IPv6 without brackets) and port. The host is not resolved, because it may be
 /// resolvable only by clients.
-pub(crate) fn advertised(text: &str) -> Result<(String, u16), String> {
+pub fn advertised(text: &str) -> Result<(String, u16), String> {
     check_connectable(host_and_port(text, CLIENT_PORT)?)
 }
 
 /// Like [`advertised`], for the cluster listener.
-pub(crate) fn cluster_advertised(text: &str) -> Result<(String, u16), String> {
+pub fn cluster_advertised(text: &str) -> Result<(String, u16), String> {
     check_connectable(host_and_port(text, CLUSTER_PORT)?)
 }
 

@@ -2,10 +2,11 @@
 
 use std::fmt::Write as _;
 
-use super::KEYS;
+use crate::{Key, keys};
 
 /// Returns a configuration file with every key commented out and set to its default.
-pub(crate) fn example<'a>(
+pub fn example<'a>(
+    service_keys: &'static [Key],
     broker: impl Iterator<Item = (&'a str, Option<&'a str>, &'a str)>,
 ) -> String {
     let mut text = String::from(
@@ -13,7 +14,7 @@ pub(crate) fn example<'a>(
          # --set NAME=VALUE, and an environment variable (TAILWATER_DATA_DIR, TAILWATER_NUM_PARTITIONS).\n\
          # Flags override environment variables, which override this file.\n\n",
     );
-    for key in KEYS {
+    for key in keys(service_keys) {
         let value = key.default.unwrap_or("");
         entry(
             &mut text,

@@ -8,18 +8,18 @@ use std::iter::Peekable;
 use std::str::Chars;
 
 /// A login module with its options.
-pub(crate) struct LoginModule {
+pub struct LoginModule {
     /// The Java class name.
-    pub(crate) class: String,
+    pub class: String,
     /// The options by name. If a name is repeated, the last value wins.
-    pub(crate) options: BTreeMap<String, String>,
+    pub options: BTreeMap<String, String>,
 }
 
 /// Parses a value with exactly one login module, as Kafka requires.
 ///
 /// # Errors
 /// A description of the syntax error.
-pub(crate) fn parse(text: &str) -> Result<LoginModule, &'static str> {
+pub fn parse(text: &str) -> Result<LoginModule, &'static str> {
     const FLAGS: [&str; 4] = ["required", "requisite", "sufficient", "optional"];
     let mut tokens = Tokens(text.chars().peekable());
     let Some(Token::Text(class)) = tokens.next() else {
@@ -56,7 +56,7 @@ pub(crate) fn parse(text: &str) -> Result<LoginModule, &'static str> {
 }
 
 /// Quotes an option value so that [`parse`] and Kafka read it back unchanged.
-pub(crate) fn quote(value: &str) -> String {
+pub fn quote(value: &str) -> String {
     let escaped = value.replace('\\', "\\\\").replace('"', "\\\"");
     format!("\"{}\"", escaped.replace('\n', "\\n").replace('\r', "\\r"))
 }

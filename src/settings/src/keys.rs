@@ -2,26 +2,34 @@
 //!
 //! Each row defines a flag (`--data-dir`), a configuration file key (`data-dir`) and an environment variable
 //! (`TAILWATER_DATA_DIR`). The command-line parser, the example file and the unknown-key error are all generated from
-//! it.
+//! it. Each service declares further keys in its own crate.
 
 /// A configuration key.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Key {
+pub struct Key {
     /// The name in the configuration file, and of the flag without its leading `--`.
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     /// The value placeholder shown in the help.
-    pub(crate) shape: &'static str,
+    pub shape: &'static str,
     /// The default value, or `None` if the key has no fixed default and leaving it unset has a meaning of its own.
-    pub(crate) default: Option<&'static str>,
+    pub default: Option<&'static str>,
     /// The help text.
-    pub(crate) doc: &'static str,
+    pub doc: &'static str,
 }
 
 /// The placeholder of boolean keys, whose flags need no value.
-pub(crate) const SWITCH: &str = "true|false";
+pub const SWITCH: &str = "true|false";
 
-/// Tailwater's own keys. Kafka's broker keys are defined in the `broker` crate.
-pub(crate) const KEYS: &[Key] = &[
+/// Returns Tailwater's own keys, including `service_keys`, in the order of the help. Kafka's broker keys are defined in
+/// the `metadata` crate.
+pub fn keys(service_keys: &'static [Key]) -> impl Iterator<Item = &'static Key> {
+    [LEADING_KEYS, service_keys, TRAILING_KEYS]
+        .into_iter()
+        .flatten()
+}
+
+/// The keys that are listed before those of the services. The last ones apply to all services.
+const LEADING_KEYS: &[Key] = &[
     Key {
         name: "listen",
         shape: "LISTENERS",
@@ -196,138 +204,10 @@ pub(crate) const KEYS: &[Key] = &[
         default: None,
         doc: "File for the audit log of the schema registry, the HTTP API and the analytics service. Default: the audit-log file with the suffix .services, if there is one.",
     },
-    Key {
-        name: "registry",
-        shape: "HOST:PORT",
-        default: Some("127.0.0.1:8081"),
-        doc: "Address of the schema registry, which `--services registry` enables.",
-    },
-    Key {
-        name: "registry-client-config",
-        shape: "FILE",
-        default: None,
-        doc: "Client properties file with the SASL credentials with which the schema registry reads and writes the topic _schemas. Required if the services' listener uses SASL.",
-    },
-    Key {
-        name: "registry-origins",
-        shape: "ORIGIN,...",
-        default: None,
-        doc: "Origins of the web pages that may call the schema registry (CORS), such as https://app.example, or * for all. Default: none.",
-    },
-    Key {
-        name: "http",
-        shape: "HOST:PORT",
-        default: Some("127.0.0.1:8082"),
-        doc: "Address of the HTTP API, which `--services http` enables.",
-    },
-    Key {
-        name: "http-origins",
-        shape: "ORIGIN,...",
-        default: None,
-        doc: "Origins of the web pages that may call the HTTP API (CORS and WebSocket), such as https://app.example, or * for all. Default: none.",
-    },
-    Key {
-        name: "analytics",
-        shape: "HOST:PORT",
-        default: Some("127.0.0.1:8084"),
-        doc: "Address of the analytics service (SQL, sinks and search), which `--services analytics` enables in the full edition.",
-    },
-    Key {
-        name: "analytics-postgres",
-        shape: "HOST:PORT",
-        default: Some("127.0.0.1:5433"),
-        doc: "Address at which the analytics service accepts PostgreSQL clients, or `none`.",
-    },
-    Key {
-        name: "analytics-advertise",
-        shape: "URL",
-        default: None,
-        doc: "URL at which other instances of the analytics service reach this one, to search its indexes. Set it if they are on other hosts. Default: the analytics address.",
-    },
-    Key {
-        name: "analytics-client-config",
-        shape: "FILE",
-        default: None,
-        doc: "Client properties file with the SASL credentials with which the analytics service uses the topic _tailwater_jobs and requests tokens for the owners of jobs. Sinks and indexes require it if the services' listener uses SASL.",
-    },
-    Key {
-        name: "analytics-dir",
-        shape: "DIR",
-        default: None,
-        doc: "Directory for search indexes and downloaded models. Default: `analytics` in the data directory, or ~/.local/state/tailwater/analytics-PORT without a broker.",
-    },
-    Key {
-        name: "analytics-secrets-dir",
-        shape: "DIR",
-        default: None,
-        doc: "Directory with one file for each secret that sinks and indexes can name. Default: no secrets.",
-    },
-    Key {
-        name: "analytics-query-memory",
-        shape: "SIZE",
-        default: Some("1GiB"),
-        doc: "Memory limit of one SQL query.",
-    },
-    Key {
-        name: "analytics-query-timeout",
-        shape: "DURATION",
-        default: Some("5m"),
-        doc: "Time limit of one SQL query.",
-    },
-    Key {
-        name: "analytics-index-encrypted",
-        shape: SWITCH,
-        default: Some("false"),
-        doc: "Allow search indexes of topics that are encrypted at rest. Indexes are not encrypted.",
-    },
-    Key {
-        name: "analytics-origins",
-        shape: "ORIGIN,...",
-        default: None,
-        doc: "Origins of the web pages that may call the analytics service (CORS), such as https://app.example, or * for all. Default: none.",
-    },
-    Key {
-        name: "console",
-        shape: "HOST:PORT",
-        default: Some("127.0.0.1:8080"),
-        doc: "Address of the web console, which `--services console` enables.",
-    },
-    Key {
-        name: "console-messages",
-        shape: SWITCH,
-        default: Some("false"),
-        doc: "Let console users read and produce records, as far as their ACLs allow. The playground enables it.",
-    },
-    Key {
-        name: "console-tls-cert",
-        shape: "FILE",
-        default: None,
-        doc: "PEM file with the certificate chain for serving the console over HTTPS. Required on an address other than loopback if users sign in with SASL.",
-    },
-    Key {
-        name: "console-tls-key",
-        shape: "FILE",
-        default: None,
-        doc: "PEM file with the console's private key. Default: the console-tls-cert file.",
-    },
-    Key {
-        name: "console-allow-insecure",
-        shape: SWITCH,
-        default: Some("false"),
-        doc: "Allow the console on an address other than loopback without TLS or without sign-in, for example behind a proxy that provides them. Also allow PLAIN and bearer tokens on a Kafka listener without TLS that is not on loopback.",
-    },
-    Key {
-        name: "console-hosts",
-        shape: "NAME,...",
-        default: None,
-        doc: "Further host names under which a console without TLS may be opened, such as that of a reverse proxy. IP addresses and localhost are always accepted.",
-    },
-    Key {
-        name: "console-admin",
-        shape: "URL,...",
-        default: None,
-        doc: "Admin APIs of all brokers, as HOST:PORT or https://HOST:PORT, from which the console reads latency and metrics. It sends them admin-token. Default: this broker's admin API.",
-    },
+];
+
+/// The keys that are listed after those of the services.
+const TRAILING_KEYS: &[Key] = &[
     Key {
         name: "otlp-endpoint",
         shape: "URL",

@@ -3,7 +3,7 @@
 
 /// Returns whether Kubernetes injected this variable. `rest` is its name after `TAILWATER_`. The value is checked too,
 /// so that `TAILWATER_PORT=9092` is still reported as an unknown key.
-pub(crate) fn set_by_kubernetes(rest: &str, value: &str) -> bool {
+pub fn set_by_kubernetes(rest: &str, value: &str) -> bool {
     let words: Vec<&str> = rest.split('_').collect();
     (0..words.len()).any(|at| match words.get(at..).unwrap_or_default() {
         ["SERVICE", "HOST"] => value.parse::<std::net::IpAddr>().is_ok(),

@@ -1,18 +1,30 @@
 //! Loads settings from the configuration file, the environment and flags, in increasing order of precedence.
 //!
-//! This module tracks key names and the source of each value, and formats configuration errors. It does not interpret
-//! the values: `boot` converts them to the server's typed configuration.
+//! This crate tracks key names and the source of each value, and formats configuration errors. `tailwater-node` and the
+//! services interpret the values. [`client`] has the settings with which a command or a service connects to a cluster.
+//!
+//! ```
+//! assert_eq!(tailwater_settings::size("4KiB"), Ok(4096));
+//! assert!(tailwater_settings::keys(&[]).any(|key| key.name == "data-dir"));
+//! ```
+#![allow(
+    clippy::disallowed_methods,
+    reason = "settings are loaded outside the shards"
+)]
 
 mod address;
+pub mod client;
+mod command_line;
 mod example;
 mod file;
-pub(crate) mod jaas;
+pub mod jaas;
 mod keys;
 mod kubernetes;
+pub mod logging;
 mod parse;
-pub(crate) mod properties;
-pub(crate) mod providers;
-pub(crate) mod secrets;
+pub mod properties;
+mod providers;
+pub mod secrets;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,13 +32,18 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-pub(crate) use example::example;
-pub(crate) use keys::{KEYS, Key, SWITCH};
-pub(crate) use kubernetes::set_by_kubernetes;
+pub use address::{
+    advertised, cluster_advertised, parse_cluster_listen_address, parse_listen_address,
+};
+pub use command_line::CommandLine;
+pub use example::example;
+pub use keys::{Key, SWITCH, keys};
+pub use kubernetes::set_by_kubernetes;
+pub use parse::{cpu_list, duration, interval, number, size, words};
 
 /// The origin of a value, shown in error messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Source {
+pub enum Source {
     /// The configuration file.
     File(PathBuf),
     /// An environment variable.
@@ -65,7 +82,11 @@ impl fmt::Display for Source {
 
 /// A configuration error. Each is displayed as one line.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SettingsError {
+#[expect(
+    missing_docs,
+    reason = "each variant's message describes it and its fields"
+)]
+pub enum SettingsError {
     #[error("cannot read the configuration file {path}: {error}")]
     Unreadable { path: String, error: std::io::Error },
     #[error(
@@ -102,28 +123,24 @@ pub(crate) enum SettingsError {
     NotAPair { position: usize },
 }
 
+impl From<SettingsError> for String {
+    fn from(error: SettingsError) -> Self {
+        error.to_string()
+    }
+}
+
 fn did_you_mean(name: &Option<String>) -> String {
     name.as_ref()
         .map_or(String::new(), |n| format!("; did you mean `{n}`?"))
 }
 
-/// The settings given on the command line, before merging with other sources.
-#[derive(Debug, Default)]
-pub(crate) struct CommandLine {
-    /// `--config FILE`.
-    pub(crate) file: Option<PathBuf>,
-    /// The values of the flags that correspond to configuration keys.
-    pub(crate) flags: Vec<(&'static str, String)>,
-    /// `--set KEY=VALUE`, in order.
-    pub(crate) pairs: Vec<String>,
-}
-
 /// The merged values with their sources. A key that is unset and has no default is absent.
-pub(crate) struct Settings {
+pub struct Settings {
     values: BTreeMap<String, (String, Source)>,
     warnings: RefCell<BTreeSet<Warning>>,
+    known: KnownKeys,
     /// Whether the broker runs in another program's process, whose resource limits it must not change.
-    pub(crate) is_embedded: bool,
+    pub is_embedded: bool,
 }
 
 impl fmt::Debug for Settings {
@@ -135,14 +152,15 @@ impl fmt::Debug for Settings {
 
 /// A setting that is accepted, but is unsafe or does not apply as written.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Warning {
-    pub(crate) key: String,
+pub struct Warning {
+    /// The setting's name.
+    pub key: String,
     /// The value that applies instead, or the suggested fix. Never contains a secret.
-    pub(crate) reason: String,
+    pub reason: String,
 }
 
-/// The lookup of Kafka's broker keys. It is a trait so that this module does not depend on their definitions.
-pub(crate) trait BrokerKeys {
+/// The lookup of Kafka's broker keys. It is a trait so that this crate does not depend on their definitions.
+pub trait BrokerKeys {
     /// Returns whether `name` is a broker key. Some keys contain user-chosen parts, such as a listener name.
     fn has(&self, name: &str) -> bool;
 
@@ -151,6 +169,12 @@ pub(crate) trait BrokerKeys {
 
     /// Returns all key names, for spelling suggestions.
     fn names(&self) -> Vec<&str>;
+
+    /// Returns the name of a broker key without its listener prefix, or `None` if it is not defined.
+    fn base_name(&self, name: &str) -> Option<&'static str>;
+
+    /// Returns whether the value of `name` is a secret.
+    fn is_secret(&self, name: &str) -> bool;
 }
 
 impl Settings {
@@ -158,26 +182,26 @@ impl Settings {
     ///
     /// # Errors
     /// The file is unreadable, a key is unknown or a `--set` is malformed.
-    pub(crate) fn load(
+    pub fn load(
         command_line: &CommandLine,
         environment: impl Iterator<Item = (OsString, OsString)>,
-        broker_keys: &dyn BrokerKeys,
+        broker_keys: &'static dyn BrokerKeys,
     ) -> Result<Self, SettingsError> {
-        let known = KnownKeys::new(broker_keys);
         let mut settings = Self {
             values: BTreeMap::new(),
             warnings: RefCell::default(),
+            known: KnownKeys::new(command_line.service_keys, broker_keys),
             is_embedded: false,
         };
-        for key in KEYS {
+        for key in keys(command_line.service_keys) {
             if let Some(default) = key.default {
                 settings.put(key.name, default.to_owned(), Source::Default);
             }
         }
         if let Some(path) = &command_line.file {
-            settings.read_file(path, &known)?;
+            settings.read_file(path)?;
         }
-        settings.read_environment(environment, &known)?;
+        settings.read_environment(environment)?;
         for (name, value) in &command_line.flags {
             settings.put(name, value.clone(), Source::Flag(format!("--{name}")));
         }
@@ -187,12 +211,7 @@ impl Settings {
                 .split_once('=')
                 .filter(|(name, _)| !name.contains([':', ' ']));
             let (name, value) = pair.ok_or(SettingsError::NotAPair { position })?;
-            settings.put_checked(
-                name,
-                value.to_owned(),
-                Source::Flag("--set".to_owned()),
-                &known,
-            )?;
+            settings.put_checked(name, value.to_owned(), Source::Flag("--set".to_owned()))?;
         }
         settings.resolve_secrets()?;
         Ok(settings)
@@ -202,28 +221,27 @@ impl Settings {
     ///
     /// # Errors
     /// A key is unknown.
-    pub(crate) fn load_embedded(
+    pub fn load_embedded(
         pairs: &[(String, String)],
-        broker_keys: &dyn BrokerKeys,
+        broker_keys: &'static dyn BrokerKeys,
     ) -> Result<Self, SettingsError> {
-        let known = KnownKeys::new(broker_keys);
         let mut settings = Self::load(&CommandLine::default(), std::iter::empty(), broker_keys)?;
         settings.is_embedded = true;
         for (name, value) in pairs {
-            settings.put_checked(name, value.clone(), Source::Builder, &known)?;
+            settings.put_checked(name, value.clone(), Source::Builder)?;
         }
         settings.resolve_secrets()?;
         Ok(settings)
     }
 
     /// Returns whether the user has set a key.
-    pub(crate) fn is_set(&self, name: &str) -> bool {
+    pub fn is_set(&self, name: &str) -> bool {
         self.value(name)
             .is_some_and(|(_, source)| *source != Source::Default)
     }
 
     /// Replaces a key's default.
-    pub(crate) fn put_default(&mut self, name: &str, value: &str) {
+    pub fn put_default(&mut self, name: &str, value: &str) {
         if !self.is_set(name) {
             self.put(name, value.to_owned(), Source::Default);
         }
@@ -235,48 +253,47 @@ impl Settings {
         name: &str,
         value: String,
         source: Source,
-        known: &KnownKeys<'_>,
     ) -> Result<(), SettingsError> {
         // `zookeeper.connect` is rejected instead of ignored, because a broker that sets it is meant to join an
         // existing cluster.
-        if known.broker_keys.had(name) && name != "zookeeper.connect" {
+        if self.known.broker_keys.had(name) && name != "zookeeper.connect" {
             self.warn(name, "ignored: Kafka 4 no longer has this key");
             return Ok(());
         }
-        known.require(name, &source)?;
+        self.known.require(name, &source)?;
         self.put(name, value, source);
         Ok(())
     }
 
     /// Records a warning, to be reported once the whole configuration is accepted.
-    pub(crate) fn warn(&self, key: &str, reason: &str) {
+    pub fn warn(&self, key: &str, reason: &str) {
         let (key, reason) = (key.to_owned(), reason.to_owned());
         self.warnings.borrow_mut().insert(Warning { key, reason });
     }
 
     /// Returns the warnings so far, ordered by key.
-    pub(crate) fn warnings(&self) -> BTreeSet<Warning> {
+    pub fn warnings(&self) -> BTreeSet<Warning> {
         self.warnings.borrow().clone()
     }
 
     /// Returns the error for a key's current value, or for its absence.
-    pub(crate) fn reject(&self, name: &str, reason: String) -> SettingsError {
+    pub fn reject(&self, name: &str, reason: String) -> SettingsError {
         match self.value(name) {
-            Some((value, source)) => Self::bad(name, value, source, reason),
+            Some((value, source)) => self.bad(name, value, source, reason),
             None => Self::missing(name, reason),
         }
     }
 
     /// Sets a key, overriding any previous value.
-    pub(crate) fn put(&mut self, name: &str, value: String, source: Source) {
+    pub fn put(&mut self, name: &str, value: String, source: Source) {
         self.values.insert(name.to_owned(), (value, source));
     }
 
-    fn read_file(&mut self, path: &Path, known: &KnownKeys<'_>) -> Result<(), SettingsError> {
+    fn read_file(&mut self, path: &Path) -> Result<(), SettingsError> {
         let source = Source::File(path.to_owned());
-        let is_known = |name: &str| known.has(name) || known.broker_keys.had(name);
+        let is_known = |name: &str| self.known.has(name) || self.known.broker_keys.had(name);
         for (name, value) in file::read(path, is_known)? {
-            self.put_checked(&name, value, source.clone(), known)?;
+            self.put_checked(&name, value, source.clone())?;
         }
         Ok(())
     }
@@ -284,7 +301,6 @@ impl Settings {
     fn read_environment(
         &mut self,
         environment: impl Iterator<Item = (OsString, OsString)>,
-        known: &KnownKeys<'_>,
     ) -> Result<(), SettingsError> {
         for (variable, value) in environment {
             let variable = variable.to_string_lossy();
@@ -306,12 +322,12 @@ impl Settings {
             let source = Source::Environment(variable.to_string());
             let value = value.into_string().map_err(|_| {
                 let reason = "expected text in UTF-8".to_owned();
-                Self::bad(rest, secrets::HIDDEN, &source, reason)
+                self.bad(rest, secrets::HIDDEN, &source, reason)
             })?;
-            match known.of_environment(rest) {
+            match self.known.of_environment(rest) {
                 Some(name) => self.put(&name, value, source),
                 None if set_by_kubernetes(rest, &value) => {}
-                None => return Err(known.unknown_in_environment(rest, source)),
+                None => return Err(self.known.unknown_in_environment(rest, source)),
             }
         }
         Ok(())
@@ -324,10 +340,10 @@ impl Settings {
     }
 
     /// Returns the Kafka broker keys that are set, with their values and sources.
-    pub(crate) fn broker_pairs(&self) -> impl Iterator<Item = (&str, &str, &Source)> {
+    pub fn broker_pairs(&self) -> impl Iterator<Item = (&str, &str, &Source)> {
         self.values
             .iter()
-            .filter(|(name, _)| !KEYS.iter().any(|key| key.name == name.as_str()))
+            .filter(|(name, _)| !self.known.is_own(name))
             .map(|(name, (value, source))| (name.as_str(), value.as_str(), source))
     }
 
@@ -335,22 +351,38 @@ impl Settings {
     ///
     /// # Errors
     /// The message from `parse`, with the key, its value and its source.
-    pub(crate) fn parse<T>(
+    pub fn parse<T>(
         &self,
         name: &str,
         parse: impl FnOnce(&str) -> Result<T, String>,
     ) -> Result<Option<T>, SettingsError> {
-        debug_assert!(KEYS.iter().any(|key| key.name == name));
+        debug_assert!(self.known.is_own(name));
         let Some((value, source)) = self.values.get(name) else {
             return Ok(None);
         };
         parse(value)
             .map(Some)
-            .map_err(|reason| Self::bad(name, value, source, reason))
+            .map_err(|reason| self.bad(name, value, source, reason))
+    }
+
+    /// Returns whether a boolean key is true.
+    ///
+    /// # Errors
+    /// The value is neither `true` nor `false`.
+    pub fn switch(&self, name: &str) -> Result<bool, SettingsError> {
+        let value = self.parse(name, |text| {
+            words(text, &[("true", true), ("false", false)])
+        });
+        Ok(value? == Some(true))
+    }
+
+    /// Returns a key's value as a path, if it is set.
+    pub fn path(&self, name: &str) -> Option<PathBuf> {
+        self.value(name).map(|(path, _)| PathBuf::from(path))
     }
 
     /// Returns a key's value and source, if it is set.
-    pub(crate) fn value(&self, name: &str) -> Option<(&str, &Source)> {
+    pub fn value(&self, name: &str) -> Option<(&str, &Source)> {
         let (value, source) = self.values.get(name)?;
         Some((value, source))
     }
@@ -360,7 +392,7 @@ impl Settings {
     ///
     /// # Errors
     /// `convert` fails, or both keys are set by sources of equal precedence.
-    pub(crate) fn translate_key(
+    pub fn translate_key(
         &mut self,
         kafka_key: &str,
         own: &str,
@@ -370,14 +402,14 @@ impl Settings {
             return Ok(false);
         };
         let converted =
-            convert(&value).map_err(|reason| Self::bad(kafka_key, &value, &source, reason))?;
+            convert(&value).map_err(|reason| self.bad(kafka_key, &value, &source, reason))?;
         let before = self.values.get(own).map(|(_, before)| before);
         match before.map_or(0, Source::rank) {
             rank if rank > source.rank() => Ok(false),
             rank if rank == source.rank() => {
                 let reason =
                     format!("conflicts with `{own}` from the same source: set only one of them");
-                Err(Self::bad(kafka_key, &value, &source, reason))
+                Err(self.bad(kafka_key, &value, &source, reason))
             }
             _ => {
                 self.put(own, converted, source);
@@ -387,19 +419,19 @@ impl Settings {
     }
 
     /// Removes a key.
-    pub(crate) fn remove(&mut self, name: &str) {
+    pub fn remove(&mut self, name: &str) {
         self.values.remove(name);
     }
 
     /// Returns the error for a required key that is not set.
-    pub(crate) fn missing(name: &str, reason: String) -> SettingsError {
+    pub fn missing(name: &str, reason: String) -> SettingsError {
         let name = name.to_owned();
         SettingsError::Missing { name, reason }
     }
 
     /// Returns the error for an invalid value. A secret value is hidden; `reason` must not contain one.
-    pub(crate) fn bad(name: &str, value: &str, source: &Source, reason: String) -> SettingsError {
-        let value = if secrets::is_hidden(name, value) {
+    pub fn bad(&self, name: &str, value: &str, source: &Source, reason: String) -> SettingsError {
+        let value = if secrets::is_hidden(name, value) || self.known.broker_keys.is_secret(name) {
             secrets::HIDDEN
         } else {
             value
@@ -413,28 +445,32 @@ impl Settings {
     }
 }
 
-pub(crate) use address::{
-    advertised, cluster_advertised, parse_cluster_listen_address, parse_listen_address,
-};
-pub(crate) use parse::{cpu_list, duration, number, size, words};
-
 /// The set of valid key names, and their spelling as environment variables.
-struct KnownKeys<'a> {
+struct KnownKeys {
+    service_keys: &'static [Key],
     names: Vec<String>,
-    broker_keys: &'a dyn BrokerKeys,
+    broker_keys: &'static dyn BrokerKeys,
 }
 
-impl<'a> KnownKeys<'a> {
-    fn new(broker_keys: &'a dyn BrokerKeys) -> Self {
-        let own = KEYS.iter().map(|key| key.name.to_owned());
+impl KnownKeys {
+    fn new(service_keys: &'static [Key], broker_keys: &'static dyn BrokerKeys) -> Self {
+        let own = keys(service_keys).map(|key| key.name.to_owned());
         let names = own
             .chain(broker_keys.names().into_iter().map(str::to_owned))
             .collect();
-        Self { names, broker_keys }
+        Self {
+            service_keys,
+            names,
+            broker_keys,
+        }
+    }
+
+    fn is_own(&self, name: &str) -> bool {
+        keys(self.service_keys).any(|key| key.name == name)
     }
 
     fn has(&self, name: &str) -> bool {
-        KEYS.iter().any(|key| key.name == name) || self.broker_keys.has(name)
+        self.is_own(name) || self.broker_keys.has(name)
     }
 
     fn require(&self, name: &str, source: &Source) -> Result<(), SettingsError> {

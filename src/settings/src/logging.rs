@@ -1,7 +1,8 @@
-//! The broker's log: one line on standard error for each event, whatever its fields contain.
+//! The log of the broker and of the services: one line on standard error for each event, whatever its fields contain.
 
 use std::io::IsTerminal as _;
 
+use tailwater_terminal::one_line;
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::filter::{FilterExt as _, Targets, filter_fn};
@@ -9,12 +10,11 @@ use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::escape::one_line;
-use crate::settings::{Settings, Warning, words};
+use crate::{Settings, Warning, words};
 
 /// The log target of the event that lists the broker's counters. It is the only multi-line event, and contains no
 /// untrusted text.
-pub(crate) const COUNTERS_TARGET: &str = "tailwater::counters";
+pub const COUNTERS_TARGET: &str = "tailwater::counters";
 
 /// The log filter if `TAILWATER_LOG` is not set. It includes a cluster's elections and fencings, and the console's
 /// sign-ins and changes.
@@ -26,9 +26,9 @@ const LOG_DEFAULT: &str =
 const RAFT_TARGET: &str = "openraft";
 
 /// The format of log events.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[cfg_attr(feature = "tools", derive(serde::Serialize, serde::Deserialize))]
-pub(crate) enum LogFormat {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum LogFormat {
+    /// One line of text for each event.
     Text,
     /// One JSON object for each event, with the event's fields at the top level.
     Json,
@@ -36,15 +36,15 @@ pub(crate) enum LogFormat {
 
 impl LogFormat {
     /// Parses `log-format`. The error is a message for the user.
-    pub(crate) fn of(settings: &Settings) -> Result<Self, String> {
+    pub fn of(settings: &Settings) -> Result<Self, String> {
         let choices = [("text", Self::Text), ("json", Self::Json)];
         let format = settings.parse("log-format", |text| words(text, &choices));
-        Ok(format.map_err(crate::to_message)?.unwrap_or(Self::Text))
+        Ok(format?.unwrap_or(Self::Text))
     }
 }
 
 /// Logs the warnings about the configuration.
-pub(crate) fn log_warnings(settings: &Settings) {
+pub fn log_warnings(settings: &Settings) {
     for Warning { key, reason } in settings.warnings() {
         tracing::warn!(key, %reason, "configuration warning");
     }
@@ -54,7 +54,7 @@ pub(crate) fn log_warnings(settings: &Settings) {
 ///
 /// # Errors
 /// `TAILWATER_LOG` is invalid.
-pub(crate) fn start(format: LogFormat) -> Result<(), String> {
+pub fn start(format: LogFormat) -> Result<(), String> {
     let text = std::env::var("TAILWATER_LOG").unwrap_or_else(|_| LOG_DEFAULT.to_owned());
     let mut levels: Targets = text
         .parse()

@@ -4,7 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// Parses an integer in `least..=most`.
-pub(crate) fn number<T>(text: &str, least: T, most: T) -> Result<T, String>
+pub fn number<T>(text: &str, least: T, most: T) -> Result<T, String>
 where
     T: FromStr + PartialOrd + std::fmt::Display,
 {
@@ -18,7 +18,7 @@ where
 }
 
 /// Parses a size in bytes: `4096`, `64KiB`, `1GB`.
-pub(crate) fn size(text: &str) -> Result<u64, String> {
+pub fn size(text: &str) -> Result<u64, String> {
     text.trim()
         .parse::<bytesize::ByteSize>()
         .map(|size| size.as_u64())
@@ -26,7 +26,7 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a duration in `least..=most`: `500us`, `5ms`, `1s`, `10m`, `6h`.
-pub(crate) fn duration(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
+pub fn duration(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
     let expected =
         || format!("expected a duration such as 500us, 5ms or 1s, from {least:?} to {most:?}");
     let text = text.trim();
@@ -50,7 +50,7 @@ pub(crate) fn duration(text: &str, least: Duration, most: Duration) -> Result<Du
 }
 
 /// Parses a CPU list such as `0,2-3`, keeping its order. Duplicates are rejected.
-pub(crate) fn cpu_list(text: &str) -> Result<Vec<usize>, String> {
+pub fn cpu_list(text: &str) -> Result<Vec<usize>, String> {
     const CPUS_MAX: usize = 4096;
     let expected = || "expected a CPU list such as 0,2-3, each at most once".to_owned();
     let mut cpus = Vec::new();
@@ -75,7 +75,7 @@ pub(crate) fn cpu_list(text: &str) -> Result<Vec<usize>, String> {
 }
 
 /// Parses one of the keywords in `choices`.
-pub(crate) fn words<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
+pub fn words<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
     choices
         .iter()
         .find(|(word, _)| *word == text.trim())
@@ -84,4 +84,9 @@ pub(crate) fn words<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, Str
             let all: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
             format!("expected one of: {}", all.join(", "))
         })
+}
+
+/// Parses an interval or a timeout from 100 ms to 24 hours.
+pub fn interval(text: &str) -> Result<Duration, String> {
+    duration(text, Duration::from_millis(100), Duration::from_hours(24))
 }

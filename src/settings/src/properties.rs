@@ -11,11 +11,13 @@ use java_properties::{LineContent, PropertiesIter};
 use regex::{Captures, Regex};
 
 /// One key and its value.
-pub(crate) struct Entry {
+pub struct Entry {
     /// The line on which it begins, counted from 1.
-    pub(crate) line: usize,
-    pub(crate) key: String,
-    pub(crate) value: String,
+    pub line: usize,
+    /// The key, unescaped.
+    pub key: String,
+    /// The value, unescaped.
+    pub value: String,
 }
 
 /// Returns the entries in file order. If a key occurs twice, the last value counts.
@@ -23,7 +25,7 @@ pub(crate) struct Entry {
 /// # Errors
 /// A `\u` without four hexadecimal digits, which Java rejects too, or an unpaired surrogate. The message quotes no
 /// input.
-pub(crate) fn parse(text: &str) -> Result<Vec<Entry>, String> {
+pub fn parse(text: &str) -> Result<Vec<Entry>, String> {
     // Without a final line break, the crate drops a last entry that ends in a backslash.
     let text = format!("{}\n", decode_surrogate_pairs(text));
     let mut entries = Vec::new();
@@ -73,7 +75,7 @@ fn decode_surrogate_pairs(text: &str) -> Cow<'_, str> {
 }
 
 /// Decodes a file as UTF-8 without its byte order mark, or as Latin-1 if it is not valid UTF-8.
-pub(crate) fn decode(bytes: &[u8]) -> String {
+pub fn decode(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.trim_start_matches('\u{feff}').to_owned(),
         Err(_) => decode_latin1(bytes),
@@ -81,14 +83,14 @@ pub(crate) fn decode(bytes: &[u8]) -> String {
 }
 
 /// Decodes a file as Kafka does.
-pub(crate) fn decode_latin1(bytes: &[u8]) -> String {
+pub fn decode_latin1(bytes: &[u8]) -> String {
     bytes.iter().copied().map(char::from).collect()
 }
 
 /// Escapes a value so that it is read back unchanged in either encoding.
 ///
 /// The crate's writer is not used, because it does not pad `\u` escapes to four digits.
-pub(crate) fn escape(value: &str) -> String {
+pub fn escape(value: &str) -> String {
     let mut escaped = String::new();
     for unit in value.encode_utf16() {
         match u8::try_from(unit) {

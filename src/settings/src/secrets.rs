@@ -1,9 +1,9 @@
 //! Secret values: which keys hold them, how they are resolved, and how they are kept out of messages.
 
-use tailwater_metadata::config::BrokerSettings;
+use tailwater_security::tls::Secret;
 
 use super::providers::{PROVIDERS_KEY, Providers, has_placeholder};
-use super::{KEYS, Settings, SettingsError, Source};
+use super::{Settings, SettingsError, Source};
 
 /// The text that replaces a secret in messages.
 pub(super) const HIDDEN: &str = "[hidden]";
@@ -14,14 +14,13 @@ const CERTIFICATE_KEYS: [&str; 2] = [
     "ssl.truststore.certificates",
 ];
 
-/// Returns whether messages must not show this value of the key.
+/// Returns whether messages must not show this value, even if the key is not one of Kafka's secrets.
 pub(super) fn is_hidden(name: &str, value: &str) -> bool {
     // These keys take a file path, but a user may pass the secret itself by mistake.
     matches!(name, "admin-token" | "cluster-secret-file" | "first-user" | "otlp-headers")
-        || crate::encryption::KEY_NAMES.contains(&name)
+        || matches!(name, "encryption-key" | "encryption-previous-key")
         // A URL may have credentials in its user information or its query.
         || (matches!(name, "otlp-endpoint" | "remote-storage" | "read-only") && value.contains(['@', '?']))
-        || BrokerSettings::is_secret(name)
         || embeds_secret(value)
 }
 
@@ -62,8 +61,8 @@ impl Settings {
         self.values
             .retain(|name, _| !name.starts_with(PROVIDERS_KEY));
         for (name, (value, source)) in self.values.clone() {
-            let base_name = BrokerSettings::base_name(&name);
-            let is_secret = BrokerSettings::is_secret(&name);
+            let base_name = self.known.broker_keys.base_name(&name);
+            let is_secret = self.known.broker_keys.is_secret(&name);
             let is_public = base_name.is_some_and(|key| CERTIFICATE_KEYS.contains(&key));
             let is_literal = !value.trim().is_empty() && !has_placeholder(&value);
             if is_secret && !is_public && is_literal && matches!(source, Source::Flag(_)) {
@@ -76,14 +75,30 @@ impl Settings {
             let value = providers
                 .resolve(&value)
                 .map_err(|reason| self.reject(&name, reason))?;
-            let is_shown =
-                !is_secret && (base_name.is_some() || KEYS.iter().any(|key| key.name == name));
+            let is_shown = !is_secret && (base_name.is_some() || self.known.is_own(&name));
             if is_shown && embeds_secret(&value) {
                 let reason = "it contains a secret: check for a stray backslash, or for PEM in place of a file name";
-                return Err(Self::bad(&name, &value, &source, reason.to_owned()));
+                return Err(self.bad(&name, &value, &source, reason.to_owned()));
             }
             self.put(&name, value, source);
         }
         Ok(())
+    }
+}
+
+/// Reads a secret from its file. Errors omit the path, in case the secret itself was given in its place.
+pub fn first_line(file: &str) -> Result<Secret, String> {
+    let text = std::fs::read_to_string(file)
+        .map_err(|error| format!("expected the path of a file that holds the secret: {error}"))?;
+    match text.lines().next() {
+        None | Some("") => Err("the first line of the file is empty".to_owned()),
+        Some(line) => Ok(Secret(line.to_owned())),
+    }
+}
+
+/// Excludes this process's memory from its core dump.
+pub fn exclude_memory_from_core_dump() {
+    if let Err(error) = std::fs::write("/proc/self/coredump_filter", "0") {
+        tracing::warn!(%error, "cannot exclude keys and passwords from core dumps");
     }
 }

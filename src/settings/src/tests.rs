@@ -12,6 +12,14 @@ impl BrokerKeys for Names {
         false
     }
 
+    fn base_name(&self, _: &str) -> Option<&'static str> {
+        None
+    }
+
+    fn is_secret(&self, _: &str) -> bool {
+        false
+    }
+
     fn names(&self) -> Vec<&str> {
         vec!["num.partitions", "auto.create.topics.enable"]
     }
@@ -155,7 +163,7 @@ fn durations_require_unit_and_range() {
 
 #[test]
 fn uncommented_example_file_loads() {
-    let text = example(std::iter::empty());
+    let text = example(&[], std::iter::empty());
     let bare: String = text
         .lines()
         .filter_map(|line| line.strip_prefix('#'))
@@ -164,7 +172,7 @@ fn uncommented_example_file_loads() {
         .collect();
     let (_file, line) = with_file(&bare);
     let settings = load(&line, &[]).unwrap();
-    for key in KEYS {
+    for key in keys(&[]) {
         assert!(settings.text(key.name).is_some(), "{}", key.name);
     }
 }

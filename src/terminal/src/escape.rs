@@ -1,18 +1,18 @@
 //! Messages that may contain untrusted text.
 
-pub(crate) use tailwater_security::escape::one_line;
+pub use tailwater_security::escape::one_line;
 
 /// Prints a message to standard error. Continuation lines are prefixed so that they cannot be mistaken for separate
 /// messages.
-pub(crate) fn print_notice(message: &str) {
+pub fn print_notice(message: &str) {
     let lines: Vec<String> = message.lines().map(one_line).collect();
     eprintln!("{}", lines.join("\n  | "));
 }
 
 /// Like `eprintln!`, for messages that may contain untrusted text.
+#[macro_export]
 macro_rules! notice {
     ($($arguments:tt)*) => {
-        $crate::escape::print_notice(&format!($($arguments)*))
+        $crate::print_notice(&format!($($arguments)*))
     };
 }
-pub(crate) use notice;

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 /// Formats a count and a regular noun, given in the singular: `1 record`, `2 batches`.
-pub(crate) fn counted(count: impl Display, noun: &str) -> String {
+pub fn counted(count: impl Display, noun: &str) -> String {
     let count = count.to_string();
     let suffix = match count.as_str() {
         "1" => "",

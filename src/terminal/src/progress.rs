@@ -15,7 +15,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A progress bar on standard error, if that is a terminal. It keeps moving while the operation is blocked, and
 /// dropping it erases it.
-pub(crate) struct Progress {
+pub struct Progress {
     bar: ProgressBar,
     /// The thread that redraws the bar, and the channel whose closing stops it.
     ticker: Option<(Sender<()>, JoinHandle<()>)>,
@@ -23,7 +23,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// Counts records, or other items named by the plural `unit`.
-    pub(crate) fn count(action: &str, unit: &str, total: Option<u64>) -> Self {
+    pub fn count(action: &str, unit: &str, total: Option<u64>) -> Self {
         let template = match total {
             Some(_) => format!("{{wide_bar}} {{human_pos}}/{{human_len}} {unit}, ETA {{eta}}"),
             None => format!("{{human_pos}} {unit}, {{elapsed}}"),
@@ -32,7 +32,7 @@ impl Progress {
     }
 
     /// Counts bytes.
-    pub(crate) fn bytes(action: &str, total: Option<u64>) -> Self {
+    pub fn bytes(action: &str, total: Option<u64>) -> Self {
         let template = match total {
             Some(_) => "{wide_bar} {bytes}/{total_bytes}, {bytes_per_sec}, ETA {eta}",
             None => "{bytes}, {bytes_per_sec}, {elapsed}",
@@ -41,17 +41,17 @@ impl Progress {
     }
 
     /// Shows the share of `total` steps that is done, and the status.
-    pub(crate) fn steps(action: &str, total: u64) -> Self {
+    pub fn steps(action: &str, total: u64) -> Self {
         Self::start(action, "{bar:20} {percent:>3}% {wide_msg}", Some(total))
     }
 
     /// Shows the elapsed time and the status, for a wait of unknown length.
-    pub(crate) fn waiting(action: &str) -> Self {
+    pub fn waiting(action: &str) -> Self {
         Self::start(action, "({elapsed}) {wide_msg}", None)
     }
 
     /// Returns a bar that is never drawn.
-    pub(crate) fn hidden() -> Self {
+    pub fn hidden() -> Self {
         Self {
             bar: ProgressBar::hidden(),
             ticker: None,
@@ -86,21 +86,23 @@ impl Progress {
         }
     }
 
-    pub(crate) fn advance(&self, amount: u64) {
+    /// Adds to the amount that is done.
+    pub fn advance(&self, amount: u64) {
         self.bar.inc(amount);
     }
 
-    pub(crate) fn set_position(&self, position: u64) {
+    /// Sets the amount that is done.
+    pub fn set_position(&self, position: u64) {
         self.bar.set_position(position);
     }
 
     /// Corrects the total of a bar that was created with one.
-    pub(crate) fn set_total(&self, total: u64) {
+    pub fn set_total(&self, total: u64) {
         self.bar.set_length(total);
     }
 
     /// Sets the status of [`Progress::steps`] or [`Progress::waiting`]. It may contain untrusted text.
-    pub(crate) fn set_status(&self, status: &str) {
+    pub fn set_status(&self, status: &str) {
         self.bar.set_message(one_line(status));
     }
 }

@@ -6,23 +6,24 @@ use tailwater_security::escape::push_escaped;
 
 /// A writer that escapes control characters, except line feeds and tabs, if its output is a terminal. Files and
 /// pipes get the exact bytes. JSON stays valid and keeps its value.
-pub(super) struct TerminalSafe<W> {
+pub struct TerminalSafe<W> {
     out: W,
     is_terminal: bool,
 }
 
 impl<W: Write> TerminalSafe<W> {
-    pub(super) fn new(out: W, is_terminal: bool) -> Self {
+    /// Wraps a writer. Its output is escaped only if `is_terminal`.
+    pub fn new(out: W, is_terminal: bool) -> Self {
         Self { out, is_terminal }
     }
 
     /// Wraps a writer that leads to standard output.
-    pub(super) fn stdout(out: W) -> Self {
+    pub fn stdout(out: W) -> Self {
         Self::new(out, io::stdout().is_terminal())
     }
 
     /// Writes bytes that the user chose, without escaping them.
-    pub(super) fn write_trusted(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub fn write_trusted(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.write_all(bytes)
     }
 }
@@ -55,7 +56,7 @@ impl<W: Write> Write for TerminalSafe<W> {
 ///
 /// Callers omit names that fail this check instead of quoting them, because the right quoting depends on the shell and
 /// on what the user has already typed.
-pub(super) fn is_shell_word(name: &str) -> bool {
+pub fn is_shell_word(name: &str) -> bool {
     name.starts_with(|c: char| c.is_alphanumeric() || "._".contains(c))
         && name
             .chars()
@@ -63,7 +64,7 @@ pub(super) fn is_shell_word(name: &str) -> bool {
 }
 
 /// Returns a name for a suggested command, or a placeholder if pasting it would be unsafe.
-pub(crate) fn shell_word(name: &str) -> &str {
+pub fn shell_word(name: &str) -> &str {
     if is_shell_word(name) { name } else { "NAME" }
 }
 

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 ///
 /// `packaging/build` passes the commit in `BUILD_COMMIT`. Reading it from git instead would relink the binary after
 /// every commit during development.
-pub(crate) fn version() -> &'static str {
+pub fn version() -> &'static str {
     static VERSION: LazyLock<String> = LazyLock::new(|| {
         let version = env!("CARGO_PKG_VERSION");
         match option_env!("BUILD_COMMIT") {

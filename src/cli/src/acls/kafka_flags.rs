@@ -2,9 +2,9 @@
 
 use clap::{Args, ValueEnum};
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission, ResourceType};
+use tailwater_terminal::Usage;
 
 use super::{Resource, new_acl, operation};
-use crate::commands::Usage;
 
 const HEADING: &str = "Flags of kafka-acls and rpk";
 

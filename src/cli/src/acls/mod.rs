@@ -7,13 +7,13 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use tailwater_client::block_on;
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission, ResourceType};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::table::Column;
+use tailwater_terminal::{Usage, notice};
 
 use self::kafka_flags::{EntryFlags, ResourceFlags};
-use super::Usage;
 use super::dry_run::Execute;
-use super::output::{ClusterArgs, Column};
-use super::target::BlockingClient;
-use crate::escape::notice;
+use super::output::ClusterArgs;
 
 /// The `acls` subcommands.
 #[derive(Debug, Subcommand)]

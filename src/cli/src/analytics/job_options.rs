@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tailwater_analytics_api::{JobKind, JobSettings};
 
 use super::parse_duration_ms;
-use crate::commands::completions;
+use crate::completions;
 
 /// The flags of one kind of job that both `create` and `alter` have.
 pub(crate) trait JobOptions: Args + Debug + Serialize {

@@ -10,14 +10,13 @@ use tailwater_analytics_api::{
     AnalyticsClient, Job, JobKind, JobSettings, JobSpec, JobState, PartitionProgress,
     ResumeRequest, setting_text,
 };
+use tailwater_settings::client::Target;
+use tailwater_terminal::table::{self, Column, Row};
+use tailwater_terminal::{Progress, notice, one_line, shell_word};
 
 use super::job_options::{JobOptions, merge};
 use super::{AnalyticsArgs, format_time};
-use crate::commands::output::{self, Column, Output, Row};
-use crate::commands::target::Target;
-use crate::commands::terminal::shell_word;
-use crate::escape::{notice, one_line};
-use crate::progress::Progress;
+use crate::output::Output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The polls for which a change waits until its job has started, to report errors such as an unreachable catalog.
@@ -242,7 +241,7 @@ impl<O: JobOptions> Jobs<O> {
         writeln!(
             out,
             "{}\nsettings:",
-            output::block(&COLUMNS[..SUMMARY_COLUMNS], &row(job))
+            table::block(&COLUMNS[..SUMMARY_COLUMNS], &row(job))
         )?;
         for (key, value) in job.spec.settings() {
             writeln!(out, "  {key}: {}", one_line(&setting_text(&value)))?;

@@ -16,9 +16,9 @@ pub(super) use self::job_options::{IndexOptions, SinkOptions, resolve_paths};
 pub(super) use self::jobs::Jobs;
 pub(super) use self::query::Query;
 pub(super) use self::search::Search;
-use super::Usage;
 use super::service_url::ServiceUrl;
-use super::target::Target;
+use tailwater_settings::client::Target;
+use tailwater_terminal::Usage;
 
 /// The time limit of a request other than a query. Creating a job may involve a catalog, a bucket or a model.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);

@@ -12,14 +12,12 @@ use serde_json::value::RawValue;
 use tailwater_analytics_api::{
     AnalyticsClient, AnalyticsError, Column, QueryEvent, QueryFormat, QueryRequest, QueryStatistics,
 };
+use tailwater_settings::client::Target;
+use tailwater_terminal::table;
+use tailwater_terminal::{Progress, Usage, counted, notice, one_line};
 
 use super::{AnalyticsArgs, parse_duration_ms};
-use crate::commands::export::write_output;
-use crate::commands::target::Target;
-use crate::commands::{Usage, output};
-use crate::escape::{notice, one_line};
-use crate::plural::counted;
-use crate::progress::Progress;
+use crate::export::write_output;
 
 /// The rows and bytes that are aligned together. A longer result is printed as several tables.
 const TABLE_ROWS_MAX: usize = 1000;
@@ -250,6 +248,6 @@ impl RowFormatter {
                 shown.set_cell_alignment(CellAlignment::Right);
             }
         }
-        output::render(table)
+        table::render(table)
     }
 }

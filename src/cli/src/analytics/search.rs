@@ -8,14 +8,14 @@ use serde_json::json;
 use tailwater_analytics_api::{
     SEARCH_LIMIT_DEFAULT, SearchHit, SearchMode, SearchRequest, SearchSort,
 };
+use tailwater_settings::client::Target;
+use tailwater_terminal::table::{self, Column, Row};
+use tailwater_terminal::{counted, notice};
 
 use super::{AnalyticsArgs, format_time, one_of};
-use crate::commands::completions;
-use crate::commands::output::{self, Column, Output, Row};
-use crate::commands::target::Target;
-use crate::commands::times::parse_time;
-use crate::escape::notice;
-use crate::plural::counted;
+use crate::completions;
+use crate::output::Output;
+use crate::times::parse_time;
 
 /// Arguments of `search`.
 #[derive(Debug, Args)]
@@ -106,7 +106,7 @@ impl Search {
             true => self.output.print(&COLUMNS, rows)?,
             // Values are usually wider than the terminal, and wrap.
             false => {
-                std::io::stdout().write_all(output::table(&COLUMNS[..5], &rows, None).as_bytes())?
+                std::io::stdout().write_all(table::table(&COLUMNS[..5], &rows, None).as_bytes())?
             }
         }
         for warning in &response.warnings {

@@ -4,13 +4,13 @@ use std::fmt;
 
 use tailwater_client::security::Acl;
 use tailwater_client::{ConfigChange, ConfigResource, NewTopic, QuotaEntity, block_on};
+use tailwater_settings::client::BlockingClient;
 
 use super::jobs::JobChange;
 use super::schemas::SubjectChange;
 use super::spec::Problem;
-use crate::commands::acls::format_acl;
-use crate::commands::quotas::format_entity;
-use crate::commands::target::BlockingClient;
+use crate::acls::format_acl;
+use crate::quotas::format_entity;
 
 #[derive(Debug)]
 pub(super) enum Action {

@@ -7,6 +7,8 @@ use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind};
 use tailwater_client::security::{Acl, NamePattern, Permission};
 use tailwater_client::{ConfigResource, DescribedConfigs, QuotaEntity};
 use tailwater_schema::{RegistryClient, RegistryError};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::{TerminalSafe, notice};
 
 use super::file::{
     AclEntry, ClusterFile, DEFAULT, JobEntries, Pattern, QuotaEntry, Scalar, TopicEntry, Values,
@@ -14,10 +16,7 @@ use super::file::{
 use super::spec::Limits;
 use super::state::{ClusterState, is_secret, managed_values, warn_of_fenced_brokers};
 use super::{jobs, schemas};
-use crate::commands::target::BlockingClient;
-use crate::commands::terminal::TerminalSafe;
-use crate::commands::{acls, quotas};
-use crate::escape::notice;
+use crate::{acls, quotas};
 
 /// Prints the file. A registry that the user has not named is skipped if it fails.
 pub(super) fn run(

@@ -11,7 +11,7 @@ use super::change::{Action, Change};
 use super::file::JobEntries;
 use super::plan::Plan;
 use super::spec::{Problem, to_path};
-use crate::commands::analytics::resolve_paths;
+use crate::analytics::resolve_paths;
 
 /// One request to the analytics service.
 #[derive(Debug)]

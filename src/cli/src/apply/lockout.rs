@@ -91,7 +91,7 @@ pub(super) fn may_lock_out(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::acls::{new_acl, operation, resource};
+    use crate::acls::{new_acl, operation, resource};
 
     /// Parses ACLs on the cluster such as `+me alter, -other all`.
     fn acls(text: &str) -> BTreeSet<Acl> {

@@ -25,19 +25,17 @@ use serde_json::json;
 use tailwater_analytics_api::AnalyticsError;
 use tailwater_client::{Error, block_on};
 use tailwater_schema::RegistryError;
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::table::Column;
+use tailwater_terminal::{TerminalSafe, Usage, counted, notice, one_line};
 
 use self::change::{Action, Change};
 use self::plan::Plan;
 use self::spec::{Problem, Spec};
 use self::state::ClusterState;
-use super::Usage;
 use super::analytics::AnalyticsArgs;
-use super::output::{ClusterArgs, Column};
+use super::output::ClusterArgs;
 use super::registry::RegistryArgs;
-use super::target::BlockingClient;
-use super::terminal::TerminalSafe;
-use crate::escape::{notice, one_line};
-use crate::plural::counted;
 
 /// The most problems that are listed. Finding the line of each parses the file again.
 const PROBLEMS_SHOWN_MAX: usize = 20;

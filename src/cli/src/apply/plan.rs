@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tailwater_client::security::{Acl, Operation, Permission, ResourceType};
 use tailwater_client::{ConfigChange, ConfigResource, DescribedConfigs, NewTopic, QuotaEntity};
+use tailwater_terminal::counted;
 
 use super::change::{Action, Change};
 use super::data_loss::data_loss;
@@ -11,10 +12,9 @@ use super::file::{DEFAULT, Scalar, TopicEntry, Values};
 use super::lockout::may_lock_out;
 use super::spec::{Limits, Problem, Spec, to_path, why_ineffective};
 use super::state::{ClusterState, TopicState, managed_values};
-use crate::commands::acls::format_acl;
-use crate::commands::configs::is_broker_key;
-use crate::commands::quotas::short_name;
-use crate::plural::counted;
+use crate::acls::format_acl;
+use crate::configs::is_broker_key;
+use crate::quotas::short_name;
 
 /// The changes in the order in which they are applied, and the reasons not to apply them.
 #[derive(Debug, Default)]
@@ -347,7 +347,7 @@ impl Plan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::apply::file;
+    use crate::apply::file;
 
     fn spec(text: &str) -> Spec {
         Spec::new(file::parse(text).unwrap(), "".as_ref()).unwrap()

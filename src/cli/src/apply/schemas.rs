@@ -10,7 +10,7 @@ use tailwater_schema::{
 use super::change::{Action, Change};
 use super::file::{ReferenceEntry, SchemaEntry};
 use super::spec::{Problem, to_path};
-use crate::commands::schemas::type_of_file;
+use crate::schemas::type_of_file;
 
 /// The version in a reference that means the latest one.
 const LATEST: i32 = -1;

@@ -7,13 +7,14 @@ use std::path::Path;
 use tailwater_analytics_api::{JobKind, JobSpec};
 use tailwater_client::security::{Acl, NamePattern, Operation, Permission};
 use tailwater_client::{ConfigResource, QuotaEntity};
+use tailwater_terminal::Usage;
 
 use super::file::{
     AclEntry, ClusterFile, DEFAULT, Pattern, QuotaEntry, Scalar, TopicEntry, Values,
 };
 use super::jobs;
 use super::schemas::{self, SubjectSpec};
-use crate::commands::{Usage, acls, configs, quotas};
+use crate::{acls, configs, quotas};
 
 /// A reason why the file cannot be applied.
 #[derive(Debug)]

@@ -7,11 +7,11 @@ use tailwater_client::security::Acl;
 use tailwater_client::{ConfigResource, DescribedConfig, DescribedConfigs, QuotaEntity, block_on};
 use tailwater_metadata::SOURCE_CONFIG;
 use tailwater_metadata::config::{CORDON_CONFIG, MAINTENANCE_CONFIG};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::notice;
 
 use super::spec::{Limits, Spec, is_broker_topic};
-use crate::commands::configs;
-use crate::commands::target::BlockingClient;
-use crate::escape::notice;
+use crate::configs;
 
 const SECURITY_DISABLED: i16 = 54;
 

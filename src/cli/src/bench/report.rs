@@ -2,14 +2,14 @@
 
 use serde_json::{Value, json};
 use tailwater_client::Acks;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{counted, notice};
 
 use super::profiles::{Load, PROFILES};
 use super::schedule::records_due;
 use super::tally::Tally;
 use super::workers::Run;
-use crate::commands::output::{Column, Output, Row};
-use crate::escape::notice;
-use crate::plural::counted;
+use crate::output::Output;
 
 const PROFILE: Column = Column("profile", "profile name");
 

@@ -17,12 +17,12 @@ use tailwater_client::{
     Acks, Client, Config, Consumer, Error, Producer, ProducerConfig, Record, Thread, Topic,
     block_on,
 };
+use tailwater_settings::client::BlockingClient;
 
 use super::profiles::Load;
 use super::schedule::Schedule;
 use super::tally::Tally;
-use crate::commands::target::BlockingClient;
-use crate::commands::{NoResponse, TOPIC_UNKNOWN};
+use crate::{NoResponse, TOPIC_UNKNOWN};
 
 /// The size limit of a batch, well below Kafka's default `max.message.bytes`. A larger record is sent alone.
 const BATCH_BYTES_MAX: usize = 512 << 10;

@@ -8,15 +8,15 @@ use serde_json::json;
 use tailwater_client::{
     Client, ConfigChange, Partition, Position, Quorum, QuorumMember, Thread, block_on,
 };
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{counted, notice};
 
 use super::Confirmation;
 use super::mover::{self, METADATA_DELAY_MAX, MoveOptions, Moves};
 use super::planner::Goal;
 use super::snapshot::{self, CORDONED, MAINTENANCE, Snapshot};
-use crate::commands::output::{ClusterArgs, Column, Row};
-use crate::commands::target::BlockingClient;
-use crate::escape::notice;
-use crate::plural::counted;
+use crate::output::ClusterArgs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -10,13 +10,13 @@ mod throttle;
 use std::io::{IsTerminal as _, Write as _};
 
 use clap::{Args, Subcommand};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::notice;
 
 use self::mover::{MoveOptions, Moves};
 use self::planner::Goal;
 use self::snapshot::Snapshot;
 use super::output::ClusterArgs;
-use super::target::BlockingClient;
-use crate::escape::notice;
 
 /// The `cluster` subcommands.
 #[derive(Debug, Subcommand)]

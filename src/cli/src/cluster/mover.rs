@@ -13,14 +13,13 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use tailwater_client::{Partition, Position, block_on};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{counted, notice};
 
 use super::planner::{self, Goal, PlannedBroker};
 use super::snapshot::{self, CORDONED, MAINTENANCE, Snapshot, without};
 use super::throttle::Throttle;
-use crate::commands::output::{Column, Row};
-use crate::commands::target::BlockingClient;
-use crate::escape::notice;
-use crate::plural::counted;
 
 /// The most partitions that move at a time. This limits the extra disk space, and the size of the throttle's lists.
 const BATCH_PARTITIONS_MAX: usize = 200;

@@ -7,12 +7,12 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use tailwater_client::{Client, Config, Error, Partition, Position, Quorum, Thread, block_on};
+use tailwater_settings::client::{BlockingClient, Target};
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{TerminalSafe, notice};
 
 use super::snapshot::{CORDONED, MAINTENANCE, Snapshot, without};
-use crate::commands::output::{Column, Output, Row};
-use crate::commands::target::{BlockingClient, Target};
-use crate::commands::terminal::TerminalSafe;
-use crate::escape::notice;
+use crate::output::Output;
 
 /// The default timeout of each request, which is short because brokers or the controller may be down.
 const TIMEOUT: Duration = Duration::from_secs(2);

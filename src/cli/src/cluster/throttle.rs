@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tailwater_client::{Cluster, ConfigChange, Error, block_on};
+use tailwater_settings::client::BlockingClient;
 
 use super::mover::Move;
-use crate::commands::TOPIC_UNKNOWN;
-use crate::commands::target::BlockingClient;
+use crate::TOPIC_UNKNOWN;
 
 const RATES: [&str; 2] = [
     "leader.replication.throttled.rate",

@@ -6,8 +6,9 @@ use jaq_core::{Compiler, Ctx, Vars, data, unwrap_valr};
 use jaq_json::{Val, read, write};
 use regex::bytes::{Regex, RegexBuilder};
 use tailwater_client::Record;
+use tailwater_terminal::Usage;
 
-use crate::commands::{Usage, json};
+use crate::json;
 
 /// The filter options of `consume`.
 #[derive(Debug, Args)]

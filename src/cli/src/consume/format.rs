@@ -4,11 +4,10 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use tailwater_client::Record;
+use tailwater_terminal::{TerminalSafe, Usage};
 
-use crate::commands::Usage;
-use crate::commands::escapes::unescape;
-use crate::commands::terminal::TerminalSafe;
-use crate::commands::tool_properties::ToolProperties;
+use crate::escapes::unescape;
+use crate::tool_properties::ToolProperties;
 
 /// The supported properties of Kafka's `DefaultMessageFormatter`.
 const PROPERTIES: [&str; 7] = [

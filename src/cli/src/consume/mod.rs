@@ -16,16 +16,14 @@ use tailwater_client::{
     Error, Fetched, GroupConfig, Member, OffsetQuery, Record, Thread, block_on,
 };
 use tailwater_schema::RecordDecoder;
+use tailwater_settings::client::Target;
+use tailwater_terminal::table::Column;
+use tailwater_terminal::{TerminalSafe, Usage, counted, notice};
 
 use super::offset_range::{RangeReader, WAIT, report_reset};
 use super::offsets::{OffsetSpec, Range};
-use super::output::Column;
 use super::registry::RegistryArgs;
-use super::target::Target;
-use super::terminal::TerminalSafe;
-use super::{INTERRUPTED, Usage, completions, json, times};
-use crate::escape::notice;
-use crate::plural::counted;
+use super::{INTERRUPTED, completions, json, times};
 use filter::{Filter, Filters};
 use format::Template;
 

@@ -10,13 +10,13 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use rustix::event::{PollFd, PollFlags, poll};
 use tailwater_client::Record;
+use tailwater_terminal::{Progress, Usage};
 
 use super::InputFormat;
 use super::template::ValueTemplate;
-use crate::commands::escapes::unescape;
-use crate::commands::tool_properties::ToolProperties;
-use crate::commands::{Usage, json};
-use crate::progress::Progress;
+use crate::escapes::unescape;
+use crate::json;
+use crate::tool_properties::ToolProperties;
 
 /// Maximum line length: above the largest record that fits a broker's default `socket.request.max.bytes`.
 const LINE_BYTES_MAX: usize = 128 << 20;

@@ -12,16 +12,16 @@ use tailwater_client::{
     Acks, Client, Codec, Compression, Delivered, Header, Producer, ProducerConfig, Record, Thread,
     block_on,
 };
+use tailwater_settings::client::Target;
+use tailwater_terminal::{Usage, counted, notice};
 
 use super::admin_api::AdminApiClient;
+use super::completions;
 use super::latency::print_waterfall;
 use super::output::Output;
 use super::registry::EncodeArgs;
-use super::target::Target;
-use super::{Usage, completions};
-use crate::escape::notice;
-use crate::plural::counted;
 use input::{Input, LineFormat, Lines};
+
 pub(super) use template::ValueTemplate;
 
 /// The broker records the stage times of every request whose client ID has this prefix.

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use tailwater_terminal::Usage;
 use uuid::Uuid;
-
-use crate::commands::Usage;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
@@ -24,13 +23,13 @@ enum Part {
 
 /// A parsed template.
 #[derive(Debug, Clone)]
-pub(in crate::commands) struct ValueTemplate {
+pub(crate) struct ValueTemplate {
     parts: Vec<Part>,
     made: u64,
 }
 
 impl ValueTemplate {
-    pub(in crate::commands) fn parse(text: &str) -> Result<Self, Usage> {
+    pub(crate) fn parse(text: &str) -> Result<Self, Usage> {
         let mut parts = Vec::new();
         let mut rest = text;
         while let Some((literal, after)) = rest.split_once("{{") {
@@ -45,7 +44,7 @@ impl ValueTemplate {
         Ok(Self { parts, made: 0 })
     }
 
-    pub(in crate::commands) fn next(&mut self) -> Bytes {
+    pub(crate) fn next(&mut self) -> Bytes {
         let mut text = String::new();
         for part in &self.parts {
             match part {

@@ -1,71 +1,18 @@
-//! `shadow`: the options that select what a broker copies, and the commands that manage shadow topics.
+//! `shadow`: the commands that manage shadow topics.
 
 mod promote;
 mod verify;
 
-use std::num::NonZeroU64;
-use std::path::PathBuf;
-use std::time::Duration;
-
 use anyhow::Context as _;
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde_json::json;
 use tailwater_client::block_on;
-use tailwater_shadow::{Pattern, STATUS_CONFIG, ShadowConfig, Status, TopicState, TopicStatus};
+use tailwater_metadata::shadow_status::{STATUS_CONFIG, Status, TopicState, TopicStatus};
+use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::notice;
+use tailwater_terminal::table::{Column, Row};
 
-use super::output::{ClusterArgs, Column, Row};
-use super::target::{BlockingClient, Target};
-use crate::escape::notice;
-use crate::settings::{duration, size};
-
-/// Run a broker that mirrors topics from another Kafka cluster, or monitor, verify and promote those topics
-#[derive(Debug, Args)]
-pub(crate) struct Source {
-    /// Bootstrap servers of the source cluster
-    #[arg(long, value_name = "HOST:PORT,...")]
-    from: String,
-    /// Topics to copy: comma-separated names, or a regular expression that matches whole names
-    #[arg(long, value_name = "REGEX")]
-    topics: Pattern,
-    /// Consumer groups whose committed offsets are synchronized [default: none]
-    #[arg(long, value_name = "REGEX")]
-    groups: Option<Pattern>,
-    /// Maximum bytes fetched per second, such as 50MiB [default: unlimited]
-    #[arg(long, value_name = "SIZE", value_parser = rate)]
-    rate: Option<NonZeroU64>,
-    /// Interval for synchronizing topics, configurations and committed offsets from the source
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = time)]
-    refresh: Duration,
-    /// Client properties file for the source cluster, as used by Kafka's tools
-    #[arg(short = 'F', long, value_name = "FILE")]
-    command_config: Option<PathBuf>,
-    /// Client property for the source cluster, e.g. security.protocol, sasl.username, sasl.password=file:PATH
-    #[arg(short = 'X', value_name = "KEY=VALUE")]
-    setting: Vec<String>,
-}
-
-fn rate(text: &str) -> Result<NonZeroU64, String> {
-    NonZeroU64::new(size(text.trim_end_matches("/s"))?)
-        .ok_or_else(|| "the rate must be greater than 0".to_owned())
-}
-
-fn time(text: &str) -> Result<Duration, String> {
-    duration(text, Duration::from_millis(100), Duration::from_hours(24))
-}
-
-impl Source {
-    /// Builds the broker's shadow configuration. The error is a message for the user.
-    pub(crate) fn config(self) -> Result<ShadowConfig, String> {
-        let target = Target::named(&self.from, self.command_config.as_deref(), &self.setting);
-        Ok(ShadowConfig {
-            source: target.config().map_err(|error| format!("{error:#}"))?,
-            topics: self.topics,
-            groups: self.groups,
-            bytes_per_s: self.rate,
-            refresh: self.refresh,
-        })
-    }
-}
+use super::output::ClusterArgs;
 
 /// The `shadow` subcommands.
 #[derive(Debug, Subcommand)]

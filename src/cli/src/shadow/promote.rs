@@ -8,15 +8,15 @@ use clap::Args;
 use serde_json::json;
 use tailwater_client::{ConfigChange, block_on};
 use tailwater_metadata::SOURCE_CONFIG;
-use tailwater_shadow::{Status, TopicState, TopicStatus};
+use tailwater_metadata::shadow_status::{Status, TopicState, TopicStatus};
+use tailwater_settings::client::BlockingClient;
+use tailwater_settings::interval;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{Progress, counted, notice};
 
-use super::{copy_of, status, time};
-use crate::commands::NoResponse;
-use crate::commands::output::{ClusterArgs, Column, Row};
-use crate::commands::target::BlockingClient;
-use crate::escape::notice;
-use crate::plural::counted;
-use crate::progress::Progress;
+use super::{copy_of, status};
+use crate::NoResponse;
+use crate::output::ClusterArgs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -32,10 +32,10 @@ pub(crate) struct Promote {
     #[arg(long)]
     until_caught_up: bool,
     /// Required time without writes to the source
-    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time, requires = "until_caught_up")]
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = interval, requires = "until_caught_up")]
     quiet: Duration,
     /// Maximum time to wait; on timeout nothing is promoted
-    #[arg(long, value_name = "TIME", default_value = "600s", value_parser = time, requires = "until_caught_up")]
+    #[arg(long, value_name = "TIME", default_value = "600s", value_parser = interval, requires = "until_caught_up")]
     timeout: Duration,
     #[command(flatten)]
     cluster_args: ClusterArgs,

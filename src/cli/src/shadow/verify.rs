@@ -16,12 +16,12 @@ use clap::Args;
 use serde_json::json;
 use tailwater_client::{Client, Config, Consumer, OffsetQuery, Record, Thread, block_on};
 use tailwater_record::{BatchHeader, batches, computed_crc};
+use tailwater_settings::client::{BlockingClient, Target};
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{Progress, counted};
 
 use super::{copy_of, status};
-use crate::commands::output::{ClusterArgs, Column, Row};
-use crate::commands::target::{BlockingClient, Target};
-use crate::plural::counted;
-use crate::progress::Progress;
+use crate::output::ClusterArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct Verify {

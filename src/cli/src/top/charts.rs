@@ -9,11 +9,11 @@ use ratatui::style::{Color, Style, Stylize};
 use ratatui::symbols::Marker;
 use ratatui::text::Line;
 use ratatui::widgets::{Axis, Chart, Dataset, GraphType};
+use tailwater_terminal::one_line;
 
 use super::app::{App, HISTORY, STALE_AFTER};
 use super::render::{latency, panel};
 use super::views::{Totals, WINDOW_SECONDS};
-use crate::escape::one_line;
 
 /// The width below which only the throughput chart is drawn.
 const TWO_CHARTS_WIDTH_MIN: u16 = 70;

@@ -16,10 +16,10 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use tailwater_settings::client::Target;
 
 use super::admin_api::AdminApiClient;
 use super::output::Output;
-use super::target::Target;
 use views::{Source, View};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,12 +8,12 @@ use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style, Stylize};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Clear, Padding, Paragraph, Tabs, Wrap};
+use tailwater_terminal::one_line;
+use tailwater_terminal::table::Column;
 
 use super::app::{App, OVERVIEW, TABS};
 use super::charts;
 use super::table::heading;
-use crate::commands::output::Column;
-use crate::escape::one_line;
 
 /// The smallest window that shows a table.
 const WIDTH_MIN: u16 = 30;

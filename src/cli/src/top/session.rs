@@ -21,7 +21,7 @@ use super::REFRESH_INTERVAL;
 use super::app::{App, Update};
 use super::render::render;
 use super::views::{Source, View};
-use crate::commands::interrupt::Interrupt;
+use crate::interrupt::Interrupt;
 
 /// How often signals and the current tab are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -9,11 +9,11 @@ use ratatui::style::{Style, Stylize};
 use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Row, Table};
 use serde_json::Value;
+use tailwater_terminal::one_line;
+use tailwater_terminal::table::Column;
 
 use super::render::{latency, panel};
 use super::views::Rows;
-use crate::commands::output::Column;
-use crate::escape::one_line;
 
 const COLUMN_GAP: u16 = 2;
 

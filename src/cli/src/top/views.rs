@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use clap::ValueEnum;
 use serde_json::{Value, json};
 use tailwater_client::block_on;
+use tailwater_settings::client::Target;
+use tailwater_terminal::table::Column;
 
-use crate::commands::admin_api::{AdminApiClient, longest, shard_values, us};
-use crate::commands::groups;
-use crate::commands::output::Column;
-use crate::commands::target::Target;
+use crate::admin_api::{AdminApiClient, longest, shard_values, us};
+use crate::groups;
 
 /// A table, named after what each of its rows describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -250,7 +250,7 @@ impl Source {
 
     fn stages(&self) -> anyhow::Result<Rows> {
         let (_, at) = self.latency(None)?;
-        let stages = tailwater_shards::Stage::ALL
+        let stages = tailwater_shards_api::Stage::ALL
             .iter()
             .map(|stage| stage.name());
         let rows = stages.map(|stage| {

@@ -5,9 +5,9 @@
 //! known.
 
 use tailwater_metadata::config::BrokerSettings;
+use tailwater_settings::Settings;
 
 use super::listeners::items;
-use crate::settings::Settings;
 
 const PER_IP: &str = "max.connections.per.ip";
 const PER_IP_OVERRIDES: &str = "max.connections.per.ip.overrides";

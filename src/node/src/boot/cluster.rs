@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use tailwater_server::{Address, ClusterConfig, ListenerConfig, Voter};
-
-use super::listeners::items;
-use super::required;
-use crate::settings::{
+use tailwater_settings::{
     Settings, SettingsError, Source, cluster_advertised, number, parse_cluster_listen_address,
     parse_listen_address, words,
 };
+
+use super::listeners::items;
+use super::required;
 
 const HEARTBEAT_INTERVAL: &str = "broker.heartbeat.interval.ms";
 const SESSION_TIMEOUT: &str = "broker.session.timeout.ms";
@@ -275,7 +275,7 @@ mod tests {
     use tailwater_server::ServerConfig;
 
     use crate::boot::{server_config, settings_of};
-    use crate::settings::CommandLine;
+    use tailwater_settings::CommandLine;
 
     const VOTERS: &str = "voters=1@h1:9093,2@h2:9093,3@h3:9093";
 

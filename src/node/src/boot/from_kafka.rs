@@ -5,9 +5,10 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
+use tailwater_settings::{Settings, SettingsError, advertised, number};
+
 use super::listeners::{Listener, Listeners, items, list};
 use crate::machine;
-use crate::settings::{Settings, SettingsError, advertised, number};
 
 const LISTENERS: &str = "listeners";
 const ADVERTISED: &str = "advertised.listeners";

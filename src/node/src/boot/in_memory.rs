@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use tailwater_settings::{Settings, SettingsError, size, words};
 use tailwater_shards::{MemoryDir, space_of};
 
 use super::required;
-use crate::settings::{Settings, SettingsError, size, words};
 
 const SIZE: &str = "in-memory-size";
 const SIZE_DEFAULT_BYTES: u64 = 1 << 30;

@@ -6,9 +6,9 @@
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::tls::ClientAuth;
 use tailwater_server::{ListenerConfig, Mechanism};
+use tailwater_settings::{Settings, SettingsError, jaas};
 
 use super::listeners::items;
-use crate::settings::{Settings, SettingsError, jaas};
 
 const PREFIX: &str = "listener.name.";
 const MECHANISMS: &str = "sasl.enabled.mechanisms";

@@ -10,11 +10,12 @@ use std::time::Duration;
 use tailwater_security::oauth::Expected;
 use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls};
 use tailwater_server::{Advertised, ListenerConfig, Mechanism, OAuth, Protocol, Sasl, ShardDirect};
+use tailwater_settings::{
+    Settings, SettingsError, advertised, jaas, number, parse_listen_address, words,
+};
 
 use super::listeners::{Listener, Listeners, items};
 use super::required;
-use crate::settings::jaas;
-use crate::settings::{Settings, SettingsError, advertised, number, parse_listen_address, words};
 
 const SCRAM: &str = "SCRAM-SHA-256,SCRAM-SHA-512";
 /// Default mechanisms with TLS. PLAIN sends the password in clear text, so without TLS it must be enabled explicitly.
@@ -200,7 +201,7 @@ impl<'a> ListenerSettings<'a> {
     fn reject(&self, key: &str, reason: String) -> SettingsError {
         let name = self.key(key).unwrap_or_else(|| key.to_owned());
         match self.settings.value(&name) {
-            Some((value, source)) => Settings::bad(&name, value, source, reason),
+            Some((value, source)) => self.settings.bad(&name, value, source, reason),
             None => Settings::missing(&name, format!("the listener {} {reason}", self.name)),
         }
     }

@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 
 use tailwater_server::Protocol;
-
-use crate::settings::Settings;
+use tailwater_settings::Settings;
 
 /// The mapping from listener names to security protocols.
 pub(super) struct Listeners {

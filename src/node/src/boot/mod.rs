@@ -25,16 +25,16 @@ use tailwater_security::tls::{ClientAuth, Keystore, Secret, ServerTls};
 use tailwater_server::{
     ConnectionLimits, Engine, FirstUser, PollMode, SecurityConfig, SeriesLimits, ServerConfig,
 };
+use tailwater_settings::secrets::first_line;
 use tailwater_shadow::ShadowConfig;
 use tailwater_storage::STAGING_DIR_NAME;
 
 pub(crate) use cluster::cluster_config;
-#[cfg(feature = "tools")]
 pub(crate) use cluster::voters;
 pub(crate) use otlp::otlp_config;
 
 use crate::machine;
-use crate::settings::{
+use tailwater_settings::{
     BrokerKeys, CommandLine, Settings, SettingsError, Source, cpu_list, duration, number,
     parse_listen_address, size, words,
 };
@@ -54,13 +54,21 @@ impl BrokerKeys for KafkaKeys {
     fn names(&self) -> Vec<&str> {
         BrokerSettings::names().collect()
     }
+
+    fn base_name(&self, name: &str) -> Option<&'static str> {
+        BrokerSettings::base_name(name)
+    }
+
+    fn is_secret(&self, name: &str) -> bool {
+        BrokerSettings::is_secret(name)
+    }
 }
 
 /// Loads the settings, including Kafka's keys, from the configuration file, the environment and the command line.
 ///
 /// # Errors
 /// A setting is invalid. The error names the key, its value and its source.
-pub(crate) fn settings(line: &CommandLine) -> Result<Settings, SettingsError> {
+pub fn settings(line: &CommandLine) -> Result<Settings, SettingsError> {
     settings_of(line, std::env::vars_os())
 }
 
@@ -250,24 +258,13 @@ fn check_appendable(file: &std::path::Path, data_dir: &std::path::Path) -> std::
     }
 }
 
-/// Reads a secret from its file. Errors omit the path, in case the secret itself was given in its place.
-pub(crate) fn first_line(file: &str) -> Result<Secret, String> {
-    let text = std::fs::read_to_string(file)
-        .map_err(|error| format!("expected the path of a file that holds the secret: {error}"))?;
-    match text.lines().next() {
-        None | Some("") => Err("the first line of the file is empty".to_owned()),
-        Some(line) => Ok(Secret(line.to_owned())),
-    }
-}
-
 /// Builds the authentication and TLS settings of the admin API.
 ///
 /// # Errors
 /// The admin settings are invalid or inconsistent, or the certificate cannot be loaded.
 pub(crate) fn admin_auth(settings: &Settings, config: &ServerConfig) -> Result<AdminAuth, String> {
     let to_message = |error: SettingsError| error.to_string();
-    let switch = |text: &str| words(text, &[("true", true), ("false", false)]);
-    let uses_tls = required(settings, "admin-tls", switch).map_err(to_message)?;
+    let uses_tls = settings.switch("admin-tls")?;
     let trust = settings
         .value("admin-client-ca")
         .map(|(file, _)| Keystore::file(file));
@@ -448,12 +445,7 @@ fn connections_max(
         let source = settings
             .value(CONNECTIONS_MAX)
             .map_or(&Source::Default, |(_, source)| source);
-        return Err(Settings::bad(
-            CONNECTIONS_MAX,
-            &requested.to_string(),
-            source,
-            reason,
-        ));
+        return Err(settings.bad(CONNECTIONS_MAX, &requested.to_string(), source, reason));
     }
     if requested > capacity && settings.value(CONNECTIONS_MAX).is_some() {
         let reason = format!(
@@ -470,7 +462,7 @@ fn check_standalone(settings: &Settings) -> Result<(), SettingsError> {
         let one = BTreeMap::from([(name.to_owned(), value.to_owned())]);
         BrokerSettings::from_pairs(&one)
             .and_then(|parsed| parsed.check_standalone())
-            .map_err(|error| Settings::bad(name, value, source, reason_only(&error.to_string())))?;
+            .map_err(|error| settings.bad(name, value, source, reason_only(&error.to_string())))?;
     }
     Ok(())
 }
@@ -484,7 +476,7 @@ fn limits(
     for (name, value, source) in settings.broker_pairs() {
         let one = BTreeMap::from([(name.to_owned(), value.to_owned())]);
         BrokerSettings::from_pairs(&one)
-            .map_err(|error| Settings::bad(name, value, source, reason_only(&error.to_string())))?;
+            .map_err(|error| settings.bad(name, value, source, reason_only(&error.to_string())))?;
     }
     let checked = BrokerSettings::from_pairs(broker).expect("every key was validated above");
     Ok(ConnectionLimits {

@@ -6,11 +6,11 @@ use tailwater_admin::OtlpConfig;
 use tailwater_security::http::JsonClient;
 use tailwater_security::tls::{Keystore, Secret};
 use tailwater_server::ServerConfig;
+use tailwater_settings::{Settings, SettingsError, duration, number};
 use tailwater_shards::TracePolicy;
 
 use super::required;
 use crate::machine;
-use crate::settings::{Settings, SettingsError, duration, number};
 
 /// The timeout of one request to the collector, which is OTLP's default.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);

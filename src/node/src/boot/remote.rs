@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use tailwater_metadata::config::{BrokerSettings, REMOTE_STORAGE_SYSTEM_CONFIG};
+use tailwater_settings::{Settings, SettingsError, duration};
 use tailwater_tiered::RemoteConfig;
 
 use crate::remote_storage;
-use crate::settings::{Settings, SettingsError, duration};
 
 const URL_KEY: &str = "remote-storage";
 const READ_ONLY_KEY: &str = "read-only";

@@ -222,11 +222,11 @@ fn unknown_key_is_rejected_with_suggestion() {
 fn no_key_collides_with_kubernetes_variables() {
     // Kubernetes variables are recognized by name and value, so try each kind of value.
     for value in ["10.0.0.7", "9092", "tcp://10.0.0.7:9092", "tcp"] {
-        let native = crate::settings::KEYS.iter().map(|key| key.name);
+        let native = tailwater_settings::keys(&[]).map(|key| key.name);
         for name in native.chain(BrokerSettings::names()) {
             let variable = name.to_uppercase().replace(['.', '-'], "_");
             assert!(
-                !crate::settings::set_by_kubernetes(&variable, value),
+                !tailwater_settings::set_by_kubernetes(&variable, value),
                 "{name}"
             );
         }

@@ -40,7 +40,7 @@ mod tests {
                 Expected::default(),
                 "M required unsecuredValidatorRequiredScope",
             );
-            let module = crate::settings::jaas::parse(&format!("{jaas}{rest};")).ok()?;
+            let module = tailwater_settings::jaas::parse(&format!("{jaas}{rest};")).ok()?;
             configure(&mut expected, &module.options).ok()?;
             Some(expected.required_scopes.join(","))
         };

@@ -4,7 +4,11 @@ use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use tailwater_client::{ScramCredentialInfo, block_on};
+use tailwater_security::ITERATIONS_DEFAULT;
 use tailwater_server::ServerConfig;
+use tailwater_settings::client::Target;
+use tailwater_terminal::{one_line, shell_word};
 
 use super::CheckInputs;
 use super::finding::Finding;
@@ -94,14 +98,9 @@ pub(super) fn run_checks(inputs: &CheckInputs) -> Vec<Finding> {
 }
 
 /// Checks the SCRAM iteration counts on a running broker.
-#[cfg(feature = "tools")]
 pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
-    use tailwater_client::security::ITERATIONS_DEFAULT;
-
-    use crate::commands::shell_word;
-    use crate::escape::one_line;
     const PASSWORDS: &str = "passwords";
-    let all = crate::commands::credentials_of(client).map_err(|error| format!("{error:#}"))?;
+    let all = credentials_of(client).map_err(|error| format!("{error:#}"))?;
     let weakest = all.iter().min_by_key(|of| of.iterations);
     Ok(match weakest {
         Some(of) if of.iterations < ITERATIONS_DEFAULT => Finding::advice(
@@ -124,7 +123,8 @@ pub(super) fn passwords(client: &Path) -> Result<Finding, String> {
     })
 }
 
-#[cfg(not(feature = "tools"))]
-pub(super) fn passwords(_: &Path) -> Result<Finding, String> {
-    Err("this binary was built without the client commands (feature `tools`)".to_owned())
+/// Lists the SCRAM credentials of all users, connecting with the client properties file `settings`.
+fn credentials_of(settings: &Path) -> anyhow::Result<Vec<ScramCredentialInfo>> {
+    let mut client = Target::of_file(settings).connect()?;
+    Ok(block_on(client.credentials())?)
 }

@@ -16,7 +16,7 @@ pub(super) fn check(remote: &RemoteConfig, keys: Option<&MasterKeys>) -> Finding
         ),
         Err(error) => Finding::problem(
             CHECK,
-            crate::escape::one_line(&error),
+            tailwater_terminal::one_line(&error),
             "check the URL, the credentials and the encryption key",
             "the broker can neither upload nor read remote records",
         ),

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use tailwater_server::PollMode;
+use tailwater_terminal::counted;
 
 use super::finding::Finding;
 use super::system::{System, cores, list};
 use super::{CheckInputs, disk};
-use crate::plural::counted;
 
 const CORES: &str = "CPUs";
 const SIBLINGS: &str = "hyperthreads";

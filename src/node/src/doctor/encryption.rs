@@ -4,11 +4,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use tailwater_server::ServerConfig;
+use tailwater_settings::Settings;
 
 use super::finding::Finding;
 use super::nearest_existing_dir;
 use crate::encryption::{check_keys, key_files};
-use crate::settings::Settings;
 
 const CHECK: &str = "encryption";
 

@@ -2,12 +2,12 @@
 
 use tailwater_server::Engine;
 use tailwater_shards as shards;
+use tailwater_terminal::counted;
 
 use super::finding::Finding;
 use super::system::{System, size};
 use super::{CheckInputs, Probes};
 use crate::machine;
-use crate::plural::counted;
 
 const KERNEL: &str = "kernel";
 const IO_URING: &str = "io_uring";

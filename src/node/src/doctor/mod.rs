@@ -23,12 +23,11 @@ mod tests;
 use std::path::{Path, PathBuf};
 
 use tailwater_server::{Engine, PollMode, ServerConfig};
+use tailwater_settings::{CommandLine, Settings};
 use tailwater_shards as shards;
+use tailwater_terminal::counted;
 
 use crate::boot;
-use crate::plural::counted;
-use crate::settings::{CommandLine, Settings};
-
 use finding::{CheckStatus, Finding};
 use system::System;
 
@@ -86,7 +85,7 @@ pub(crate) fn doctor(
     json: bool,
     client: Option<&Path>,
 ) -> Result<(), String> {
-    let to_message = |error: crate::settings::SettingsError| error.to_string();
+    let to_message = |error: tailwater_settings::SettingsError| error.to_string();
     let settings = boot::settings(line).map_err(to_message)?;
     let config = boot::server_config(&settings).map_err(to_message)?;
     for warning in settings.warnings() {

@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 
 use serde_json::{Value, json};
+use tailwater_terminal::counted;
 
 use super::CheckInputs;
 use super::finding::{CheckStatus, Finding};
 use super::system::list;
-use crate::plural::counted;
 
 const STATUS_WIDTH: usize = 13;
 const CHECK_WIDTH: usize = 19;

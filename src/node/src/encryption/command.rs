@@ -9,13 +9,12 @@ use clap::{Arg, ArgGroup, ArgMatches, Args as _, Command, FromArgMatches as _, v
 use tailwater_broker::choose_cluster;
 use tailwater_encryption::{MasterKey, MasterKeys};
 use tailwater_storage::StorageConfig;
+use tailwater_terminal::{counted, to_message};
 use tailwater_tiered::{Bucket, RemoteConfig};
 use uuid::Uuid;
 
 use super::KeyArgs;
 use crate::offline::run_on_shard;
-use crate::plural::counted;
-use crate::to_message;
 
 /// A parsed `keys` command.
 #[derive(Debug)]

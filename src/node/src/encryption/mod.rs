@@ -10,8 +10,9 @@ use tailwater_encryption::MasterKeys;
 
 pub(crate) use self::command::{KeysCommand, check_keys};
 use self::key_source::KeySource;
-use crate::settings::{CommandLine, Settings, SettingsError};
-use crate::{boot, to_message};
+use crate::boot;
+use tailwater_settings::{CommandLine, Settings, SettingsError};
+use tailwater_terminal::to_message;
 
 pub(crate) const KEY: &str = "encryption-key";
 const PREVIOUS_KEY: &str = "encryption-previous-key";
@@ -53,8 +54,7 @@ pub(crate) fn key_files(settings: &Settings) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Returns the environment variables that hold a master key or say how to get one.
-#[cfg(feature = "tools")]
-pub(crate) fn key_variables(settings: &Settings) -> Vec<String> {
+pub fn key_variables(settings: &Settings) -> Vec<String> {
     let named = sources(settings).filter_map(|source| match source {
         KeySource::Environment(name) => Some(name),
         KeySource::File(_) | KeySource::Command(_) => None,
@@ -77,7 +77,7 @@ impl KeyArgs {
         let environment = VARIABLES.into_iter().filter_map(variable);
         let settings = Settings::load(&line, environment, &boot::KafkaKeys).map_err(to_message)?;
         if settings.is_set(KEY) {
-            crate::secure::exclude_memory_from_core_dump();
+            tailwater_settings::secrets::exclude_memory_from_core_dump();
         }
         master_keys(&settings).map_err(to_message)
     }

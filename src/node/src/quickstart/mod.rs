@@ -12,12 +12,11 @@ use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use tailwater_client::{Address, PORT};
 use tailwater_server::Voter;
+use tailwater_settings::{CommandLine, Key, advertised, number, parse_listen_address, words};
+use tailwater_terminal::{TerminalSafe, Usage};
 
-use super::Usage;
-use super::terminal::TerminalSafe;
-use crate::settings::{advertised, number, parse_listen_address, words};
-use crate::{boot, doctor, machine};
-use plan::{ADMIN_DEFAULT, Membership, Plan, Setup, is_loopback};
+use crate::{ADMIN_DEFAULT, boot, doctor, machine};
+use plan::{Membership, Plan, Setup, is_loopback};
 use questions::{Question, Questions};
 
 const SETUP_QUESTION: &str = "What do you want to set up?
@@ -33,7 +32,7 @@ Security";
 
 /// Arguments of `quickstart`. Each flag answers one question.
 #[derive(Debug, Args)]
-pub(crate) struct Quickstart {
+pub struct Quickstart {
     /// What to set up: a trial on this machine, one production broker, or a node of a cluster
     #[arg(long, value_name = "try|node|cluster")]
     setup: Option<String>,
@@ -64,7 +63,11 @@ pub(crate) struct Quickstart {
 }
 
 impl Quickstart {
-    pub(super) fn run(&self) -> anyhow::Result<()> {
+    /// Asks the questions and writes the file. The environment may also set `service_keys`.
+    ///
+    /// # Errors
+    /// An answer is invalid, the file cannot be created, or the host has problems.
+    pub fn run(&self, service_keys: &'static [Key]) -> anyhow::Result<()> {
         let file = self.output.display();
         ensure!(
             self.output.symlink_metadata().is_err(),
@@ -86,7 +89,10 @@ impl Quickstart {
             questions.terminal = Some((&mut input, &mut prompts));
         }
         let plan = self.ask(&mut questions)?;
-        let line = plan.command_line();
+        let line = CommandLine {
+            service_keys,
+            ..plan.command_line()
+        };
         let config = boot::settings(&line).and_then(|settings| boot::server_config(&settings));
         config.map_err(|error| Usage(format!("{error}; nothing was written")))?;
         writeln!(

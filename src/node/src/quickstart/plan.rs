@@ -6,12 +6,10 @@ use std::path::Path;
 
 use serde_json::Value;
 use tailwater_client::Address;
+use tailwater_settings::CommandLine;
 use tailwater_storage::SECURE_DIR_NAME;
 
-use crate::settings::CommandLine;
-
-/// The admin API's usual address, at which the commands look for it.
-pub(super) const ADMIN_DEFAULT: &str = crate::playground::ADMIN_DEFAULT;
+use crate::ADMIN_DEFAULT;
 
 /// The kind of installation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,8 +2,7 @@
 
 use std::io::{self, BufRead, Write};
 
-use crate::commands::Usage;
-use crate::escape::one_line;
+use tailwater_terminal::{Usage, one_line};
 
 /// The source of the answers that no flag gave.
 pub(super) struct Questions<'a> {

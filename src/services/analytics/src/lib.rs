@@ -11,6 +11,9 @@
 //! # }
 //! ```
 
+mod keys;
+mod service;
+
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,6 +32,8 @@ use tailwater_sql::{SqlConfig, SqlService};
 pub use tailwater_sql::{WorkerCommand, run_worker};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
+
+pub use service::AnalyticsService;
 
 const SERVER_OPTIONS: ServerOptions = ServerOptions {
     connections_max: 1_024,

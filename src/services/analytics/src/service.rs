@@ -1,47 +1,63 @@
-//! The settings of the analytics service. Only a build with the feature `analytics` can run it.
+//! The settings and startup of the analytics service in the `tailwater` binary.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tailwater_analytics_api::AnalyticsClient;
+use tailwater_service_host::{
+    BoxFuture, ExtraListener, KafkaEndpoint, RunContext, Service, ServiceUrl, ValidationContext,
+    service_credentials,
+};
+use tailwater_settings::{Key, duration, size};
+use tailwater_terminal::to_message;
 
-use super::apis::{ApiContext, BoxFuture};
-use super::config::{KafkaEndpoint, ServiceUrl, Trust};
-use super::settings::{file, switch};
-use crate::settings::{Settings, duration, size};
-use crate::to_message;
+use crate::keys::KEYS;
+use crate::{AnalyticsConfig, WorkerCommand, run_worker, serve};
 
-/// The name of the service.
-pub(super) const ANALYTICS: &str = "analytics";
-/// The key with the address of its PostgreSQL listener.
-pub(super) const POSTGRES: &str = "analytics-postgres";
-pub(super) const NOT_BUILT: &str =
-    "this binary has no analytics service: build it with `--features full`";
+const POSTGRES: ExtraListener = ExtraListener {
+    key: "analytics-postgres",
+    label: "sql",
+    scheme: "postgresql",
+};
 
 const QUERY_MEMORY_BYTES_MIN: usize = 16 << 20;
 
-/// The settings that only the analytics service has.
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct AnalyticsSettings {
-    directory: PathBuf,
-    secrets_directory: Option<PathBuf>,
-    url: String,
-    trust: Trust,
-    allows_insecure: bool,
-    indexes_encrypted_topics: bool,
-    query_memory_bytes: usize,
-    query_timeout: Duration,
-}
+/// The service `analytics`.
+#[derive(Debug)]
+pub struct AnalyticsService;
 
-impl AnalyticsSettings {
-    /// Validates the settings of the service that this host reaches at `local`. The error is a message for the user.
-    pub(super) fn new(
-        settings: &Settings,
-        local: &ServiceUrl,
-        data_dir: Option<&Path>,
-    ) -> Result<Self, String> {
+impl Service for AnalyticsService {
+    fn name(&self) -> &'static str {
+        "analytics"
+    }
+
+    fn keys(&self) -> &'static [Key] {
+        KEYS
+    }
+
+    fn extra_listeners(&self) -> &'static [ExtraListener] {
+        &[POSTGRES]
+    }
+
+    fn needs_own_url(&self) -> bool {
+        true
+    }
+
+    fn uses_cloud_credentials(&self) -> bool {
+        true
+    }
+
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+        let settings = context.settings;
+        if context.uses_sasl && !settings.is_set("analytics-client-config") {
+            settings.warn(
+                self.name(),
+                "sinks and indexes are disabled without --analytics-client-config",
+            );
+        }
         let advertised = settings.parse("analytics-advertise", |url| {
             AnalyticsClient::new(url, None)
                 .map(|_| url.trim_end_matches('/').to_owned())
@@ -62,25 +78,76 @@ impl AnalyticsSettings {
                 false => Err("not a directory".to_owned()),
             }
         });
-        let default_directory = || {
-            data_dir.map_or_else(
-                || state_directory(&local.url),
-                |parent| parent.join(ANALYTICS),
-            )
+        let in_data_dir = context.data_dir.map(|parent| parent.join(self.name()));
+        let own = AnalyticsSettings {
+            directory: settings.path("analytics-dir").or(in_data_dir),
+            secrets_directory: secrets?,
+            advertised_url: advertised?,
+            allows_insecure: settings.switch("services-allow-insecure")?,
+            indexes_encrypted_topics: settings.switch("analytics-index-encrypted")?,
+            query_memory_bytes: memory?.expect("the key has a default"),
+            query_timeout: timeout?.expect("the key has a default"),
         };
-        Ok(Self {
-            directory: file(settings, "analytics-dir").unwrap_or_else(default_directory),
-            secrets_directory: secrets.map_err(to_message)?,
-            url: advertised
-                .map_err(to_message)?
-                .unwrap_or_else(|| local.url.clone()),
-            trust: local.trust.clone(),
-            allows_insecure: switch(settings, "services-allow-insecure")?,
-            indexes_encrypted_topics: switch(settings, "analytics-index-encrypted")?,
-            query_memory_bytes: memory.map_err(to_message)?.expect("the key has a default"),
-            query_timeout: timeout.map_err(to_message)?.expect("the key has a default"),
+        serde_json::to_value(own).map(Some).map_err(to_message)
+    }
+
+    fn run(&self, mut context: RunContext) -> BoxFuture<io::Result<()>> {
+        Box::pin(async move {
+            let own: AnalyticsSettings = serde_json::from_value(context.settings)?;
+            let local = context.own_url.expect("`needs_own_url` requests it");
+            let config = AnalyticsConfig {
+                service: context.service,
+                credentials: context.identity.sasl,
+                registry: context.registry,
+                directory: own.directory.unwrap_or_else(|| state_directory(&local.url)),
+                secrets_directory: own.secrets_directory,
+                load_credentials: service_credentials,
+                url: own.advertised_url.unwrap_or(local.url),
+                trust: local.trust.truststore(),
+                allows_insecure: own.allows_insecure,
+                indexes_encrypted_topics: own.indexes_encrypted_topics,
+                query_worker: WorkerCommand {
+                    arguments: &["services", "--worker", "analytics"],
+                    settings: serde_json::to_string(&(
+                        context.peers.kafka,
+                        context.peers.registry,
+                    ))?,
+                },
+                query_memory_bytes: own.query_memory_bytes,
+                query_timeout: own.query_timeout,
+            };
+            let postgres = context.extra_listeners.remove(POSTGRES.key);
+            serve(config, context.listener, postgres, context.shutdown).await
         })
     }
+
+    /// Runs one SQL query for the parent process.
+    fn run_worker(&self) -> io::Result<()> {
+        let load = |settings: &str| {
+            let (kafka, registry): (KafkaEndpoint, Option<ServiceUrl>) =
+                serde_json::from_str(settings).map_err(to_message)?;
+            Ok((
+                kafka.load()?,
+                registry
+                    .as_ref()
+                    .map(ServiceUrl::registry_client)
+                    .transpose()?,
+            ))
+        };
+        run_worker(load)
+    }
+}
+
+/// The settings that only the analytics service has.
+#[derive(Serialize, Deserialize)]
+struct AnalyticsSettings {
+    directory: Option<PathBuf>,
+    secrets_directory: Option<PathBuf>,
+    advertised_url: Option<String>,
+    allows_insecure: bool,
+    indexes_encrypted_topics: bool,
+    query_memory_bytes: usize,
+    query_timeout: Duration,
 }
 
 /// Returns the default directory of a service without a broker. It has the port, so that two on one host do not share it.
@@ -95,72 +162,4 @@ fn state_directory(url: &str) -> PathBuf {
         "tailwater/analytics-{}",
         url.rsplit(':').next().unwrap_or_default()
     ))
-}
-
-/// Returns the text from which a query's process builds its clients.
-pub(super) fn worker_settings(
-    kafka: &KafkaEndpoint,
-    registry: Option<&ServiceUrl>,
-) -> Result<String, String> {
-    serde_json::to_string(&(kafka, registry)).map_err(to_message)
-}
-
-#[cfg(feature = "analytics")]
-pub(super) fn serve(api: ApiContext) -> BoxFuture<io::Result<()>> {
-    let settings = api
-        .analytics
-        .expect("the plan has the settings of each enabled service");
-    let config = tailwater_analytics::AnalyticsConfig {
-        service: api.service,
-        credentials: api.identity.sasl,
-        registry: api.registry,
-        directory: settings.directory,
-        secrets_directory: settings.secrets_directory,
-        load_credentials: |path| {
-            crate::commands::service_credentials(path).map_err(|error| format!("{error:#}"))
-        },
-        url: settings.url,
-        trust: settings.trust.truststore(),
-        allows_insecure: settings.allows_insecure,
-        indexes_encrypted_topics: settings.indexes_encrypted_topics,
-        query_worker: tailwater_analytics::WorkerCommand {
-            arguments: &["services", "--query-worker"],
-            settings: api.worker_settings,
-        },
-        query_memory_bytes: settings.query_memory_bytes,
-        query_timeout: settings.query_timeout,
-    };
-    Box::pin(tailwater_analytics::serve(
-        config,
-        api.listener,
-        api.postgres_listener,
-        api.shutdown,
-    ))
-}
-
-/// Runs one SQL query for the parent process. The error is a message for the user.
-#[cfg(feature = "analytics")]
-pub(super) fn run_query_worker() -> Result<(), String> {
-    let load = |settings: &str| {
-        let (kafka, registry): (KafkaEndpoint, Option<ServiceUrl>) =
-            serde_json::from_str(settings).map_err(to_message)?;
-        Ok((
-            kafka.load()?,
-            registry
-                .as_ref()
-                .map(ServiceUrl::registry_client)
-                .transpose()?,
-        ))
-    };
-    tailwater_analytics::run_worker(load).map_err(to_message)
-}
-
-#[cfg(not(feature = "analytics"))]
-pub(super) fn run_query_worker() -> Result<(), String> {
-    Err(NOT_BUILT.to_owned())
-}
-
-#[cfg(not(feature = "analytics"))]
-pub(super) fn serve(_: ApiContext) -> BoxFuture<io::Result<()>> {
-    Box::pin(async { Err(io::Error::other(NOT_BUILT)) })
 }

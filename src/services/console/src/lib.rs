@@ -34,11 +34,13 @@ mod error;
 mod guard;
 mod history;
 mod kafka;
+mod keys;
 mod location;
 mod pages;
 mod records;
 mod routes;
 mod sampler;
+mod service;
 mod session;
 mod sign_in;
 mod unsent;
@@ -50,6 +52,7 @@ use std::time::Duration;
 use tailwater_service::{ConnectionLimits, lock, serve_router};
 
 pub use config::{AdminEndpoint, ConsoleConfig};
+pub use service::ConsoleService;
 
 const LIMITS: ConnectionLimits = ConnectionLimits {
     connections_max: 512,

@@ -6,81 +6,84 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::AnalyticsClient;
 use tailwater_client::Config;
-use tailwater_console::{AdminEndpoint, ConsoleConfig};
 use tailwater_schema::RegistryClient;
 use tailwater_security::tls::{ClientAuth, ClientTls, Keystore, Secret, ServerTls};
+use tailwater_settings::client::client_config;
+use tailwater_terminal::to_message;
+
+use crate::service_credentials;
 
 // These types hold secrets, and therefore do not implement `Debug`.
 
 /// An enabled service with its settings.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Service {
+pub(crate) struct EnabledService {
     /// The name in `--services`.
-    pub(super) name: String,
-    pub(super) endpoint: Endpoint,
-    pub(super) kind: ServiceKind,
+    pub(crate) name: String,
+    pub(crate) endpoint: Endpoint,
+    pub(crate) allowed_origins: Vec<String>,
+    /// A client properties file with the service's own SASL credentials.
+    pub(crate) client_config: Option<PathBuf>,
+    pub(crate) own_url: Option<ServiceUrl>,
+    /// The result of [`crate::Service::validate`].
+    pub(crate) settings: serde_json::Value,
+}
+
+/// The brokers and services that a service can call.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Peers {
+    /// The Kafka listener.
+    pub kafka: KafkaEndpoint,
+    /// The admin API of the parent broker, or those of a playground's nodes.
+    pub admin: Vec<AdminApi>,
+    /// The schema registry.
+    pub registry: Option<ServiceUrl>,
+    /// The analytics service.
+    pub analytics: Option<ServiceUrl>,
 }
 
 /// The settings of a service's HTTP listener.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Endpoint {
+pub(crate) struct Endpoint {
     /// The PEM files of the certificate chain and the private key, for HTTPS.
-    pub(super) certificate: Option<(PathBuf, PathBuf)>,
-    pub(super) sasl_mechanisms: Vec<String>,
-    pub(super) host_names: Vec<String>,
-}
-
-/// The settings that depend on the kind of service.
-#[derive(Serialize, Deserialize)]
-pub(super) enum ServiceKind {
-    Console(ConsoleSettings),
-    Api(ApiSettings),
-}
-
-/// The settings of the web console.
-#[derive(Serialize, Deserialize)]
-pub(super) struct ConsoleSettings {
-    pub(super) shows_messages: bool,
-    pub(super) admin: Vec<AdminApi>,
-}
-
-/// The settings of one of [`super::apis::APIS`].
-#[derive(Serialize, Deserialize)]
-pub(super) struct ApiSettings {
-    pub(super) allowed_origins: Vec<String>,
-    /// A client properties file with the service's own SASL credentials.
-    pub(super) client_config: Option<PathBuf>,
+    pub(crate) certificate: Option<(PathBuf, PathBuf)>,
+    pub(crate) sasl_mechanisms: Vec<String>,
+    pub(crate) host_names: Vec<String>,
 }
 
 /// A service that other services call, such as the schema registry.
-#[derive(Serialize, Deserialize)]
-pub(super) struct ServiceUrl {
-    pub(super) url: String,
-    pub(super) trust: Trust,
+#[derive(Clone, Serialize, Deserialize)]
+pub struct ServiceUrl {
+    /// The base URL, with `http://` or `https://`.
+    pub url: String,
+    /// The verification of its certificate.
+    pub trust: Trust,
 }
 
 /// A broker's admin API.
-#[derive(Serialize, Deserialize)]
-pub(super) struct AdminApi {
+#[derive(Clone, Serialize, Deserialize)]
+pub struct AdminApi {
     /// `HOST:PORT`.
-    pub(super) address: String,
-    pub(super) tls: Option<Trust>,
-    pub(super) token: Option<String>,
+    pub address: String,
+    /// The verification of its certificate, or `None` for plain HTTP.
+    pub tls: Option<Trust>,
+    /// The bearer token, if the API requires one.
+    pub token: Option<String>,
 }
 
 /// The Kafka listener to which the services connect. There are no credentials: those come from each service's users.
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct KafkaEndpoint {
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct KafkaEndpoint {
     /// Each `HOST:PORT`.
-    pub(super) bootstrap: Vec<String>,
-    pub(super) tls: Option<Trust>,
+    pub(crate) bootstrap: Vec<String>,
+    pub(crate) tls: Option<Trust>,
     /// The client properties of `tailwater services`, each `KEY=VALUE`. They take the place of `tls`.
-    pub(super) properties: Option<Vec<String>>,
+    pub(crate) properties: Option<Vec<String>>,
 }
 
 /// The way in which a server's certificate is verified.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) enum Trust {
+pub enum Trust {
     /// Against the system's CAs.
     System,
     /// Against a truststore file, with its password.
@@ -92,7 +95,7 @@ pub(super) enum Trust {
 }
 
 impl Endpoint {
-    pub(super) fn scheme(&self) -> &'static str {
+    pub(crate) fn scheme(&self) -> &'static str {
         match self.certificate {
             Some(_) => "https",
             None => "http",
@@ -100,7 +103,7 @@ impl Endpoint {
     }
 
     /// Loads the certificate. The error is a message for the user, about the key `PREFIX-tls-cert`.
-    pub(super) fn load_tls(
+    pub(crate) fn load_tls(
         &self,
         prefix: &str,
     ) -> Result<Option<Arc<rustls::ServerConfig>>, String> {
@@ -118,36 +121,11 @@ impl Endpoint {
     }
 }
 
-impl ConsoleSettings {
-    /// Loads the certificates. The error is a message for the user.
-    pub(super) fn load(
-        &self,
-        endpoint: &Endpoint,
-        kafka: Config,
-        registry: Option<RegistryClient>,
-        analytics: Option<AnalyticsClient>,
-    ) -> Result<ConsoleConfig, String> {
-        let admin = self.admin.iter().map(AdminApi::load);
-        Ok(ConsoleConfig {
-            kafka,
-            sasl_mechanisms: endpoint.sasl_mechanisms.clone(),
-            admin: admin.collect::<Result<_, _>>()?,
-            registry,
-            analytics,
-            tls: endpoint.load_tls("console")?,
-            host_names: endpoint.host_names.clone(),
-            shows_messages: self.shows_messages,
-            version: crate::version::version(),
-        })
-    }
-}
-
-impl ApiSettings {
+impl EnabledService {
     /// Adds the service's own credentials to `kafka`. The error is a message for the user.
-    pub(super) fn load_identity(&self, mut kafka: Config) -> Result<Config, String> {
+    pub(crate) fn load_identity(&self, mut kafka: Config) -> Result<Config, String> {
         if let Some(path) = &self.client_config {
-            let credentials = crate::commands::service_credentials(path);
-            kafka.sasl = Some(credentials.map_err(|error| format!("{error:#}"))?);
+            kafka.sasl = Some(service_credentials(path)?);
         }
         Ok(kafka)
     }
@@ -155,31 +133,21 @@ impl ApiSettings {
 
 impl ServiceUrl {
     /// Builds a client of the analytics service. The error is a message for the user.
-    pub(super) fn analytics_client(&self) -> Result<AnalyticsClient, String> {
-        AnalyticsClient::new(&self.url, self.trust.truststore().as_ref()).map_err(crate::to_message)
+    pub fn analytics_client(&self) -> Result<AnalyticsClient, String> {
+        AnalyticsClient::new(&self.url, self.trust.truststore().as_ref()).map_err(to_message)
     }
 
     /// Builds a client of the registry. The error is a message for the user.
-    pub(super) fn registry_client(&self) -> Result<RegistryClient, String> {
-        RegistryClient::new(&self.url, self.trust.truststore().as_ref()).map_err(crate::to_message)
-    }
-}
-
-impl AdminApi {
-    fn load(&self) -> Result<AdminEndpoint, String> {
-        Ok(AdminEndpoint {
-            address: self.address.parse()?,
-            tls: self.tls.as_ref().map(Trust::load).transpose()?,
-            token: self.token.clone(),
-        })
+    pub fn registry_client(&self) -> Result<RegistryClient, String> {
+        RegistryClient::new(&self.url, self.trust.truststore().as_ref()).map_err(to_message)
     }
 }
 
 impl KafkaEndpoint {
     /// Builds the client configuration. The error is a message for the user.
-    pub(super) fn load(&self) -> Result<Config, String> {
+    pub fn load(&self) -> Result<Config, String> {
         if let Some(properties) = &self.properties {
-            return crate::commands::client_config(&self.bootstrap.join(","), properties)
+            return client_config(&self.bootstrap.join(","), properties)
                 .map_err(|error| format!("{error:#}"));
         }
         let bootstrap = self.bootstrap.iter().map(|address| address.parse());
@@ -190,7 +158,8 @@ impl KafkaEndpoint {
 }
 
 impl Trust {
-    pub(super) fn truststore(&self) -> Option<Keystore> {
+    /// Returns the truststore, or `None` if there is none besides the system's.
+    pub fn truststore(&self) -> Option<Keystore> {
         match self.clone() {
             Self::System | Self::Parent => None,
             Self::File(path, password) => Some(Keystore::File(path, password.map(Secret))),
@@ -199,7 +168,7 @@ impl Trust {
     }
 
     /// Reads the truststore. The error is a message for the user.
-    pub(super) fn load(&self) -> Result<Arc<rustls::ClientConfig>, String> {
+    pub fn load(&self) -> Result<Arc<rustls::ClientConfig>, String> {
         let tls = ClientTls {
             trust: self.truststore(),
             skips_verification: matches!(self, Self::Parent),

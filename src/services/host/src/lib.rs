@@ -1,23 +1,55 @@
-//! Services: Kafka clients, such as the schema registry, that are part of this binary but run in a process of their own
-//! (docs/decisions/services.md).
+//! Runs services: Kafka clients, such as the schema registry, that are part of the `tailwater` binary but have a process
+//! of their own (docs/decisions/services.md). This crate depends neither on the broker nor on any one [`Service`].
 //!
-//! `serve --services` validates the settings (`settings`) and binds the services' ports (`plan`), and then keeps a child process
-//! running (`supervisor`), to which it hands both (`handoff`). `tailwater services` is that child, and also runs alone
-//! (`command`). In both cases `process` runs the services.
+//! `serve --services` validates the settings (`settings`) and binds the services' ports (`plan`), and then keeps a child
+//! process running (`supervisor`), to which it hands both (`handoff`). `tailwater services` is that child, and also runs
+//! alone (`command`). In both cases `process` runs the services.
 //!
-//! To add a service, write a crate in `src/services/` on `tailwater-service`, and add a line to `apis`.
-#![allow(clippy::disallowed_types, reason = "services run outside the shards")]
+//! To add a service, implement the trait in a crate in `src/services/`, and add a line to `src/main.rs`.
+//!
+//! ```
+//! use tailwater_service_host::{BoxFuture, RunContext, Service};
+//! use tailwater_settings::Key;
+//!
+//! struct Idle;
+//!
+//! impl Service for Idle {
+//!     fn name(&self) -> &'static str {
+//!         "idle"
+//!     }
+//!
+//!     fn keys(&self) -> &'static [Key] {
+//!         &[Key { name: "idle", shape: "HOST:PORT", default: Some("127.0.0.1:8090"), doc: "Address of the service." }]
+//!     }
+//!
+//!     fn run(&self, context: RunContext) -> BoxFuture<std::io::Result<()>> {
+//!         Box::pin(async move { Ok(context.shutdown.await) })
+//!     }
+//! }
+//! ```
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "services run outside the shards"
+)]
 
-mod analytics;
-mod apis;
-mod command;
+mod catalog;
+pub mod command;
 mod config;
 mod handoff;
+mod parent;
 mod plan;
 mod process;
+mod service;
+mod service_client;
 mod settings;
 mod supervisor;
 
-pub(crate) use command::{ServicesCommand, command};
-pub(crate) use plan::{NO_SERVICES, ServicesPlan};
-pub(crate) use settings::is_services_key;
+pub use catalog::{Catalog, NO_SERVICES};
+pub use config::{AdminApi, KafkaEndpoint, Peers, ServiceUrl, Trust};
+pub use parent::{BrokerListener, ParentBroker};
+pub use plan::ServicesPlan;
+pub use service::{BoxFuture, ExtraListener, RunContext, Service, ValidationContext};
+pub use service_client::service_credentials;
+pub use settings::services_ca;
+pub use supervisor::Supervisor;

@@ -1,33 +1,28 @@
 //! Turns settings into validated services with bound ports, before the broker starts.
 
-use std::net::{SocketAddr, TcpListener};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::Path;
 
-use tailwater_admin::AdminAuth;
-use tailwater_security::tls::{ClientAuth, Secret, ServerTls, check_handshake};
+use tailwater_security::tls::Secret;
 use tailwater_security::{base64, random_bytes};
-use tailwater_server::{ListenerConfig, RunningServer, ServerConfig};
+use tailwater_settings::Settings;
+use tailwater_settings::logging::LogFormat;
+use tailwater_terminal::to_message;
 
-use super::analytics::{ANALYTICS, AnalyticsSettings};
-use super::apis::REGISTRY;
-use super::config::{AdminApi, KafkaEndpoint, Service, ServiceKind, ServiceUrl, Trust};
-use super::handoff::Handoff;
-use super::settings::{
-    KafkaSecurity, audit_log, bind, bind_postgres, configured_url, connectable, enabled,
-    is_loopback, local_url, service, services_ca,
+use crate::config::{AdminApi, Peers, ServiceUrl, Trust};
+use crate::handoff::Handoff;
+use crate::parent::{ParentBroker, broker_trust, choose_listener};
+use crate::settings::{
+    KafkaSecurity, audit_log, bind, configured_url, connectable, endpoint, is_loopback, key_prefix,
+    local_url, validate,
 };
-use super::supervisor::Supervisor;
-use crate::logging::LogFormat;
-use crate::settings::Settings;
-use crate::to_message;
-
-/// The value of `services` that enables none.
-pub(crate) const NO_SERVICES: &str = "none";
+use crate::{Catalog, Service, Supervisor, ValidationContext};
 
 /// Services that are ready to start.
-pub(crate) struct ServicesPlan {
-    pub(super) handoff: Handoff,
-    /// The name of the broker's listener that the services use.
+pub struct ServicesPlan {
+    pub(crate) handoff: Handoff,
+    urls: Vec<(String, String)>,
     listener_name: String,
     /// The broker's own admin API, without its address, if the services can use it.
     own_admin: Option<AdminApi>,
@@ -36,163 +31,213 @@ pub(crate) struct ServicesPlan {
 }
 
 impl ServicesPlan {
-    /// Prepares the services of a broker, if any are enabled, and adds a new token for them to `admin`. In a playground
-    /// all are enabled by default. The error is a message for the user.
-    pub(crate) fn for_broker(
+    /// Prepares the services of a broker, if any are enabled. In a playground all are enabled by default.
+    ///
+    /// # Errors
+    /// A setting is invalid or a port cannot be bound. The error is a message for the user.
+    pub fn for_broker(
+        catalog: Catalog,
         settings: &Settings,
-        config: &ServerConfig,
-        admin: &mut AdminAuth,
+        broker: &ParentBroker<'_>,
         is_playground: bool,
     ) -> Result<Option<Self>, String> {
-        let names = enabled(settings, is_playground)?;
-        if names.is_empty() {
+        let services = catalog.enabled(settings, is_playground)?;
+        if services.is_empty() {
             return Ok(None);
         }
-        let listener = choose_listener(settings, &config.listeners)?;
-        let mechanisms = listener.sasl.iter().flat_map(|sasl| &sasl.mechanisms);
+        let listener = choose_listener(settings, &broker.listeners)?;
+        let mechanisms = listener.sasl.into_iter().flatten();
         let security = KafkaSecurity {
             sasl_mechanisms: mechanisms.map(|one| one.name().to_owned()).collect(),
             is_exposed: listener.tls.is_none() && !is_loopback(listener.listen),
         };
-        let tls = listener.tls.as_ref();
-        let tls = tls
-            .map(|tls| broker_trust(settings, config, listener, tls))
+        let tls = listener
+            .tls
+            .map(|tls| broker_trust(settings, broker, listener, tls))
             .transpose()?;
         let mut plan = Self::new(
             settings,
-            &names,
+            &services,
             &security,
-            Some(&config.data_dir),
+            Some(broker.data_dir),
             is_playground,
         )?;
-        plan.handoff.kafka.tls = tls;
-        plan.listener_name.clone_from(&listener.name);
-        if admin.is_mutual {
+        plan.handoff.peers.kafka.tls = tls;
+        listener.name.clone_into(&mut plan.listener_name);
+        if broker.admin_is_mutual {
             let reason = "services have no client certificate, so the console shows no latency or metrics of this broker";
             settings.warn("admin-client-ca", reason);
         } else {
-            let token = base64(&random_bytes::<24>());
-            admin.services_token = Some(Secret(token.clone()));
             plan.own_admin = Some(AdminApi {
                 address: String::new(),
-                tls: admin.tls.as_ref().map(|_| Trust::Parent),
-                token: Some(token),
+                tls: broker.admin_uses_tls.then_some(Trust::Parent),
+                token: Some(base64(&random_bytes::<24>())),
             });
         }
         Ok(Some(plan))
     }
 
     /// Prepares the services of a playground cluster, unless they are disabled.
-    pub(crate) fn for_playground_cluster(
+    ///
+    /// # Errors
+    /// Same as [`ServicesPlan::for_broker`].
+    pub fn for_playground_cluster(
+        catalog: Catalog,
         settings: &Settings,
         dir: &Path,
     ) -> Result<Option<Self>, String> {
-        let names = enabled(settings, true)?;
-        let plan = || Self::new(settings, &names, &KafkaSecurity::default(), Some(dir), true);
-        (!names.is_empty()).then(plan).transpose()
+        let services = catalog.enabled(settings, true)?;
+        let plan = || {
+            Self::new(
+                settings,
+                &services,
+                &KafkaSecurity::default(),
+                Some(dir),
+                true,
+            )
+        };
+        (!services.is_empty()).then(plan).transpose()
     }
 
-    /// Validates the settings of the named services and binds their ports.
-    pub(super) fn new(
+    /// Validates the settings of the services and binds their ports.
+    pub(crate) fn new(
         settings: &Settings,
-        names: &[&'static str],
+        services: &[&dyn Service],
         security: &KafkaSecurity,
         data_dir: Option<&Path>,
         is_playground: bool,
     ) -> Result<Self, String> {
-        let (mut services, mut listeners) = (Vec::new(), Vec::new());
-        for name in names {
-            if let Some(service) = service(name, settings, security, is_playground)? {
-                services.push(service);
-                listeners.push(bind(name, settings, is_playground)?);
-            }
-        }
-        let local = |name: &str| {
-            let found = services
-                .iter()
-                .zip(&listeners)
-                .find(|(service, _)| service.name == name);
-            found
-                .map(|(service, listener)| local_url(settings, service, listener))
-                .transpose()
+        let context = ValidationContext {
+            settings,
+            uses_sasl: !security.sasl_mechanisms.is_empty(),
+            data_dir,
+            is_playground,
         };
-        let registry =
-            match configured_url(REGISTRY, settings, security, ServiceUrl::registry_client)? {
-                None if services.len() > 1 => local(REGISTRY)?,
-                configured => configured,
-            };
-        let local_analytics = local(ANALYTICS)?;
-        let (analytics, postgres_listener) = match &local_analytics {
-            Some(url) => (
-                Some(AnalyticsSettings::new(settings, url, data_dir)?),
-                bind_postgres(settings, security, is_playground)?,
-            ),
-            None => (None, None),
-        };
-        let mut hidden_variables = crate::encryption::key_variables(settings);
-        // Sinks may use the environment's cloud credentials, unless those also give access to tiered storage.
-        if analytics.is_none() || settings.is_set("remote-storage") {
-            hidden_variables.extend(crate::remote_storage::credential_variables());
-        }
-        Ok(Self {
+        let mut plan = Self {
             handoff: Handoff {
-                kafka: KafkaEndpoint::default(),
+                peers: Peers::default(),
                 log_format: LogFormat::of(settings)?,
-                registry,
-                analytics_url: configured_url(
-                    ANALYTICS,
-                    settings,
-                    security,
-                    ServiceUrl::analytics_client,
-                )?
-                .or(local_analytics),
-                analytics,
-                postgres_listener,
-                audit_log: audit_log(settings, &services)?,
-                services,
-                listeners,
+                audit_log: None,
+                services: Vec::new(),
+                listeners: BTreeMap::new(),
             },
+            urls: Vec::new(),
             listener_name: String::new(),
             own_admin: None,
-            hidden_variables,
-        })
-    }
-
-    /// Returns the name and URL of each service.
-    pub(crate) fn urls(&self) -> Vec<(String, String)> {
-        let services = self.handoff.services.iter().zip(&self.handoff.listeners);
-        let url = |(service, listener): (&Service, &TcpListener)| {
-            let scheme = service.endpoint.scheme();
-            let address = listener.local_addr().ok()?;
-            Some((service.name.clone(), format!("{scheme}://{address}")))
+            hidden_variables: Vec::new(),
         };
-        let postgres = self
-            .handoff
-            .postgres_listener
-            .iter()
-            .flat_map(TcpListener::local_addr);
-        let postgres =
-            postgres.map(|address| ("sql".to_owned(), format!("postgresql://{address}")));
-        services.filter_map(url).chain(postgres).collect()
+        let mut added = Vec::new();
+        for service in services {
+            if plan.add(*service, &context, security)? {
+                added.push(service);
+            }
+        }
+        plan.handoff.peers.registry =
+            plan.peer("registry", settings, security, ServiceUrl::registry_client)?;
+        plan.handoff.peers.analytics = plan.peer(
+            "analytics",
+            settings,
+            security,
+            ServiceUrl::analytics_client,
+        )?;
+        if added.iter().any(|service| service.is_audited()) {
+            plan.handoff.audit_log = audit_log(settings)?;
+        }
+        // No service gets the environment's cloud credentials if those also give access to tiered storage.
+        if settings.is_set("remote-storage")
+            || !added.iter().any(|service| service.uses_cloud_credentials())
+        {
+            plan.hidden_variables = credential_variables();
+        }
+        Ok(plan)
     }
 
-    /// Starts the services of a running broker, whose admin API is bound to `admin`.
-    pub(crate) fn start(
+    /// Validates one service and binds its ports. Returns false if the service is skipped.
+    fn add(
+        &mut self,
+        service: &dyn Service,
+        context: &ValidationContext<'_>,
+        security: &KafkaSecurity,
+    ) -> Result<bool, String> {
+        let Some(mut enabled) = validate(service, context, security)? else {
+            return Ok(false);
+        };
+        let (name, settings) = (service.name(), context.settings);
+        let mut listeners = vec![(name, name, enabled.endpoint.scheme())];
+        for extra in service.extra_listeners() {
+            if !matches!(settings.value(extra.key), Some(("none", _))) {
+                endpoint(extra.key, key_prefix(service), settings, security)?;
+                listeners.push((extra.key, extra.label, extra.scheme));
+            }
+        }
+        for (key, label, scheme) in listeners {
+            let listener = bind(key, settings, context.is_playground)?;
+            let address = listener.local_addr().map_err(to_message)?;
+            self.urls
+                .push((label.to_owned(), format!("{scheme}://{address}")));
+            self.handoff.listeners.insert(key.to_owned(), listener);
+        }
+        if service.needs_own_url() {
+            enabled.own_url = Some(local_url(
+                settings,
+                &enabled,
+                &self.handoff.listeners[name],
+            )?);
+        }
+        self.handoff.services.push(enabled);
+        Ok(true)
+    }
+
+    /// Returns the URL at which the other services call `name`: the configured one, or else the one in this process.
+    fn peer<T>(
+        &self,
+        name: &str,
+        settings: &Settings,
+        security: &KafkaSecurity,
+        client: fn(&ServiceUrl) -> Result<T, String>,
+    ) -> Result<Option<ServiceUrl>, String> {
+        let services = &self.handoff.services;
+        let local = services.iter().find(|service| service.name == name);
+        match (configured_url(name, settings, security, client)?, local) {
+            (None, Some(local)) if services.len() > 1 => {
+                local_url(settings, local, &self.handoff.listeners[name]).map(Some)
+            }
+            (configured, _) => Ok(configured),
+        }
+    }
+
+    /// Returns the name and URL of each listener.
+    pub fn urls(&self) -> Vec<(String, String)> {
+        self.urls.clone()
+    }
+
+    /// Returns the name of the broker's listener that the services use.
+    pub fn listener_name(&self) -> &str {
+        &self.listener_name
+    }
+
+    /// Returns the new token that the broker's admin API must accept from the services.
+    pub fn admin_token(&self) -> Option<Secret> {
+        self.own_admin.as_ref()?.token.clone().map(Secret)
+    }
+
+    /// Keeps further environment variables from the services process.
+    #[must_use]
+    pub fn without_variables(mut self, names: Vec<String>) -> Self {
+        self.hidden_variables.extend(names);
+        self
+    }
+
+    /// Starts the services of a running broker, given its listener's advertised address and its admin API's bound one.
+    ///
+    /// # Errors
+    /// The supervisor's thread cannot be started. The error is a message for the user.
+    pub fn start(
         mut self,
-        running: &RunningServer,
+        bootstrap: Vec<String>,
         admin: Option<SocketAddr>,
+        shard_cpus: Vec<usize>,
     ) -> Result<Supervisor, String> {
-        let info = running.info();
-        let listeners = info
-            .listeners
-            .iter()
-            .filter(|one| one.name == self.listener_name);
-        // The advertised address is the one for which the certificate is valid, and clients continue there anyway.
-        let bootstrap = listeners.filter_map(|one| {
-            let shard = || one.shards.first().map(|shard| shard.advertised.clone());
-            one.advertised.clone().or_else(shard)
-        });
-        let bootstrap = bootstrap.collect();
         let admin = self
             .own_admin
             .take()
@@ -201,11 +246,11 @@ impl ServicesPlan {
                 address: connectable(address).to_string(),
                 ..api
             });
-        self.supervise(bootstrap, admin.into_iter().collect(), info.cpus.clone())
+        self.supervise(bootstrap, admin.into_iter().collect(), shard_cpus)
     }
 
     /// Starts the services of a playground cluster, given each node's client address, admin address and CPU.
-    pub(crate) fn start_for_nodes(
+    pub fn start_for_nodes(
         self,
         nodes: &[(SocketAddr, SocketAddr, usize)],
     ) -> Result<Supervisor, String> {
@@ -222,111 +267,21 @@ impl ServicesPlan {
     fn supervise(
         mut self,
         bootstrap: Vec<String>,
-        mut admin: Vec<AdminApi>,
+        admin: Vec<AdminApi>,
         shard_cpus: Vec<usize>,
     ) -> Result<Supervisor, String> {
-        self.handoff.kafka.bootstrap = bootstrap;
-        for service in &mut self.handoff.services {
-            // `console-admin` lists all brokers, this one included.
-            if let ServiceKind::Console(console) = &mut service.kind
-                && console.admin.is_empty()
-            {
-                console.admin.append(&mut admin);
-            }
-        }
+        self.handoff.peers.kafka.bootstrap = bootstrap;
+        self.handoff.peers.admin = admin;
         Supervisor::start(self.handoff, self.hidden_variables, shard_cpus)
             .map_err(|error| format!("cannot start the services: {error}"))
     }
 }
 
-/// Returns the listener through which the services reach the broker.
-///
-/// Services act as their callers, so they cannot use a listener that requires a client certificate. A listener
-/// without authentication is never chosen by default if another one has any, because the services would bypass it. Among
-/// SASL listeners, one with TLS is preferred.
-fn choose_listener<'a>(
-    settings: &Settings,
-    listeners: &'a [ListenerConfig],
-) -> Result<&'a ListenerConfig, String> {
-    let is_mutual = |one: &ListenerConfig| {
-        one.tls
-            .as_ref()
-            .is_some_and(|tls| tls.client_auth == ClientAuth::Required)
-    };
-    let named = settings.parse("services-listener", |name| {
-        match listeners
-            .iter()
-            .find(|one| one.name.eq_ignore_ascii_case(name))
-        {
-            Some(one) if is_mutual(one) => Err(
-                "this listener requires a client certificate, which services do not have"
-                    .to_owned(),
-            ),
-            Some(one) => Ok(one),
-            None => {
-                let names: Vec<&str> = listeners.iter().map(|one| one.name.as_str()).collect();
-                Err(format!(
-                    "expected one of the listeners: {}",
-                    names.join(", ")
-                ))
-            }
-        }
-    });
-    let with_sasl = || {
-        listeners
-            .iter()
-            .filter(|one| one.sasl.is_some() && !is_mutual(one))
-            .min_by_key(|one| one.tls.is_none())
-    };
-    let unprotected = || {
-        listeners
-            .first()
-            .filter(|_| !listeners.iter().any(is_mutual))
-    };
-    named.map_err(to_message)?.or_else(with_sasl).or_else(unprotected).ok_or_else(|| {
-        "the broker requires client certificates, and services cannot present their users' certificates: add a SASL \
-         listener without ssl.client.auth=required, or name another listener with --services-listener"
-            .to_owned()
-    })
-}
-
-/// Returns the first truststore that accepts the listener's certificate for its advertised host. Users' passwords travel
-/// over these connections, possibly to other nodes, so verification is never skipped.
-fn broker_trust(
-    settings: &Settings,
-    config: &ServerConfig,
-    listener: &ListenerConfig,
-    tls: &ServerTls,
-) -> Result<Trust, String> {
-    let direct = listener
-        .shard_direct
-        .as_ref()
-        .and_then(|direct| direct.advertise.as_ref());
-    let advertised = listener.advertise.as_ref().or(direct);
-    let host = advertised.map_or_else(|| listener.listen.ip().to_string(), |one| one.host.clone());
-    let candidates = services_ca(settings).map_or_else(
-        || {
-            let configured = [config.security.cluster_trust.clone(), tls.trust.clone()];
-            // Other nodes have other certificates, so only a standalone broker can trust its own.
-            let own = config.cluster.is_none().then(|| tls.chain.clone().into());
-            let configured = configured.into_iter().flatten().map(Trust::from);
-            configured.chain([Trust::System]).chain(own).collect()
-        },
-        |given| vec![given],
-    );
-    let (server, mut reason) = (tls.load()?, String::new());
-    for trust in candidates {
-        match trust
-            .load()
-            .and_then(|client| check_handshake(client, server.clone(), &host))
-        {
-            Ok(()) => return Ok(trust),
-            Err(error) => reason = error,
-        }
-    }
-    Err(format!(
-        "services cannot verify the certificate of listener {} for the advertised host {host} ({reason}): set \
-         --services-ca to the CA that issued it, and check that it names this host",
-        listener.name
-    ))
+/// Returns the names of this process's environment variables that may hold a cloud provider's credentials.
+fn credential_variables() -> Vec<String> {
+    const PREFIXES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "IDENTITY_"];
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    names
+        .filter(|name| PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
+        .collect()
 }

@@ -1,6 +1,7 @@
 //! The services process: a tokio runtime with one task for each service.
 
 use std::backtrace::Backtrace;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::AsFd as _;
@@ -11,19 +12,19 @@ use std::time::Duration;
 use rustix::process::{Resource, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
-use tailwater_analytics_api::AnalyticsClient;
 use tailwater_client::Config;
 use tailwater_schema::RegistryClient;
 use tailwater_service::{AuditLog, ServiceConfig};
+use tailwater_settings::{logging, secrets};
+use tailwater_shards_api::usable_cpus;
+use tailwater_terminal::to_message;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::analytics::{ANALYTICS, AnalyticsSettings, worker_settings};
-use super::apis::{APIS, ApiContext, BoxFuture};
-use super::config::{Service, ServiceKind, ServiceUrl};
-use super::handoff::{Handoff, wait_until_closed};
-use super::settings::{key_prefix, open_audit_log};
-use crate::{logging, machine, secure, to_message};
+use crate::config::{EnabledService, Peers, ServiceUrl};
+use crate::handoff::{Handoff, wait_until_closed};
+use crate::settings::{key_prefix, open_audit_log};
+use crate::{BoxFuture, Catalog, RunContext, Service};
 
 /// The time that the services get to finish their requests. The process then exits, even if its runtime is blocked.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,11 +40,11 @@ type ServiceFuture = BoxFuture<Result<(), String>>;
 
 /// The request to shut down, shared by the services and the threads that make it.
 #[derive(Clone, Default)]
-pub(super) struct Stop(watch::Sender<bool>);
+pub(crate) struct Stop(watch::Sender<bool>);
 
 impl Stop {
     /// Returns a request that is made when one of `signals` arrives.
-    pub(super) fn on_signals(signals: &[i32]) -> io::Result<Self> {
+    pub(crate) fn on_signals(signals: &[i32]) -> io::Result<Self> {
         let (stop, mut signals) = (Self::default(), Signals::new(signals)?);
         stop.after(move || {
             signals.forever().next();
@@ -77,7 +78,7 @@ impl Stop {
 }
 
 /// Runs as the child of a broker, until the broker closes the socket on standard input or exits.
-pub(super) fn run_supervised() -> Result<(), String> {
+pub(crate) fn run_supervised(catalog: Catalog) -> Result<(), String> {
     // A terminal sends its signals to the whole process group. The broker handles them, and then stops this process.
     for signal in [SIGHUP, SIGINT, SIGUSR1] {
         signal_hook::flag::register(signal, Arc::default()).map_err(to_message)?;
@@ -97,8 +98,8 @@ pub(super) fn run_supervised() -> Result<(), String> {
     let stop = Stop::on_signals(&[SIGTERM]).map_err(to_message)?;
     stop.after(move || wait_until_closed(&socket))
         .map_err(to_message)?;
-    let kafka = handoff.kafka.load()?;
-    run(handoff, &kafka, &stop)
+    let kafka = handoff.peers.kafka.load()?;
+    run(catalog, handoff, &kafka, &stop)
 }
 
 /// Makes the kernel kill this process before the broker when memory runs out.
@@ -113,9 +114,14 @@ fn raise_oom_score() -> io::Result<()> {
 }
 
 /// Runs the services until `stop` is requested or one of them fails.
-pub(super) fn run(handoff: Handoff, kafka: &Config, stop: &Stop) -> Result<(), String> {
+pub(crate) fn run(
+    catalog: Catalog,
+    handoff: Handoff,
+    kafka: &Config,
+    stop: &Stop,
+) -> Result<(), String> {
     // Users' passwords pass through this process.
-    secure::exclude_memory_from_core_dump();
+    secrets::exclude_memory_from_core_dump();
     // Unlike in the broker, a panic unwinds: it ends only the task of the request that caused it.
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = Backtrace::force_capture();
@@ -125,18 +131,13 @@ pub(super) fn run(handoff: Handoff, kafka: &Config, stop: &Stop) -> Result<(), S
     let mut shared = Shared {
         kafka,
         registry: handoff
+            .peers
             .registry
             .as_ref()
             .map(ServiceUrl::registry_client)
             .transpose()?,
-        analytics_client: handoff
-            .analytics_url
-            .as_ref()
-            .map(ServiceUrl::analytics_client)
-            .transpose()?,
-        worker_settings: worker_settings(&handoff.kafka, handoff.registry.as_ref())?,
-        analytics: handoff.analytics,
-        postgres_listener: handoff.postgres_listener,
+        peers: handoff.peers,
+        listeners: handoff.listeners,
         audit: handoff
             .audit_log
             .as_deref()
@@ -144,11 +145,11 @@ pub(super) fn run(handoff: Handoff, kafka: &Config, stop: &Stop) -> Result<(), S
             .transpose()?
             .unwrap_or_default(),
     };
-    let services = handoff.services.iter().zip(handoff.listeners);
-    let services = services.map(|(service, listener)| {
+    let services = handoff.services.into_iter().map(|enabled| {
+        let service = catalog.find(&enabled.name)?;
         Ok((
-            service.name.clone(),
-            start(service, listener, &mut shared, stop)?,
+            enabled.name.clone(),
+            start(service, enabled, &mut shared, stop)?,
         ))
     });
     run_all(services.collect::<Result<_, String>>()?)
@@ -167,61 +168,55 @@ fn raise_open_files_limit() {
 struct Shared<'a> {
     kafka: &'a Config,
     registry: Option<RegistryClient>,
-    analytics_client: Option<AnalyticsClient>,
-    analytics: Option<AnalyticsSettings>,
-    worker_settings: String,
-    postgres_listener: Option<TcpListener>,
+    peers: Peers,
+    /// The sockets that no service has taken yet.
+    listeners: BTreeMap<String, TcpListener>,
     audit: AuditLog,
 }
 
 /// Returns the future that runs a service until `stop` is requested.
 fn start(
-    service: &Service,
-    listener: TcpListener,
+    service: &'static dyn Service,
+    enabled: EnabledService,
     shared: &mut Shared<'_>,
     stop: &Stop,
 ) -> Result<ServiceFuture, String> {
     let shutdown = Box::pin(stop.clone().requested());
-    let (kafka, registry) = (shared.kafka.clone(), shared.registry.clone());
-    let endpoint = &service.endpoint;
-    let api = match &service.kind {
-        ServiceKind::Api(api) => api,
-        ServiceKind::Console(console) => {
-            let config =
-                console.load(endpoint, kafka, registry, shared.analytics_client.clone())?;
-            return Ok(Box::pin(async move {
-                let serving = tailwater_console::serve(config, register(listener)?, shutdown);
-                serving.await.map_err(to_message)
-            }));
-        }
-    };
-    let found = APIS.into_iter().find(|(name, _)| *name == service.name);
-    let (_, serve) = found.ok_or_else(|| format!("unknown service {}", service.name))?;
-    let (analytics, worker_settings) = (shared.analytics.clone(), shared.worker_settings.clone());
-    let postgres_listener = shared
-        .postgres_listener
-        .take_if(|_| service.name == ANALYTICS);
-    let identity = api.load_identity(kafka.clone())?;
-    let service = ServiceConfig {
-        kafka,
-        sasl_mechanisms: endpoint.sasl_mechanisms.clone(),
-        tls: endpoint.load_tls(key_prefix(&service.name))?,
-        host_names: endpoint.host_names.clone(),
-        allowed_origins: api.allowed_origins.clone(),
+    let (peers, registry) = (shared.peers.clone(), shared.registry.clone());
+    let listener = shared
+        .listeners
+        .remove(service.name())
+        .ok_or("a listening socket is missing")?;
+    let extra = service.extra_listeners().iter();
+    let extra: Vec<_> = extra
+        .filter_map(|one| shared.listeners.remove_entry(one.key))
+        .collect();
+    let identity = enabled.load_identity(shared.kafka.clone())?;
+    let config = ServiceConfig {
+        kafka: shared.kafka.clone(),
+        tls: enabled.endpoint.load_tls(key_prefix(service))?,
+        sasl_mechanisms: enabled.endpoint.sasl_mechanisms,
+        host_names: enabled.endpoint.host_names,
+        allowed_origins: enabled.allowed_origins,
         audit: shared.audit.clone(),
     };
     Ok(Box::pin(async move {
-        let context = ApiContext {
-            service,
+        let mut extra_listeners = BTreeMap::new();
+        for (key, listener) in extra {
+            extra_listeners.insert(key, register(listener)?);
+        }
+        let context = RunContext {
+            settings: enabled.settings,
+            service: config,
             identity,
+            peers,
             registry,
+            own_url: enabled.own_url,
             listener: register(listener)?,
-            analytics,
-            worker_settings,
-            postgres_listener: postgres_listener.map(register).transpose()?,
+            extra_listeners,
             shutdown,
         };
-        serve(context).await.map_err(to_message)
+        service.run(context).await.map_err(to_message)
     }))
 }
 
@@ -234,7 +229,12 @@ fn register(listener: TcpListener) -> Result<tokio::net::TcpListener, String> {
 /// Runs the named services until all have finished, or one fails or panics outside a request.
 fn run_all(services: Vec<(String, ServiceFuture)>) -> Result<(), String> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(machine::usable_cpus().len().clamp(2, WORKER_THREADS_MAX))
+        .worker_threads(
+            usable_cpus()
+                .unwrap_or_default()
+                .len()
+                .clamp(2, WORKER_THREADS_MAX),
+        )
         .thread_name("services")
         .enable_all()
         .build()

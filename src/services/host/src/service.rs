@@ -1,66 +1,120 @@
-//! The services that are HTTP APIs on `tailwater-service`.
-//!
-//! To add one, add a line to [`APIS`], and the keys `NAME` (its address) and `NAME-origins` to `settings/keys.rs`.
+//! The interface between the host and a service.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::pin::Pin;
 
+use serde_json::Value;
 use tailwater_client::Config;
-use tailwater_http::HttpConfig;
-use tailwater_registry::RegistryConfig;
 use tailwater_schema::RegistryClient;
 use tailwater_service::ServiceConfig;
+use tailwater_settings::{Key, Settings};
 use tokio::net::TcpListener;
 
-use super::analytics::{self, ANALYTICS, AnalyticsSettings};
+use crate::config::{Peers, ServiceUrl};
 
-/// The name of the schema registry.
-pub(super) const REGISTRY: &str = "registry";
+/// A future whose code stays in the crate that creates it.
+pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Each API's name, and the function that runs it.
-pub(super) const APIS: [(&str, Serve); 3] = [
-    (REGISTRY, registry),
-    ("http", http),
-    (ANALYTICS, analytics::serve),
-];
+/// A service that `--services` can enable.
+///
+/// It is validated in the broker's process, so that a mistake fails the startup, and runs in the services process.
+pub trait Service: Sync {
+    /// Returns the name in `--services`: one word, with which all of the service's keys begin.
+    fn name(&self) -> &'static str;
 
-type Serve = fn(ApiContext) -> BoxFuture<io::Result<()>>;
-pub(super) type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+    /// Returns the service's configuration keys. The host applies these, of which only the first is required:
+    ///
+    /// - `NAME`: the address of the listener, with a default.
+    /// - `NAME-origins`: the origins for CORS.
+    /// - `NAME-client-config`: the file with the service's own Kafka credentials.
+    /// - `NAME-tls-cert`, `NAME-tls-key`, `NAME-allow-insecure` and `NAME-hosts`, all or none: they replace the keys that
+    ///   begin with `services-`.
+    fn keys(&self) -> &'static [Key];
 
-/// What an API is started with.
-#[cfg_attr(
-    not(feature = "analytics"),
-    expect(dead_code, reason = "the last fields are for the analytics service")
-)]
-pub(super) struct ApiContext {
-    pub(super) service: ServiceConfig,
+    /// Returns the listeners besides the one at `NAME`. The same rules for remote access apply to them.
+    fn extra_listeners(&self) -> &'static [ExtraListener] {
+        &[]
+    }
+
+    /// Returns whether the service writes to the services' audit log.
+    fn is_audited(&self) -> bool {
+        true
+    }
+
+    /// Returns whether the service needs [`RunContext::own_url`].
+    fn needs_own_url(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the service uses the cloud credentials in the environment, which are otherwise removed.
+    fn uses_cloud_credentials(&self) -> bool {
+        false
+    }
+
+    /// Validates the keys that the host does not apply. Returns [`RunContext::settings`], or `None` to skip the service.
+    ///
+    /// # Errors
+    /// A setting is invalid. The error is a message for the user.
+    fn validate(&self, _context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+        Ok(Some(Value::Null))
+    }
+
+    /// Serves until [`RunContext::shutdown`] completes. An error ends the process, which the broker then restarts.
+    fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>>;
+
+    /// Runs as the process that the service started with `tailwater services --worker NAME`.
+    ///
+    /// # Errors
+    /// The worker failed, or the service has no workers.
+    fn run_worker(&self) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+/// A further listener of a service.
+#[derive(Debug)]
+pub struct ExtraListener {
+    /// The key with its address. It needs a default, and the value `none` disables the listener.
+    pub key: &'static str,
+    /// Its name in the startup banner.
+    pub label: &'static str,
+    /// The scheme of its URL in the startup banner.
+    pub scheme: &'static str,
+}
+
+/// What a service's settings are validated against.
+#[derive(Debug)]
+pub struct ValidationContext<'a> {
+    /// All settings of the process.
+    pub settings: &'a Settings,
+    /// Whether the Kafka listener requires SASL.
+    pub uses_sasl: bool,
+    /// The broker's data directory, or `None` for `tailwater services`.
+    pub data_dir: Option<&'a Path>,
+    /// Whether the services belong to a playground.
+    pub is_playground: bool,
+}
+
+/// What a service is started with.
+pub struct RunContext {
+    /// The result of [`Service::validate`].
+    pub settings: Value,
+    /// The settings that all services have.
+    pub service: ServiceConfig,
     /// The client configuration with the service's own credentials, if it has any.
-    pub(super) identity: Config,
-    pub(super) registry: Option<RegistryClient>,
-    pub(super) listener: TcpListener,
-    pub(super) shutdown: BoxFuture<()>,
-    pub(super) analytics: Option<AnalyticsSettings>,
-    pub(super) worker_settings: String,
-    pub(super) postgres_listener: Option<TcpListener>,
-}
-
-fn registry(api: ApiContext) -> BoxFuture<io::Result<()>> {
-    let config = RegistryConfig {
-        service: api.service,
-        storage: api.identity,
-        topic: "_schemas".to_owned(),
-    };
-    Box::pin(tailwater_registry::serve(
-        config,
-        api.listener,
-        api.shutdown,
-    ))
-}
-
-fn http(api: ApiContext) -> BoxFuture<io::Result<()>> {
-    let config = HttpConfig {
-        service: api.service,
-        registry: api.registry,
-    };
-    Box::pin(tailwater_http::serve(config, api.listener, api.shutdown))
+    pub identity: Config,
+    /// The addresses of the brokers and of other services.
+    pub peers: Peers,
+    /// The client of [`Peers::registry`] that all services share.
+    pub registry: Option<RegistryClient>,
+    /// The URL at which this host reaches the service, if [`Service::needs_own_url`].
+    pub own_url: Option<ServiceUrl>,
+    /// The listener at the address `NAME`.
+    pub listener: TcpListener,
+    /// The enabled [`Service::extra_listeners`], by key.
+    pub extra_listeners: BTreeMap<String, TcpListener>,
+    /// Completes when the service must stop. The process exits a second later.
+    pub shutdown: BoxFuture<()>,
 }

@@ -2,21 +2,25 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use tailwater_client::{Config, SaslCredentials};
-use tailwater_server::{Mechanism, Protocol};
-
-use super::target::{self, Target};
-use crate::escape::notice;
+use tailwater_security::{Mechanism, Protocol};
+use tailwater_settings::client::{Target, client_config};
+use tailwater_terminal::notice;
 
 /// The mechanisms offered at sign-in unless `sasl.mechanism` is set.
 const MECHANISMS_DEFAULT: &str = "SCRAM-SHA-256,SCRAM-SHA-512,PLAIN";
 
 /// Returns the SASL credentials in a client properties file.
-pub(crate) fn service_credentials(file: &Path) -> anyhow::Result<SaslCredentials> {
+///
+/// # Errors
+/// The file is unreadable, is invalid or has no credentials. The error is a message for the user.
+pub fn service_credentials(file: &Path) -> Result<SaslCredentials, String> {
     // Naming a server keeps the active profile's settings out.
-    let config = Target::named("localhost", Some(file), &[]).config()?;
-    config.sasl.with_context(|| {
+    let config = Target::named("localhost", Some(file), &[])
+        .config()
+        .map_err(|error| format!("{error:#}"))?;
+    config.sasl.ok_or_else(|| {
         let file = file.display();
         format!("{file} has no SASL credentials: set security.protocol, sasl.mechanism and sasl.jaas.config")
     })
@@ -43,7 +47,7 @@ pub(crate) fn service_client(
             _ => settings.push(setting.clone()),
         }
     }
-    let config = target::config(&bootstrap, &settings)?;
+    let config = client_config(&bootstrap, &settings)?;
     if !uses_sasl {
         if config
             .tls

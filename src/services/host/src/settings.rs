@@ -1,137 +1,71 @@
-//! Validation of the services' settings.
-//!
-//! The console's listener has keys of its own (`console-tls-cert` and so on). The APIs share theirs (`services-tls-cert`).
+//! Validation of the settings that the host applies to every service (see [`Service::keys`]).
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 
-use tailwater_client::{Address, Config};
+use tailwater_client::Config;
 use tailwater_security::Scram;
 use tailwater_security::tls::{Keystore, check_handshake};
 use tailwater_service::AuditLog;
+use tailwater_settings::{Settings, parse_listen_address};
+use tailwater_terminal::to_message;
 
-use super::analytics::{ANALYTICS, NOT_BUILT, POSTGRES};
-use super::apis::{APIS, REGISTRY};
-use super::config::{
-    AdminApi, ApiSettings, ConsoleSettings, Endpoint, Service, ServiceKind, ServiceUrl, Trust,
-};
-use super::plan::NO_SERVICES;
-use crate::settings::{Settings, Source, parse_listen_address, words};
-use crate::{boot, to_message};
-
-pub(super) const CONSOLE: &str = "console";
+use crate::config::{EnabledService, Endpoint, ServiceUrl, Trust};
+use crate::{Service, ValidationContext};
 
 /// Maximum connections that wait to be accepted. The kernel lowers it to `net.core.somaxconn`.
 const LISTEN_BACKLOG: i32 = 4096;
 
 /// How the Kafka listener that the services use is protected.
 #[derive(Default)]
-pub(super) struct KafkaSecurity {
+pub(crate) struct KafkaSecurity {
     /// Empty if the listener does not use SASL.
-    pub(super) sasl_mechanisms: Vec<String>,
+    pub(crate) sasl_mechanisms: Vec<String>,
     /// Whether the traffic can be read on the network: the listener has no TLS and is not on loopback.
-    pub(super) is_exposed: bool,
+    pub(crate) is_exposed: bool,
 }
 
-/// Returns the names of all services.
-fn names() -> impl Iterator<Item = &'static str> {
-    [CONSOLE].into_iter().chain(APIS.map(|(name, _)| name))
-}
-
-fn is_built(name: &str) -> bool {
-    name != ANALYTICS || cfg!(feature = "analytics")
-}
-
-/// Returns whether a key of `serve` configures the services.
-pub(crate) fn is_services_key(key: &str) -> bool {
-    let prefix = key.split('-').next().unwrap_or_default();
-    prefix == "services" || names().any(|name| name == prefix)
-}
-
-/// Returns the names in `services`. If it is not set, `has_default` selects all.
-pub(super) fn enabled(settings: &Settings, has_default: bool) -> Result<Vec<&'static str>, String> {
-    let named = settings.parse("services", |text| {
-        let given = text.split(',').map(str::trim);
-        let given: Vec<&str> = given
-            .filter(|name| !["", NO_SERVICES].contains(name))
-            .collect();
-        match given.iter().find(|one| names().all(|name| name != **one)) {
-            Some(name) => Err(format!(
-                "unknown service `{name}`; the services are: {}",
-                names().collect::<Vec<_>>().join(", ")
-            )),
-            None if !given.iter().copied().all(is_built) => Err(NOT_BUILT.to_owned()),
-            None => Ok(names().filter(|name| given.contains(name)).collect()),
-        }
-    });
-    let default = || {
-        names()
-            .filter(|name| has_default && is_built(name))
-            .collect()
-    };
-    let enabled: Vec<&'static str> = named.map_err(to_message)?.unwrap_or_else(default);
-    for name in names().filter(|name| !enabled.contains(name) && !is_default(settings, name)) {
-        settings.warn(name, &format!("has no effect without --services {name}"));
-    }
-    Ok(enabled)
-}
-
-/// Validates the settings of one service. Returns `None` for a service that is only enabled by default and cannot run.
-pub(super) fn service(
-    name: &'static str,
-    settings: &Settings,
+/// Validates the settings of one service. Returns `None` if the service is skipped.
+pub(crate) fn validate(
+    service: &dyn Service,
+    context: &ValidationContext<'_>,
     security: &KafkaSecurity,
-    is_playground: bool,
-) -> Result<Option<Service>, String> {
-    let client_config = [REGISTRY, ANALYTICS]
-        .contains(&name)
-        .then(|| file(settings, &format!("{name}-client-config")))
-        .flatten();
-    if name == ANALYTICS && client_config.is_none() && !security.sasl_mechanisms.is_empty() {
-        settings.warn(
-            ANALYTICS,
-            "sinks and indexes are disabled without --analytics-client-config",
-        );
-    }
-    if name == REGISTRY && client_config.is_none() && !security.sasl_mechanisms.is_empty() {
-        let reason = "the registry needs Kafka credentials of its own for the topic _schemas: name a client \
-                      properties file with --registry-client-config";
-        if settings.value("services").is_some() {
-            return Err(reason.to_owned());
-        }
-        settings.warn(REGISTRY, &format!("not started, because {reason}"));
+) -> Result<Option<EnabledService>, String> {
+    let Some(own_settings) = service.validate(context)? else {
         return Ok(None);
-    }
-    let endpoint = endpoint(name, settings, security)?;
-    // Each `load` fails now on a file that the child could not load.
-    endpoint.load_tls(key_prefix(name))?;
-    let kind = if name == CONSOLE {
-        let console = ConsoleSettings {
-            shows_messages: switch(settings, "console-messages")?
-                || (is_playground && is_default(settings, "console-messages")),
-            admin: admin_apis(settings)?,
-        };
-        console.load(&endpoint, Config::new(Vec::new()), None, None)?;
-        ServiceKind::Console(console)
-    } else {
-        let api = ApiSettings {
-            allowed_origins: origins(settings, &format!("{name}-origins"))?,
-            client_config: client_config.filter(|_| !security.sasl_mechanisms.is_empty()),
-        };
-        api.load_identity(Config::new(Vec::new()))?;
-        ServiceKind::Api(api)
     };
-    Ok(Some(Service {
-        name: name.to_owned(),
+    let (settings, prefix) = (context.settings, key_prefix(service));
+    let endpoint = endpoint(service.name(), prefix, settings, security)?;
+    // Each `load` fails now on a file that the child could not load.
+    endpoint.load_tls(prefix)?;
+    let origins = declared_key(service, "origins").map(|key| origins(settings, &key));
+    let client_config = declared_key(service, "client-config").and_then(|key| settings.path(&key));
+    let enabled = EnabledService {
+        name: service.name().to_owned(),
         endpoint,
-        kind,
-    }))
+        allowed_origins: origins.transpose()?.unwrap_or_default(),
+        client_config: client_config.filter(|_| context.uses_sasl),
+        own_url: None,
+        settings: own_settings,
+    };
+    enabled.load_identity(Config::new(Vec::new()))?;
+    Ok(Some(enabled))
 }
 
-/// Returns the first word of the keys that configure a service's listener.
-pub(super) fn key_prefix(name: &str) -> &'static str {
-    if name == CONSOLE { CONSOLE } else { "services" }
+/// Returns the key `NAME-suffix`, if the service has it.
+fn declared_key(service: &dyn Service, suffix: &str) -> Option<String> {
+    let name = format!("{}-{suffix}", service.name());
+    service
+        .keys()
+        .iter()
+        .any(|key| key.name == name)
+        .then_some(name)
+}
+
+/// Returns the first word of the keys that configure a service's listeners.
+pub(crate) fn key_prefix(service: &dyn Service) -> &'static str {
+    declared_key(service, "tls-cert").map_or("services", |_| service.name())
 }
 
 fn address(name: &str, settings: &Settings) -> Result<SocketAddr, String> {
@@ -139,14 +73,19 @@ fn address(name: &str, settings: &Settings) -> Result<SocketAddr, String> {
     Ok(address.map_err(to_message)?.expect("the key has a default"))
 }
 
-fn endpoint(name: &str, settings: &Settings, security: &KafkaSecurity) -> Result<Endpoint, String> {
-    let prefix = key_prefix(name);
-    let file = |key| file(settings, &format!("{prefix}-{key}"));
+/// Validates the protection of the listener whose address is in the key `name`.
+pub(crate) fn endpoint(
+    name: &str,
+    prefix: &str,
+    settings: &Settings,
+    security: &KafkaSecurity,
+) -> Result<Endpoint, String> {
+    let file = |key| settings.path(&format!("{prefix}-{key}"));
     let certificate = match (file("tls-cert"), file("tls-key")) {
         (None, Some(_)) => return Err(format!("{prefix}-tls-key requires {prefix}-tls-cert")),
         (chain, key) => chain.map(|chain| (chain.clone(), key.unwrap_or(chain))),
     };
-    let allows_insecure = switch(settings, &format!("{prefix}-allow-insecure"))?;
+    let allows_insecure = settings.switch(&format!("{prefix}-allow-insecure"))?;
     if !is_loopback(address(name, settings)?) {
         if let Some(risk) = remote_access_risk(security, certificate.is_some(), prefix)
             && !allows_insecure
@@ -171,13 +110,13 @@ fn endpoint(name: &str, settings: &Settings, security: &KafkaSecurity) -> Result
 }
 
 /// Binds a service's port. In a playground, a default port that is in use is replaced by a free one.
-pub(super) fn bind(
+pub(crate) fn bind(
     name: &str,
     settings: &Settings,
     is_playground: bool,
 ) -> Result<TcpListener, String> {
     let address = address(name, settings)?;
-    let may_move = is_playground && is_default(settings, name);
+    let may_move = is_playground && !settings.is_set(name);
     let listener = match TcpListener::bind(address) {
         Err(error) if error.kind() == ErrorKind::AddrInUse && may_move => {
             TcpListener::bind((address.ip(), 0))
@@ -192,19 +131,6 @@ pub(super) fn bind(
     listener.map_err(|error| {
         format!("cannot start the {name} service on {address}: {error}; choose another address with --{name} HOST:PORT")
     })
-}
-
-/// Binds the analytics service's PostgreSQL port, unless it is disabled. The rules for remote access apply to it too.
-pub(super) fn bind_postgres(
-    settings: &Settings,
-    security: &KafkaSecurity,
-    is_playground: bool,
-) -> Result<Option<TcpListener>, String> {
-    if matches!(settings.value(POSTGRES), Some(("none", _))) {
-        return Ok(None);
-    }
-    endpoint(POSTGRES, settings, security)?;
-    bind(POSTGRES, settings, is_playground).map(Some)
 }
 
 /// Returns why a service must not be reachable from other hosts, and the proper fix.
@@ -242,7 +168,7 @@ fn offered_mechanisms(
 }
 
 /// Returns the URL in `services-NAME-url`, if `client` accepts it.
-pub(super) fn configured_url<T>(
+pub(crate) fn configured_url<T>(
     name: &str,
     settings: &Settings,
     security: &KafkaSecurity,
@@ -259,7 +185,7 @@ pub(super) fn configured_url<T>(
     client(&service).map_err(|reason| format!("{key}: {reason}"))?;
     if !security.sasl_mechanisms.is_empty()
         && !tailwater_schema::is_confidential(url)
-        && !switch(settings, "services-allow-insecure")?
+        && !settings.switch("services-allow-insecure")?
     {
         let reason = format!(
             "users' passwords would reach the {name} service unencrypted: use https://, or accept the risk with \
@@ -271,9 +197,9 @@ pub(super) fn configured_url<T>(
 }
 
 /// Returns the URL of a service in this process, with a host name and a truststore that accept its certificate.
-pub(super) fn local_url(
+pub(crate) fn local_url(
     settings: &Settings,
-    service: &Service,
+    service: &EnabledService,
     listener: &TcpListener,
 ) -> Result<ServiceUrl, String> {
     let (name, endpoint) = (&service.name, &service.endpoint);
@@ -308,15 +234,9 @@ pub(super) fn local_url(
     ))
 }
 
-/// Returns the file for the APIs' audit log. A broker that has an audit log does not run them without one.
-pub(super) fn audit_log(
-    settings: &Settings,
-    services: &[Service],
-) -> Result<Option<PathBuf>, String> {
-    if services.iter().all(|service| service.name == CONSOLE) {
-        return Ok(None);
-    }
-    let given = file(settings, "services-audit-log");
+/// Returns the file for the services' audit log. A broker that has an audit log does not run them without one.
+pub(crate) fn audit_log(settings: &Settings) -> Result<Option<PathBuf>, String> {
+    let given = settings.path("services-audit-log");
     let path = match (given, settings.value("audit-log")) {
         (Some(path), _) => path,
         (None, None | Some(("", _))) => return Ok(None),
@@ -330,7 +250,7 @@ pub(super) fn audit_log(
 }
 
 /// Opens the audit log. The error is a message for the user.
-pub(super) fn open_audit_log(path: &std::path::Path) -> Result<AuditLog, String> {
+pub(crate) fn open_audit_log(path: &std::path::Path) -> Result<AuditLog, String> {
     AuditLog::open(path).map_err(|error| {
         format!(
             "cannot open the services' audit log {}: {error}",
@@ -380,62 +300,19 @@ fn list(
     Ok(items.map_err(to_message)?.unwrap_or_default())
 }
 
-pub(super) fn file(settings: &Settings, key: &str) -> Option<PathBuf> {
-    settings.value(key).map(|(path, _)| PathBuf::from(path))
-}
-
-/// Parses `console-admin`.
-fn admin_apis(settings: &Settings) -> Result<Vec<AdminApi>, String> {
-    let token = settings
-        .parse("admin-token", boot::first_line)
-        .map_err(to_message)?;
-    let api = |url: &str| -> Result<AdminApi, String> {
-        let (scheme, address) = url.trim().split_once("://").unwrap_or(("http", url.trim()));
-        let uses_tls = words(scheme, &[("http", false), ("https", true)])?;
-        let address = address.trim_end_matches('/');
-        let has_port = address
-            .rsplit_once(':')
-            .is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        if !has_port || address.parse::<Address>().is_err() {
-            return Err("expected HOST:PORT or https://HOST:PORT for each broker".to_owned());
-        }
-        Ok(AdminApi {
-            address: address.to_owned(),
-            tls: uses_tls.then(|| services_ca(settings).unwrap_or(Trust::System)),
-            token: token.clone().map(|secret| secret.0),
-        })
-    };
-    let apis = settings.parse("console-admin", |text| {
-        text.split(',').map(api).collect::<Result<Vec<_>, _>>()
-    });
-    Ok(apis.map_err(to_message)?.unwrap_or_default())
-}
-
-pub(super) fn services_ca(settings: &Settings) -> Option<Trust> {
+/// Returns the CAs in `services-ca`, if it is set.
+pub fn services_ca(settings: &Settings) -> Option<Trust> {
     settings
         .value("services-ca")
         .map(|(file, _)| Keystore::file(file).into())
 }
 
-pub(super) fn switch(settings: &Settings, name: &str) -> Result<bool, String> {
-    let value = settings.parse(name, |text| {
-        words(text, &[("true", true), ("false", false)])
-    });
-    Ok(value.map_err(to_message)? == Some(true))
-}
-
-fn is_default(settings: &Settings, name: &str) -> bool {
-    settings
-        .value(name)
-        .is_some_and(|(_, source)| *source == Source::Default)
-}
-
-pub(super) fn is_loopback(address: SocketAddr) -> bool {
+pub(crate) fn is_loopback(address: SocketAddr) -> bool {
     address.ip().to_canonical().is_loopback()
 }
 
 /// Replaces a wildcard address with the loopback address.
-pub(super) fn connectable(mut address: SocketAddr) -> SocketAddr {
+pub(crate) fn connectable(mut address: SocketAddr) -> SocketAddr {
     if address.ip().is_unspecified() {
         address.set_ip(match address {
             SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),

@@ -11,9 +11,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::thread::{CpuSet, sched_setaffinity};
+use tailwater_shards_api::{lower_thread_priority, usable_cpus};
 
-use super::handoff::{Handoff, wait_until_closed};
-use crate::machine;
+use crate::handoff::{Handoff, wait_until_closed};
 
 /// The delay before a restart doubles from the minimum to the maximum. It starts over when a process has run for longer
 /// than the maximum.
@@ -28,7 +28,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The supervisor of the services process. Dropping it stops that process and waits for it.
-pub(crate) struct Supervisor {
+pub struct Supervisor {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
 }
@@ -50,7 +50,7 @@ struct State {
 
 impl Supervisor {
     /// Starts the services process, on other CPUs than `shard_cpus` if there are any.
-    pub(super) fn start(
+    pub(crate) fn start(
         handoff: Handoff,
         hidden_variables: Vec<String>,
         shard_cpus: Vec<usize>,
@@ -179,11 +179,11 @@ fn reap(child: &mut Child) -> io::Result<ExitStatus> {
 /// Lowers this thread's priority and moves it off the shards' CPUs. Its children inherit both from their first
 /// instruction.
 fn lower_priority(shard_cpus: &[usize]) {
-    if let Err(error) = tailwater_shards::lower_thread_priority() {
+    if let Err(error) = lower_thread_priority() {
         tracing::warn!(%error, "cannot lower the priority of the services process");
     }
     let mut free = CpuSet::new();
-    for cpu in machine::usable_cpus() {
+    for cpu in usable_cpus().unwrap_or_default() {
         if !shard_cpus.contains(&cpu) {
             free.set(cpu);
         }

@@ -14,6 +14,7 @@
 mod error;
 mod groups;
 mod idempotency;
+mod keys;
 mod metadata;
 mod metrics;
 mod openapi;
@@ -22,6 +23,7 @@ mod read;
 mod render;
 mod request;
 mod routes;
+mod service;
 mod state;
 mod stream;
 mod topics;
@@ -35,6 +37,7 @@ use tailwater_schema::RegistryClient;
 use tailwater_service::{ServerOptions, ServiceConfig, ServiceContext};
 use tokio::net::TcpListener;
 
+pub use crate::service::HttpService;
 use crate::state::HttpState;
 
 /// The maximum size of a request body.

@@ -28,11 +28,13 @@ mod api;
 mod cache;
 mod catalog;
 mod error;
+mod keys;
 mod metrics;
 mod model;
 mod planner;
 mod record;
 mod references;
+mod service;
 mod state;
 mod storage;
 mod subject;
@@ -46,6 +48,7 @@ use tailwater_service::{ServerOptions, ServiceConfig, ServiceContext};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
+pub use crate::service::RegistryService;
 use crate::storage::{Follower, Store, Writer};
 
 /// The settings of a registry instance.

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::Context as _;
+use tailwater_terminal::Usage;
 
-use super::Usage;
-use crate::settings::properties::{self, Entry};
-use crate::settings::providers::Providers;
+use crate::properties::{self, Entry};
+use crate::providers::Providers;
 
 const JAAS: &str = "sasl.jaas.config";
 

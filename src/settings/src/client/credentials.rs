@@ -8,11 +8,10 @@ use anyhow::{Context as _, bail};
 use tailwater_client::security::Scram;
 use tailwater_client::security::tls::{ClientTls, Keystore, Secret};
 use tailwater_client::{Config, SaslCredentials};
-use tailwater_server::Protocol;
+use tailwater_security::Protocol;
+use tailwater_terminal::{Usage, notice};
 
-use super::Usage;
-use crate::escape::notice;
-use crate::settings::jaas;
+use crate::jaas;
 
 /// Settings that hold a secret.
 const SECRETS: &[&str] = &[
@@ -27,13 +26,13 @@ const SECRETS: &[&str] = &[
 ];
 
 /// Returns whether `value` is a reference to a secret instead of a literal secret.
-pub(super) fn is_reference(value: &str) -> bool {
+pub fn is_reference(value: &str) -> bool {
     let prefixes = ["file:", "env:", "command:"];
     prefixes.iter().any(|prefix| value.starts_with(prefix))
 }
 
 /// Warns that the command-line option `argument` contains a literal secret instead of a reference such as `file:PATH`.
-pub(super) fn warn_of_command_line_secret(argument: &str) {
+pub fn warn_of_command_line_secret(argument: &str) {
     notice!(
         "warning: {argument}: a secret on the command line is visible to all local users; use file:PATH, \
          env:NAME or command:WORDS"
@@ -41,7 +40,7 @@ pub(super) fn warn_of_command_line_secret(argument: &str) {
 }
 
 /// Rejects a setting that contains a literal secret, which must not be stored in a profile.
-pub(super) fn check_no_secret(setting: &str) -> Result<(), Usage> {
+pub fn check_no_secret(setting: &str) -> Result<(), Usage> {
     let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
     match SECRETS.contains(&key) && !is_reference(value) {
         true => Err(Usage(format!(
@@ -52,7 +51,7 @@ pub(super) fn check_no_secret(setting: &str) -> Result<(), Usage> {
 }
 
 /// Resolves a secret reference, or returns the literal value.
-pub(super) fn secret(value: &str) -> anyhow::Result<Secret> {
+pub fn secret(value: &str) -> anyhow::Result<Secret> {
     let text = if let Some(path) = value.strip_prefix("file:") {
         let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;
         text.lines().next().unwrap_or_default().to_owned()
@@ -84,11 +83,11 @@ pub(super) fn secret(value: &str) -> anyhow::Result<Secret> {
 
 /// The security settings, by canonical key name.
 #[derive(Default)]
-pub(super) struct Credentials(BTreeMap<String, String>);
+pub struct Credentials(BTreeMap<String, String>);
 
 impl Credentials {
     /// Stores a security setting. Returns `false` if `key` is not one; the caller handles unknown keys.
-    pub(super) fn take(&mut self, key: &str, value: &str) -> bool {
+    pub fn take(&mut self, key: &str, value: &str) -> bool {
         let name = match key {
             "sasl.mechanisms" => "sasl.mechanism",
             "ssl.ca.location" => "ssl.truststore.location",
@@ -135,7 +134,7 @@ impl Credentials {
     }
 
     /// Applies the TLS and SASL settings to a client configuration.
-    pub(super) fn apply(&self, config: &mut Config) -> anyhow::Result<()> {
+    pub fn apply(&self, config: &mut Config) -> anyhow::Result<()> {
         let protocol = self
             .text("security.protocol")
             .unwrap_or("PLAINTEXT")
@@ -159,7 +158,8 @@ impl Credentials {
         Ok(())
     }
 
-    pub(super) fn tls(&self) -> anyhow::Result<ClientTls> {
+    /// Returns the TLS settings, with their secrets resolved.
+    pub fn tls(&self) -> anyhow::Result<ClientTls> {
         let text = |key: &str| {
             self.text(key)
                 .map(str::trim)

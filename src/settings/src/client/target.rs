@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use clap::Args;
 use tailwater_client::{Address, Client, Config, Thread, block_on};
+use tailwater_terminal::{Usage, notice};
 
 use super::credentials::{self, Credentials};
-use super::{Usage, client_file, profiles};
-use crate::escape::notice;
+use super::{client_file, profiles};
 
 /// The environment variable with the bootstrap servers, used if no flag sets them.
 const BOOTSTRAP: &str = "TAILWATER_BOOTSTRAP";
 
 /// The blocking client that the commands use.
-pub(super) type BlockingClient = Client<Thread>;
+pub type BlockingClient = Client<Thread>;
 
 /// The options that select a cluster and configure the client.
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct Target {
+pub struct Target {
     /// Bootstrap servers [default: from --profile, $TAILWATER_BOOTSTRAP, the active profile, or localhost:9092]
     #[arg(short = 'b', long, visible_aliases = ["bootstrap-server", "brokers"], alias = "broker-list", global = true, value_name = "HOST:PORT,...")]
     bootstrap: Option<String>,
@@ -43,7 +43,7 @@ pub(crate) struct Target {
 
 impl Target {
     /// Returns a target that is configured by a client properties file.
-    pub(super) fn of_file(file: &Path) -> Self {
+    pub fn of_file(file: &Path) -> Self {
         Self {
             file: Some(file.to_owned()),
             ..Self::default()
@@ -51,7 +51,7 @@ impl Target {
     }
 
     /// Returns a target with explicit servers and settings, ignoring the active profile.
-    pub(super) fn named(bootstrap: &str, file: Option<&Path>, settings: &[String]) -> Self {
+    pub fn named(bootstrap: &str, file: Option<&Path>, settings: &[String]) -> Self {
         Self {
             bootstrap: Some(bootstrap.to_owned()),
             file: file.map(Path::to_owned),
@@ -61,7 +61,7 @@ impl Target {
     }
 
     /// Returns the bootstrap servers and the unparsed settings, with the profile's settings first.
-    pub(super) fn resolved(&self) -> anyhow::Result<(String, Vec<String>)> {
+    pub fn resolved(&self) -> anyhow::Result<(String, Vec<String>)> {
         let mut profile = profiles::chosen(self.profile.as_deref())?;
         let is_named = self.profile.is_some();
         // An explicit `--profile` overrides the environment variable.
@@ -131,13 +131,13 @@ impl Target {
     }
 
     /// Builds the client configuration.
-    pub(super) fn config(&self) -> anyhow::Result<Config> {
+    pub fn config(&self) -> anyhow::Result<Config> {
         let (bootstrap, settings) = self.resolved()?;
-        config(&bootstrap, &settings)
+        client_config(&bootstrap, &settings)
     }
 
     /// Connects to the cluster.
-    pub(super) fn connect(&self) -> anyhow::Result<BlockingClient> {
+    pub fn connect(&self) -> anyhow::Result<BlockingClient> {
         let config = self.config()?;
         Ok(block_on(Client::connect(Thread::default(), config))?)
     }
@@ -149,7 +149,11 @@ fn servers_of(setting: &str) -> Option<&str> {
     matches!(key, "bootstrap.servers" | "brokers").then_some(value)
 }
 
-pub(crate) fn config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Config> {
+/// Builds a client configuration from `HOST:PORT,...` and properties, each `KEY=VALUE`.
+///
+/// # Errors
+/// An address or a property is invalid, or a secret or a certificate cannot be loaded.
+pub fn client_config(bootstrap: &str, settings: &[String]) -> anyhow::Result<Config> {
     // Kafka's clients allow a protocol before an address, and a trailing comma.
     let addresses = bootstrap.trim_end_matches([',', ' ']).split(',');
     let addresses = addresses.map(|one| one.split_once("://").map_or(one, |(_, address)| address));
@@ -212,15 +216,15 @@ mod tests {
     #[test]
     fn accepts_kafka_properties_and_rejects_unsupported_ones() {
         let settings = ["client.id=c", "isolation.level=read_uncommitted"].map(str::to_owned);
-        let config = config("a:1, b", &settings).unwrap();
+        let config = client_config("a:1, b", &settings).unwrap();
         assert_eq!(config.bootstrap[1].to_string(), "b:9092");
         assert!(config.reads_uncommitted && config.client_id == "c");
         for invalid in ["security.protocol=KERBEROS", "acks", "isolation.level=x"] {
             assert!(
-                super::config("a", &[invalid.to_owned()]).is_err(),
+                super::client_config("a", &[invalid.to_owned()]).is_err(),
                 "{invalid}"
             );
         }
-        assert!(super::config("a:b", &[]).is_err());
+        assert!(super::client_config("a:b", &[]).is_err());
     }
 }

@@ -1,0 +1,69 @@
+//! Parses the arguments and passes them to the crate that has the command.
+
+#[cfg(not(feature = "tools"))]
+mod no_tools;
+#[cfg(feature = "tools")]
+mod playground;
+#[cfg(feature = "tools")]
+mod playground_cluster;
+#[cfg(feature = "tools")]
+mod serve;
+#[cfg(test)]
+mod tests;
+#[cfg(feature = "tools")]
+mod tools;
+
+use std::process::ExitCode;
+use std::sync::LazyLock;
+
+use clap::Command;
+use tailwater_node::arguments;
+use tailwater_settings::Key;
+use tailwater_terminal::{notice, version};
+
+#[cfg(not(feature = "tools"))]
+use no_tools as edition;
+#[cfg(feature = "tools")]
+use tools as edition;
+
+/// Runs the command given by the process arguments and returns its exit code.
+pub(crate) fn run() -> ExitCode {
+    let matches = edition::parse();
+    let (name, own) = matches.subcommand().expect("clap requires a subcommand");
+    match arguments::run(name, own, service_keys()) {
+        Some(done) => finish(done),
+        None => edition::run(&matches).unwrap_or_else(|error| error.exit()),
+    }
+}
+
+/// Returns the keys of all services, in the order of the help.
+pub(crate) fn service_keys() -> &'static [Key] {
+    static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
+        let mut services = crate::KEYS_BY_SERVICE.to_vec();
+        // The services that share `services-tls-cert` come first, next to that key.
+        services.sort_by_key(|keys| keys.iter().any(|key| key.name.ends_with("-tls-cert")));
+        services.concat()
+    });
+    &KEYS
+}
+
+/// Returns the definition of this edition's command line.
+fn command() -> Command {
+    let root = Command::new("tailwater")
+        .about("A Kafka-compatible broker with predictable tail latency")
+        .version(version())
+        .subcommand_required(true)
+        .arg_required_else_help(true);
+    edition::augment(arguments::augment(root, service_keys()))
+}
+
+/// Prints the error, if any. Its exit status 1 means that the configuration, data directory or host is unusable.
+fn finish(done: Result<(), String>) -> ExitCode {
+    match done {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(message) => {
+            notice!("tailwater: {message}");
+            ExitCode::FAILURE
+        }
+    }
+}

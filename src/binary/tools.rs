@@ -1,0 +1,220 @@
+//! The editions with the `tools` feature, which adds the client commands, the playground and the services.
+
+use std::process::ExitCode;
+
+use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
+use tailwater_cli::{self as cli, canonical_arguments};
+use tailwater_node::arguments::with_serve_flags;
+use tailwater_node::{Quickstart, Restore, ShadowSource};
+use tailwater_service_host::command as services;
+use tailwater_settings::CommandLine;
+
+use super::serve::serve;
+use super::{command, finish, playground_cluster, service_keys};
+use crate::catalog;
+
+/// The commands at the end of the help, which come from different crates.
+const LISTED_LAST: [&str; 6] = [
+    "restore",
+    "profile",
+    "quickstart",
+    "shell",
+    "completions",
+    "services",
+];
+
+/// Adds this edition's commands and flags to those of the node.
+pub(super) fn augment(root: Command) -> Command {
+    let root = with_shell_commands(root).subcommand(services::definition(catalog()));
+    let count = root.get_subcommands().count();
+    root.mut_subcommands(|command| match command.get_name() {
+        "serve" => with_playground_flags(command),
+        "shadow" => with_shadow_flags(command),
+        name => match LISTED_LAST.iter().position(|last| *last == name) {
+            Some(position) => command.display_order(count + position),
+            None => command,
+        },
+    })
+}
+
+/// Adds the commands that `shell` completes.
+fn with_shell_commands(root: Command) -> Command {
+    let restore = Restore::augment_args(Command::new("restore")).about(
+        "Rebuild a data directory from a tiered storage bucket, after the loss of all disks",
+    );
+    let quickstart = Quickstart::augment_args(Command::new("quickstart"))
+        .about("Set up a first broker: answer a few questions, check the host and write a configuration file");
+    cli::augment(root).subcommands([restore, quickstart])
+}
+
+fn with_playground_flags(command: Command) -> Command {
+    let command = command.arg(
+        Arg::new("playground")
+            .long("playground")
+            .action(ArgAction::SetTrue)
+            .conflicts_with_all(["data-dir", "in-memory", "secure"])
+            .help("Run with generated demo data in a temporary directory that is deleted on exit"),
+    );
+    command.arg(
+        Arg::new("nodes")
+            .long("nodes")
+            .value_name("N")
+            .value_parser(value_parser!(u16).range(1..=9))
+            .requires("playground")
+            .conflicts_with_all([
+                "node-id", "rack", "voters", "advertise", "cluster-listen", "cluster-advertise", "wal-dir", "admin-tls",
+            ])
+            .help("With --playground, run a cluster of this many local processes, to try failover. Their ports count up from those of --listen and --admin"),
+    )
+}
+
+/// Lets `shadow`, when run without a subcommand, accept the flags of `serve` and the flags that describe the source
+/// cluster.
+fn with_shadow_flags(command: Command) -> Command {
+    let command = ShadowSource::augment_args(command).next_help_heading("Broker options");
+    with_serve_flags(command, service_keys())
+        .subcommand_required(false)
+        .subcommand_negates_reqs(true)
+        .args_conflicts_with_subcommands(true)
+}
+
+/// Parses the process arguments. Exits after printing completions, the help, the version or a usage error.
+pub(super) fn parse() -> ArgMatches {
+    cli::complete(command);
+    let command = command();
+    let arguments = canonical_arguments(&command, std::env::args_os().collect());
+    let is_check = arguments.get(1).is_some_and(|name| name == "check");
+    match command.try_get_matches_from(arguments) {
+        Ok(matches) => matches,
+        // Monitoring systems would read clap's exit status 2 as CRITICAL.
+        Err(error) if error.use_stderr() && is_check => {
+            let _ = error.print();
+            std::process::exit(cli::UNKNOWN.into())
+        }
+        Err(error) => error.exit(),
+    }
+}
+
+/// Runs `serve`, or a command that [`augment`] added.
+pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
+    let (name, own) = matches.subcommand().expect("clap requires a subcommand");
+    let line = || CommandLine::of(own, service_keys());
+    let secure = || own.get_flag("secure");
+    Ok(match name {
+        "serve" => finish(match own.get_one::<u16>("nodes") {
+            Some(&nodes @ 2..) => playground_cluster::run(line(), nodes),
+            _ => serve(line(), own.get_flag("playground"), secure(), None),
+        }),
+        "shadow" if own.subcommand().is_none() => {
+            let source = ShadowSource::from_arg_matches(own)?;
+            finish(serve(line(), false, secure(), Some(source)))
+        }
+        "services" => finish(services::run(catalog(), own, tailwater_node::settings)),
+        "restore" => cli::finish(Restore::from_arg_matches(own)?.run()).into(),
+        "quickstart" => cli::finish(Quickstart::from_arg_matches(own)?.run(service_keys())).into(),
+        _ => cli::run(matches, with_shell_commands)?.into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+
+    use super::*;
+
+    fn words(line: &str) -> Vec<OsString> {
+        let words = ["tailwater"].into_iter().chain(line.split_whitespace());
+        words.map(OsString::from).collect()
+    }
+
+    #[test]
+    fn every_service_is_listed_under_its_name_and_has_an_address() {
+        for service in catalog().built {
+            let name = service.name();
+            assert!(catalog().names.contains(&name), "{name}");
+            let address = service_keys().iter().find(|key| key.name == name);
+            assert!(address.is_some_and(|key| key.default.is_some()), "{name}");
+            for key in service.keys() {
+                assert_eq!(key.name.split('-').next(), Some(name));
+            }
+        }
+    }
+
+    #[test]
+    fn rewrites_to_the_canonical_form() {
+        let root = command();
+        for (typed, canonical) in [
+            (
+                "-b h --format=json topic -Xa=b ls",
+                "topics list -b h --format=json -Xa=b",
+            ),
+            ("topics --topic t --create", "topics create t"),
+            (
+                "topics --alter --topic=t --delete k",
+                "topics alter t --delete k",
+            ),
+            ("topic -b h produce --topic t v", "produce t -b h v"),
+            ("security user ls", "users list"),
+            ("groups --delete --group a --group b", "groups delete a b"),
+            ("groups reset g --topic t", "groups reset g --topic t"),
+            ("groups delete g --group -y", "groups delete g --group -y"),
+            ("produce t -- --topic x", "produce t -- --topic x"),
+            ("shadow --admin a --from b", "shadow --admin a --from b"),
+            ("topics -b", "topics -b"),
+            ("", ""),
+        ] {
+            assert_eq!(
+                canonical_arguments(&root, words(typed)),
+                words(canonical),
+                "{typed}"
+            );
+        }
+    }
+
+    #[test]
+    fn accepts_everyday_kafka_and_rpk_invocations() {
+        for line in [
+            "topics --bootstrap-server h --create --topic t --partitions 3 --replication-factor 1 --config a=b --if-not-exists",
+            "topics --list --exclude-internal --command-config f",
+            "topics --alter --topic t --partitions 6",
+            "consume --bootstrap-server h --topic t --from-beginning --max-messages 1 --group g --consumer.config f",
+            "produce --broker-list h --topic t --producer-property client.id=c --request-required-acks -1",
+            "consumer-groups --describe --all-groups --members",
+            "groups --reset-offsets --group g --all-topics --to-earliest --dry-run",
+            "groups --reset-offsets --group g --topic t --shift-by -2 --execute",
+            "configs --entity-type brokers --entity-default --alter --add-config a=b",
+            "configs --describe --entity-type topics --entity-name t --all",
+            "acls --add --allow-principal User:a --operation Read --topic t --resource-pattern-type PREFIXED",
+            "acls --remove --allow-principal User:a --consumer --topic t --group g",
+            "acls --list --topic t",
+            "transactions --bootstrap-server h describe --transactional-id x",
+            "transactions abort --topic t --partition 0 --start-offset 5",
+            "--brokers h topic create t -p 3 -r 1 --topic-config a=b",
+            "topic alter-config t --set a=b --delete c",
+            "topic add-partitions t --num 2",
+            "topic trim-prefix t --offset 5 --partitions 0 --no-confirm",
+            "topic consume t --offset start --num 1 -g g",
+            "group seek g --to start --topics a,b",
+            "cluster info -X brokers=h",
+            "cluster health",
+            "topic create a b -p 3",
+            "topic delete a b",
+            "groups --list --state",
+            "consume --topic t --property print.key=true --formatter-property key.separator=:",
+            "produce --topic t --property parse.key=true --reader-property key.separator=:",
+            "groups --describe --group g --state",
+            "groups --describe --group g --offsets",
+            "cluster config get k",
+            "cluster txn list",
+            "security acl create --allow-principal a --operation read,write --topic t",
+            "acl user create a -p env:P",
+            "--admin h --format json latency produce",
+            "-b h apply export",
+        ] {
+            let arguments = canonical_arguments(&command(), words(line));
+            if let Err(error) = command().try_get_matches_from(arguments) {
+                panic!("{line}: {error}");
+            }
+        }
+    }
+}

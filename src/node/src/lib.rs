@@ -1,0 +1,50 @@
+//! A broker as a process or inside one, and the commands that work on its host, files and bucket.
+//!
+//! `boot` converts settings to the server's configuration. [`Node`] runs the result as `tailwater serve` does, and
+//! [`embedded`] in another program. This crate does not depend on the client commands or the services.
+//!
+//! ```no_run
+//! let line = tailwater_settings::CommandLine::default();
+//! let running = tailwater_node::Node::configure(&line, false, None)?.start()?;
+//! running.print_banner();
+//! running.join(|| ())?;
+//! # Ok::<(), String>(())
+//! ```
+#![allow(
+    clippy::disallowed_methods,
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this crate runs outside the shards"
+)]
+
+mod admin_views;
+pub mod arguments;
+mod banner;
+mod boot;
+mod broker_metrics;
+mod doctor;
+pub mod embedded;
+mod encryption;
+mod machine;
+mod monitoring;
+mod offline;
+mod panic_hook;
+mod quickstart;
+mod remote_storage;
+mod restore;
+mod secure;
+mod serve;
+mod shadow_source;
+mod verify;
+mod verify_bucket;
+
+pub use boot::settings;
+pub use encryption::key_variables;
+pub use machine::usable_cpus;
+pub use quickstart::Quickstart;
+pub use restore::Restore;
+pub use serve::{Node, RunningNode};
+pub use shadow_source::ShadowSource;
+
+/// The admin API's usual address, at which the commands look for it.
+pub const ADMIN_DEFAULT: &str = "127.0.0.1:9644";

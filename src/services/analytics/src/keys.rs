@@ -1,0 +1,69 @@
+//! The analytics service's configuration keys.
+//!
+//! `src/main.rs` also compiles this file, so that editions without the service accept the same configuration. It may
+//! therefore use only `tailwater_settings`.
+
+use tailwater_settings::{Key, SWITCH};
+
+pub(crate) const KEYS: &[Key] = &[
+    Key {
+        name: "analytics",
+        shape: "HOST:PORT",
+        default: Some("127.0.0.1:8084"),
+        doc: "Address of the analytics service (SQL, sinks and search), which `--services analytics` enables in the full edition.",
+    },
+    Key {
+        name: "analytics-postgres",
+        shape: "HOST:PORT",
+        default: Some("127.0.0.1:5433"),
+        doc: "Address at which the analytics service accepts PostgreSQL clients, or `none`.",
+    },
+    Key {
+        name: "analytics-advertise",
+        shape: "URL",
+        default: None,
+        doc: "URL at which other instances of the analytics service reach this one, to search its indexes. Set it if they are on other hosts. Default: the analytics address.",
+    },
+    Key {
+        name: "analytics-client-config",
+        shape: "FILE",
+        default: None,
+        doc: "Client properties file with the SASL credentials with which the analytics service uses the topic _tailwater_jobs and requests tokens for the owners of jobs. Sinks and indexes require it if the services' listener uses SASL.",
+    },
+    Key {
+        name: "analytics-dir",
+        shape: "DIR",
+        default: None,
+        doc: "Directory for search indexes and downloaded models. Default: `analytics` in the data directory, or ~/.local/state/tailwater/analytics-PORT without a broker.",
+    },
+    Key {
+        name: "analytics-secrets-dir",
+        shape: "DIR",
+        default: None,
+        doc: "Directory with one file for each secret that sinks and indexes can name. Default: no secrets.",
+    },
+    Key {
+        name: "analytics-query-memory",
+        shape: "SIZE",
+        default: Some("1GiB"),
+        doc: "Memory limit of one SQL query.",
+    },
+    Key {
+        name: "analytics-query-timeout",
+        shape: "DURATION",
+        default: Some("5m"),
+        doc: "Time limit of one SQL query.",
+    },
+    Key {
+        name: "analytics-index-encrypted",
+        shape: SWITCH,
+        default: Some("false"),
+        doc: "Allow search indexes of topics that are encrypted at rest. Indexes are not encrypted.",
+    },
+    Key {
+        name: "analytics-origins",
+        shape: "ORIGIN,...",
+        default: None,
+        doc: "Origins of the web pages that may call the analytics service (CORS), such as https://app.example, or * for all. Default: none.",
+    },
+];

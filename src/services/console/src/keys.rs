@@ -1,0 +1,51 @@
+//! The console's configuration keys.
+//!
+//! `src/main.rs` also compiles this file, so that editions without the service accept the same configuration. It may
+//! therefore use only `tailwater_settings`.
+
+use tailwater_settings::{Key, SWITCH};
+
+pub(crate) const KEYS: &[Key] = &[
+    Key {
+        name: "console",
+        shape: "HOST:PORT",
+        default: Some("127.0.0.1:8080"),
+        doc: "Address of the web console, which `--services console` enables.",
+    },
+    Key {
+        name: "console-messages",
+        shape: SWITCH,
+        default: Some("false"),
+        doc: "Let console users read and produce records, as far as their ACLs allow. The playground enables it.",
+    },
+    Key {
+        name: "console-tls-cert",
+        shape: "FILE",
+        default: None,
+        doc: "PEM file with the certificate chain for serving the console over HTTPS. Required on an address other than loopback if users sign in with SASL.",
+    },
+    Key {
+        name: "console-tls-key",
+        shape: "FILE",
+        default: None,
+        doc: "PEM file with the console's private key. Default: the console-tls-cert file.",
+    },
+    Key {
+        name: "console-allow-insecure",
+        shape: SWITCH,
+        default: Some("false"),
+        doc: "Allow the console on an address other than loopback without TLS or without sign-in, for example behind a proxy that provides them. Also allow PLAIN and bearer tokens on a Kafka listener without TLS that is not on loopback.",
+    },
+    Key {
+        name: "console-hosts",
+        shape: "NAME,...",
+        default: None,
+        doc: "Further host names under which a console without TLS may be opened, such as that of a reverse proxy. IP addresses and localhost are always accepted.",
+    },
+    Key {
+        name: "console-admin",
+        shape: "URL,...",
+        default: None,
+        doc: "Admin APIs of all brokers, as HOST:PORT or https://HOST:PORT, from which the console reads latency and metrics. It sends them admin-token. Default: this broker's admin API.",
+    },
+];

@@ -1,0 +1,68 @@
+//! The services of a binary, and the selection of those that run.
+
+use tailwater_settings::{Key, Settings};
+
+use crate::Service;
+
+/// The value of `services` that enables none.
+pub const NO_SERVICES: &str = "none";
+
+/// The services of all editions, and the implementations that this edition has.
+#[derive(Clone, Copy)]
+pub struct Catalog {
+    /// The names of all services.
+    pub names: &'static [&'static str],
+    /// The keys of all services.
+    pub keys: &'static [Key],
+    /// The services that this binary can run.
+    pub built: &'static [&'static dyn Service],
+}
+
+impl Catalog {
+    /// Returns whether a key of `serve` configures the services.
+    pub fn is_services_key(&self, key: &str) -> bool {
+        let prefix = key.split('-').next().unwrap_or_default();
+        prefix == "services" || self.names.contains(&prefix)
+    }
+
+    /// Returns the service `name`. The error is a message for the user.
+    pub(crate) fn find(&self, name: &str) -> Result<&'static dyn Service, String> {
+        match self.built.iter().find(|service| service.name() == name) {
+            Some(service) => Ok(*service),
+            None if self.names.contains(&name) => Err(format!(
+                "this binary has no {name} service: build it with `--features full`"
+            )),
+            None => Err(format!(
+                "unknown service `{name}`; the services are: {}",
+                self.names.join(", ")
+            )),
+        }
+    }
+
+    /// Returns the services that the key `services` names. If it is not set, `has_default` selects all.
+    pub(crate) fn enabled(
+        &self,
+        settings: &Settings,
+        has_default: bool,
+    ) -> Result<Vec<&'static dyn Service>, String> {
+        let named: Option<Vec<&str>> = settings.parse("services", |text| {
+            let given = text.split(',').map(str::trim);
+            let given = given.filter(|name| !["", NO_SERVICES].contains(name));
+            given
+                .map(|name| self.find(name).map(Service::name))
+                .collect()
+        })?;
+        let mut enabled = self.built.to_vec();
+        enabled.retain(|service| {
+            named
+                .as_ref()
+                .map_or(has_default, |names| names.contains(&service.name()))
+        });
+        for name in self.names {
+            if settings.is_set(name) && enabled.iter().all(|service| service.name() != *name) {
+                settings.warn(name, &format!("has no effect without --services {name}"));
+            }
+        }
+        Ok(enabled)
+    }
+}

@@ -1,0 +1,129 @@
+//! The broker that starts the services, and the way in which they reach it.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use tailwater_security::Mechanism;
+use tailwater_security::tls::{ClientAuth, Keystore, ServerTls, check_handshake};
+use tailwater_settings::Settings;
+
+use crate::{Trust, services_ca};
+
+/// The parts of a broker's configuration that its services depend on.
+pub struct ParentBroker<'a> {
+    /// The client listeners.
+    pub listeners: Vec<BrokerListener<'a>>,
+    /// The data directory.
+    pub data_dir: &'a Path,
+    /// Whether the broker is not a node of a cluster.
+    pub is_standalone: bool,
+    /// The CAs that verify other nodes.
+    pub cluster_trust: Option<&'a Keystore>,
+    /// Whether the admin API uses TLS.
+    pub admin_uses_tls: bool,
+    /// Whether the admin API requires a client certificate.
+    pub admin_is_mutual: bool,
+}
+
+/// A client listener of a broker.
+pub struct BrokerListener<'a> {
+    /// The listener's name.
+    pub name: &'a str,
+    /// The address that it binds.
+    pub listen: SocketAddr,
+    /// The host that it advertises, if one is configured.
+    pub advertised_host: Option<&'a str>,
+    /// Its certificate, or `None` without TLS.
+    pub tls: Option<&'a ServerTls>,
+    /// Its mechanisms, or `None` without SASL.
+    pub sasl: Option<&'a [Mechanism]>,
+}
+
+/// Returns the listener through which the services reach the broker.
+///
+/// Services act as their callers, so they cannot use a listener that requires a client certificate. A listener
+/// without authentication is never chosen by default if another one has any, because the services would bypass it. Among
+/// SASL listeners, one with TLS is preferred.
+pub(crate) fn choose_listener<'a>(
+    settings: &Settings,
+    listeners: &'a [BrokerListener<'a>],
+) -> Result<&'a BrokerListener<'a>, String> {
+    let is_mutual = |one: &BrokerListener<'_>| {
+        one.tls
+            .as_ref()
+            .is_some_and(|tls| tls.client_auth == ClientAuth::Required)
+    };
+    let named = settings.parse("services-listener", |name| {
+        match listeners
+            .iter()
+            .find(|one| one.name.eq_ignore_ascii_case(name))
+        {
+            Some(one) if is_mutual(one) => Err(
+                "this listener requires a client certificate, which services do not have"
+                    .to_owned(),
+            ),
+            Some(one) => Ok(one),
+            None => {
+                let names: Vec<&str> = listeners.iter().map(|one| one.name).collect();
+                Err(format!(
+                    "expected one of the listeners: {}",
+                    names.join(", ")
+                ))
+            }
+        }
+    });
+    let with_sasl = || {
+        listeners
+            .iter()
+            .filter(|one| one.sasl.is_some() && !is_mutual(one))
+            .min_by_key(|one| one.tls.is_none())
+    };
+    let unprotected = || {
+        listeners
+            .first()
+            .filter(|_| !listeners.iter().any(is_mutual))
+    };
+    named?.or_else(with_sasl).or_else(unprotected).ok_or_else(|| {
+        "the broker requires client certificates, and services cannot present their users' certificates: add a SASL \
+         listener without ssl.client.auth=required, or name another listener with --services-listener"
+            .to_owned()
+    })
+}
+
+/// Returns the first truststore that accepts the listener's certificate for its advertised host. Users' passwords travel
+/// over these connections, possibly to other nodes, so verification is never skipped.
+pub(crate) fn broker_trust(
+    settings: &Settings,
+    broker: &ParentBroker<'_>,
+    listener: &BrokerListener<'_>,
+    tls: &ServerTls,
+) -> Result<Trust, String> {
+    let host = listener
+        .advertised_host
+        .map_or_else(|| listener.listen.ip().to_string(), str::to_owned);
+    let candidates = services_ca(settings).map_or_else(
+        || {
+            let configured = [broker.cluster_trust.cloned(), tls.trust.clone()];
+            // Other nodes have other certificates, so only a standalone broker can trust its own.
+            let own = broker.is_standalone.then(|| tls.chain.clone().into());
+            let configured = configured.into_iter().flatten().map(Trust::from);
+            configured.chain([Trust::System]).chain(own).collect()
+        },
+        |given| vec![given],
+    );
+    let (server, mut reason) = (tls.load()?, String::new());
+    for trust in candidates {
+        match trust
+            .load()
+            .and_then(|client| check_handshake(client, server.clone(), &host))
+        {
+            Ok(()) => return Ok(trust),
+            Err(error) => reason = error,
+        }
+    }
+    Err(format!(
+        "services cannot verify the certificate of listener {} for the advertised host {host} ({reason}): set \
+         --services-ca to the CA that issued it, and check that it names this host",
+        listener.name
+    ))
+}

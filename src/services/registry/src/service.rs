@@ -1,0 +1,48 @@
+//! The schema registry as a service of the `tailwater` binary.
+
+use std::io;
+
+use serde_json::Value;
+use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
+use tailwater_settings::Key;
+
+use crate::keys::KEYS;
+use crate::{RegistryConfig, serve};
+
+/// The service `registry`.
+#[derive(Debug)]
+pub struct RegistryService;
+
+impl Service for RegistryService {
+    fn name(&self) -> &'static str {
+        "registry"
+    }
+
+    fn keys(&self) -> &'static [Key] {
+        KEYS
+    }
+
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+        let settings = context.settings;
+        if !context.uses_sasl || settings.is_set("registry-client-config") {
+            return Ok(Some(Value::Null));
+        }
+        let reason = "the registry needs Kafka credentials of its own for the topic _schemas: name a client \
+                      properties file with --registry-client-config";
+        if settings.is_set("services") {
+            return Err(reason.to_owned());
+        }
+        // It is only enabled by default.
+        settings.warn(self.name(), &format!("not started, because {reason}"));
+        Ok(None)
+    }
+
+    fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>> {
+        let config = RegistryConfig {
+            service: context.service,
+            storage: context.identity,
+            topic: "_schemas".to_owned(),
+        };
+        Box::pin(serve(config, context.listener, context.shutdown))
+    }
+}

@@ -1,0 +1,8 @@
+//! The settings with which a command or a service connects to a cluster: flags, properties files and profiles.
+
+mod client_file;
+pub mod credentials;
+pub mod profiles;
+mod target;
+
+pub use target::{BlockingClient, Target, client_config};

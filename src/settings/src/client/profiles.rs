@@ -1,0 +1,113 @@
+//! Named connection profiles, stored in `$XDG_CONFIG_HOME/tailwater/profiles.json` or
+//! `~/.config/tailwater/profiles.json`.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::Context;
+use serde_json::{Value, json};
+use tailwater_terminal::Usage;
+
+/// A profile's bootstrap servers and client settings.
+#[derive(Debug, Clone)]
+pub struct Cluster {
+    /// `HOST:PORT,...`.
+    pub bootstrap: String,
+    /// Client properties, each `KEY=VALUE`.
+    pub settings: Vec<String>,
+}
+
+impl Default for Cluster {
+    fn default() -> Self {
+        Self {
+            bootstrap: "localhost:9092".to_owned(),
+            settings: Vec::new(),
+        }
+    }
+}
+
+/// The contents of the profiles file.
+#[derive(Debug, Default)]
+pub struct ProfileStore {
+    /// The name of the active profile.
+    pub used: Option<String>,
+    /// The profiles by name.
+    pub profiles: BTreeMap<String, Cluster>,
+}
+
+/// Returns the named profile, or else the active one, or else the defaults.
+pub(super) fn chosen(name: Option<&str>) -> anyhow::Result<Cluster> {
+    let mut store = read()?;
+    let Some(name) = name.map(str::to_owned).or(store.used) else {
+        return Ok(Cluster::default());
+    };
+    let found = store.profiles.remove(&name);
+    found.ok_or_else(|| {
+        Usage(format!(
+            "profile {name} does not exist: see `tailwater profile list`"
+        ))
+        .into()
+    })
+}
+
+fn path() -> anyhow::Result<PathBuf> {
+    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
+    let home = || set("HOME").map(|home| PathBuf::from(home).join(".config"));
+    let dir = set("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home);
+    let dir = dir.context("cannot locate the profiles file: set XDG_CONFIG_HOME or HOME")?;
+    Ok(dir.join("tailwater").join("profiles.json"))
+}
+
+/// Reads the profiles file. A missing file has no profiles.
+///
+/// # Errors
+/// The file is unreadable or is not JSON.
+pub fn read() -> anyhow::Result<ProfileStore> {
+    // Without a home directory there are no profiles.
+    let Ok(path) = path() else {
+        return Ok(ProfileStore::default());
+    };
+    let text = match std::fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return Ok(ProfileStore::default());
+        }
+        Err(error) => return Err(error).context(path.display().to_string()),
+    };
+    let store: Value = serde_json::from_str(&text).context(path.display().to_string())?;
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let profiles = store["profiles"].as_object().into_iter().flatten();
+    let profiles = profiles.map(|(name, of)| {
+        let settings = of["settings"].as_array().into_iter().flatten();
+        let cluster = Cluster {
+            bootstrap: text(&of["bootstrap"]),
+            settings: settings.map(text).collect(),
+        };
+        (name.clone(), cluster)
+    });
+    Ok(ProfileStore {
+        used: store["used"].as_str().map(str::to_owned),
+        profiles: profiles.collect(),
+    })
+}
+
+/// Replaces the profiles file atomically.
+///
+/// # Errors
+/// There is no home directory, or the file cannot be written.
+pub fn write(store: &ProfileStore) -> anyhow::Result<()> {
+    let profiles = store.profiles.iter().map(|(name, cluster)| {
+        let of = json!({"bootstrap": cluster.bootstrap, "settings": cluster.settings});
+        (name.clone(), of)
+    });
+    let profiles: serde_json::Map<String, Value> = profiles.collect();
+    let text = serde_json::to_string_pretty(&json!({"used": store.used, "profiles": profiles}))?;
+    let path = path()?;
+    let fresh = path.with_extension("new");
+    let written = path
+        .parent()
+        .map_or(Ok(()), std::fs::create_dir_all)
+        .and_then(|()| std::fs::write(&fresh, text + "\n"))
+        .and_then(|()| std::fs::rename(&fresh, &path));
+    written.context(path.display().to_string())
+}

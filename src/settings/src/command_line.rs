@@ -1,0 +1,80 @@
+//! The flags that set configuration keys.
+
+use std::path::PathBuf;
+
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+
+use crate::{Key, SWITCH, keys};
+
+/// The settings given on the command line, before merging with other sources.
+#[derive(Debug, Default)]
+pub struct CommandLine {
+    /// `--config FILE`.
+    pub file: Option<PathBuf>,
+    /// The values of the flags that correspond to configuration keys.
+    pub flags: Vec<(&'static str, String)>,
+    /// `--set KEY=VALUE`, in order.
+    pub pairs: Vec<String>,
+    /// The keys that the services declare, which every source may set too.
+    pub service_keys: &'static [Key],
+}
+
+impl CommandLine {
+    /// Adds `--config`, `--set` and one flag per configuration key.
+    pub fn augment(command: Command, service_keys: &'static [Key]) -> Command {
+        let command = command
+        .arg(
+            Arg::new("config")
+                .long("config")
+                .value_name("FILE")
+                .value_parser(value_parser!(PathBuf))
+                .help("Configuration file: TOML, or a Kafka properties file if the name ends in .properties. Environment variables and flags override it"),
+        )
+        .arg(
+            Arg::new("set")
+                .long("set")
+                .value_name("KEY=VALUE")
+                .action(ArgAction::Append)
+                .help("Set any configuration key, including Kafka broker keys (e.g. num.partitions=3)"),
+        );
+        keys(service_keys).fold(command, |command, key| command.arg(key.flag()))
+    }
+
+    /// Reads the arguments that [`CommandLine::augment`] added.
+    pub fn of(matches: &ArgMatches, service_keys: &'static [Key]) -> Self {
+        let given = |key: &Key| Some((key.name, matches.get_one::<String>(key.name)?.clone()));
+        Self {
+            service_keys,
+            file: matches.get_one::<PathBuf>("config").cloned(),
+            flags: keys(service_keys).filter_map(given).collect(),
+            pairs: matches
+                .get_many::<String>("set")
+                .into_iter()
+                .flatten()
+                .cloned()
+                .collect(),
+        }
+    }
+}
+
+impl Key {
+    /// Returns the key's flag.
+    pub fn flag(&self) -> Arg {
+        let help = match self.default {
+            Some(default) => format!("{} [default: {default}]", self.doc),
+            None => self.doc.to_owned(),
+        };
+        let flag = Arg::new(self.name)
+            .long(self.name)
+            .value_name(self.shape)
+            // A cluster ID in base64 can start with a hyphen.
+            .allow_hyphen_values(self.shape == "ID")
+            .help(help);
+        if self.shape == SWITCH {
+            // A boolean flag without a value means true.
+            flag.num_args(0..=1).default_missing_value("true")
+        } else {
+            flag
+        }
+    }
+}

@@ -1,0 +1,12 @@
+//! The parts of a startup banner that the broker, the playground and the services share.
+
+/// Prints startup text. Unlike `print!`, it does not panic if standard output is closed: the broker must keep running.
+pub fn print_banner(text: &str) {
+    let _closed = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
+}
+
+/// Formats a line for each service's name and URL.
+pub fn service_lines(urls: &[(String, String)]) -> String {
+    let line = |(name, url): &(String, String)| format!("  {name:<9} {url}\n");
+    urls.iter().map(line).collect()
+}

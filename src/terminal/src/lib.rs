@@ -1,0 +1,39 @@
+//! Output for people: messages, tables and progress bars, with untrusted text escaped. The broker's commands and the
+//! client commands both use it.
+//!
+//! ```
+//! use tailwater_terminal::{counted, notice};
+//!
+//! assert_eq!(counted(2, "batch"), "2 batches");
+//! notice!("deleted {}", counted(1, "topic"));
+//! ```
+#![allow(
+    clippy::disallowed_methods,
+    clippy::print_stderr,
+    reason = "this crate runs outside the shards"
+)]
+
+mod banner;
+mod escape;
+mod plural;
+mod progress;
+mod safe_output;
+pub mod table;
+mod version;
+
+pub use banner::{print_banner, service_lines};
+pub use escape::{one_line, print_notice};
+pub use plural::counted;
+pub use progress::Progress;
+pub use safe_output::{TerminalSafe, is_shell_word, shell_word};
+pub use version::version;
+
+/// A usage error: invalid arguments or settings.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Usage(pub String);
+
+/// Converts an error to a message for the user.
+pub fn to_message(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}
