@@ -18,7 +18,7 @@ use signal_hook::iterator::Signals;
 use tailwater_node::{ADMIN_DEFAULT, key_variables, usable_cpus};
 use tailwater_service_host::{NO_SERVICES, ServicesPlan};
 use tailwater_settings::{CommandLine, logging, parse_listen_address};
-use tailwater_terminal::{print_banner, service_lines, to_message, version};
+use tailwater_terminal::{build_line, print_banner, service_lines, to_message, version};
 
 use super::playground::Playground;
 use crate::catalog;
@@ -243,6 +243,7 @@ fn banner(nodes: &[Node], service_urls: &[(String, String)]) -> String {
         );
     }
     text += &service_lines(service_urls);
+    text += &build_line();
     let bootstrap: Vec<String> = nodes.iter().map(|node| node.clients.to_string()).collect();
     let (bootstrap, own) = (bootstrap.join(","), std::process::id());
     let first = nodes.first().map_or(0, Node::pid);

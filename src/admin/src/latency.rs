@@ -11,6 +11,7 @@ use serde_json::{Map, Value, json};
 use tailwater_shards::{ShardId, Snapshot, Stage};
 use tailwater_wire::ApiKey;
 
+use crate::IS_OPTIMIZED;
 use crate::broker_state::ServingState;
 use crate::limits::PERCENTILES_MAX;
 
@@ -125,7 +126,9 @@ pub(crate) fn response(serving: &ServingState, requested: &LatencyQuery) -> Resu
         None => json!("start"),
         Some(last) => json!({"seconds": since.unwrap_or(last.as_secs())}),
     };
-    Ok(json!({ "unit": "ns", "since": since, "shard": shard, "apis": apis }))
+    Ok(
+        json!({ "unit": "ns", "optimized": IS_OPTIMIZED, "since": since, "shard": shard, "apis": apis }),
+    )
 }
 
 /// Merges the histograms of `api` across `shards`.

@@ -45,6 +45,9 @@ pub use broker_state::BrokerViews;
 pub use metric_family::{MetricFamily, SampleValue};
 pub use otlp::{OtlpConfig, OtlpExporter};
 
+/// Whether this broker is fit for measurements, which the latency reports and `tailwater_info` state.
+const IS_OPTIMIZED: bool = !cfg!(debug_assertions);
+
 /// A running admin HTTP server.
 #[derive(Debug)]
 pub struct Admin {

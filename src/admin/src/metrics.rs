@@ -16,6 +16,7 @@ use prometheus_client::registry::Registry;
 use tailwater_shards::{Counter, FULL_SHARE, Histogram, ShardId, Snapshot, Stage};
 use tailwater_wire::ApiKey;
 
+use crate::IS_OPTIMIZED;
 use crate::broker_state::{BrokerState, Readiness, ServingState};
 use crate::latency::name_of;
 use crate::process;
@@ -141,7 +142,8 @@ pub(crate) fn text(state: &Arc<BrokerState>) -> String {
 impl Collector for BrokerState {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let out = &mut encoder;
-        let info = Info::new([("version", self.version)]);
+        let optimized = if IS_OPTIMIZED { "true" } else { "false" };
+        let info = Info::new([("version", self.version), ("optimized", optimized)]);
         single(out, "tailwater", "Build information.", &info)?;
         let help = "1 if the broker is ready to serve clients, otherwise 0.";
         let ready = u32::from(self.readiness() == Readiness::Ready);

@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 use tailwater_shards::{ShardId, SlowRequest, Stage};
 use tailwater_wire::ApiKey;
 
+use crate::IS_OPTIMIZED;
 use crate::broker_state::ServingState;
 use crate::history::kind_of;
 use crate::latency::name_of;
@@ -22,7 +23,7 @@ pub(crate) fn response(serving: &ServingState) -> Value {
     }
     slowest.sort_by_key(|(total, _)| std::cmp::Reverse(*total));
     let slowest: Vec<Value> = slowest.into_iter().map(|(_, row)| row).collect();
-    json!({"unit": "ns", "slowest": slowest, "explained": explained})
+    json!({"unit": "ns", "optimized": IS_OPTIMIZED, "slowest": slowest, "explained": explained})
 }
 
 fn row(shard: ShardId, slow: &SlowRequest) -> Value {

@@ -150,7 +150,10 @@ fn metrics_include_per_shard_counters_and_merged_histograms() {
     let (code, text) = get(&admin, "/metrics");
     assert_eq!(code, 200);
     for line in [
-        "tailwater_info{version=\"1.2.3\"} 1",
+        &format!(
+            "tailwater_info{{version=\"1.2.3\",optimized=\"{}\"}} 1",
+            !cfg!(debug_assertions)
+        ),
         "tailwater_ready 1",
         "tailwater_wal_writes_total{shard=\"0\"} 7",
         "tailwater_wal_writes_total{shard=\"1\"} 0",
@@ -269,6 +272,7 @@ fn latency_reports_stages_per_percentile() {
     };
     let both = requested("?api=Produce&percentile=50,99.9");
     assert_eq!(both["apis"][0]["requests"], 101);
+    assert_eq!(both["optimized"], !cfg!(debug_assertions));
     let rows = &both["apis"][0]["percentiles"];
     assert_eq!(rows[0]["stages"]["validate"], 2_000);
     assert_eq!(rows[0]["stages"]["wal_fsync"], 100_000);

@@ -12,6 +12,7 @@ use tailwater_terminal::table::Column;
 use crate::admin_api::{AdminApiClient, duration};
 use crate::latency::seconds;
 use crate::output::Output;
+use crate::unoptimized;
 
 /// The `check` subcommands.
 #[derive(Debug, Subcommand)]
@@ -148,6 +149,7 @@ impl Check {
                 let last = seconds(last)?;
                 let path = format!("/v1/latency?api={api}&percentile={percentile}&last={last}");
                 let response = admin_api.json(&path)?;
+                unoptimized::warn_if_reported(&response);
                 let Some(nanos) = response["apis"][0]["percentiles"][0]["upper_bound_ns"].as_u64()
                 else {
                     return Ok((OK, format!("no {api} requests in this period")));

@@ -12,6 +12,7 @@ use tailwater_terminal::{Usage, counted, notice};
 
 use crate::admin_api::{AdminApiClient, duration, longest};
 use crate::output::Output;
+use crate::unoptimized;
 
 /// Arguments of `latency`.
 #[derive(Debug, Args)]
@@ -167,6 +168,7 @@ impl Latency {
             path += &format!("&shard={shard}");
         }
         let response = self.admin_api.json(&path)?;
+        unoptimized::warn_if_reported(&response);
         let api = &response["apis"][0];
         let at = &api["percentiles"][0];
         let Some(requests) = api["requests"].as_u64() else {
@@ -205,6 +207,7 @@ impl Latency {
 
     fn slow(&self, count: usize) -> anyhow::Result<()> {
         let response = self.admin_api.json("/v1/slow")?;
+        unoptimized::warn_if_reported(&response);
         let slowest = response["slowest"].as_array().into_iter().flatten();
         let is_wanted = |slow: &&Value| {
             let is_requested = |api: &String| {
@@ -234,6 +237,7 @@ impl Latency {
 
     fn probe(&self, count: u32) -> anyhow::Result<()> {
         let mut client = self.target.connect()?;
+        unoptimized::warn_of_client_and_brokers(self.target.config()?);
         let mut took: Vec<Duration> = Vec::new();
         for _ in 0..count.max(1) {
             let began = Instant::now();

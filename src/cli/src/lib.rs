@@ -57,6 +57,7 @@ mod top;
 mod topic_changes;
 mod topics;
 mod transactions;
+mod unoptimized;
 mod users;
 
 use std::io::ErrorKind;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tailwater_server::{ClusterInfo, Engine, ListenerInfo, PollMode, RunningServer, ShardInfo};
 use tailwater_shadow::{Shadow, TopicStatus};
 use tailwater_shards::BootError;
-use tailwater_terminal::{counted, service_lines, version};
+use tailwater_terminal::{build_line, counted, service_lines, version};
 
 /// Maximum time that the startup banner waits for the source cluster of shadow (mirrored) topics. Clients are served in
 /// the meantime.
@@ -33,6 +33,7 @@ pub(crate) fn startup_banner(
         PollMode::Spin => "spin".to_owned(),
     };
     let admin = admin.map_or_else(String::new, |at| format!("  admin     {at}\n"));
+    let build = build_line();
     let services = service_lines(service_urls);
     let without_effect = match without_effect {
         [] => String::new(),
@@ -61,7 +62,7 @@ pub(crate) fn startup_banner(
          memory    {}\n  \
          data      {}{in_memory}{encrypted} (cluster {})\n  \
          staging   {}\n\
-         {bucket}{admin}{services}{without_effect}  recovered {}\n{shadow}",
+         {bucket}{admin}{services}{without_effect}{build}  recovered {}\n{shadow}",
         version(),
         info.cpus.len(),
         cpus.join(","),

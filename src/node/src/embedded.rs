@@ -3,7 +3,7 @@
 
 use tailwater_admin::Admin;
 use tailwater_server::{RunningServer, Server};
-use tailwater_settings::{Settings, SettingsError, Source, Warning};
+use tailwater_settings::{Settings, SettingsError, Source, Warning, logging};
 use tailwater_shards::MemoryDir;
 use tailwater_terminal::version;
 
@@ -60,6 +60,7 @@ pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError
     for Warning { key, reason } in settings.warnings() {
         tracing::warn!(?key, %reason, "configuration warning");
     }
+    logging::log_build();
     let admin = admin_address.map(|address| {
         Admin::start(address, version(), guard)
             .map_err(|error| format!("cannot start the admin API on {address}: {error}"))

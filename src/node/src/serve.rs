@@ -82,7 +82,12 @@ impl Node {
     /// # Errors
     /// A port, the data directory or the host is unusable. The error is a message for the user.
     pub fn start(self) -> Result<RunningNode, String> {
-        logging::start(LogFormat::of(&self.settings)?)?;
+        let log_format = LogFormat::of(&self.settings)?;
+        logging::start(log_format)?;
+        // A collector of JSON events does not see the banner.
+        if log_format == LogFormat::Json {
+            logging::log_build();
+        }
         panic_hook::abort_on_panic();
         logging::log_warnings(&self.settings);
         secure::exclude_secrets_from_core_dump(&self.settings, &self.config, &self.admin_auth);

@@ -2,7 +2,7 @@
 
 use std::io::IsTerminal as _;
 
-use tailwater_terminal::one_line;
+use tailwater_terminal::{IS_OPTIMIZED, UNOPTIMIZED, one_line};
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::filter::{FilterExt as _, Targets, filter_fn};
@@ -47,6 +47,13 @@ impl LogFormat {
 pub fn log_warnings(settings: &Settings) {
     for Warning { key, reason } in settings.warnings() {
         tracing::warn!(key, %reason, "configuration warning");
+    }
+}
+
+/// Logs a warning if this binary is not optimized.
+pub fn log_build() {
+    if !IS_OPTIMIZED {
+        tracing::warn!("{UNOPTIMIZED}");
     }
 }
 

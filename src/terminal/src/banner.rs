@@ -1,5 +1,7 @@
 //! The parts of a startup banner that the broker, the playground and the services share.
 
+use crate::{IS_OPTIMIZED, UNOPTIMIZED};
+
 /// Prints startup text. Unlike `print!`, it does not panic if standard output is closed: the broker must keep running.
 pub fn print_banner(text: &str) {
     let _closed = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
@@ -9,4 +11,12 @@ pub fn print_banner(text: &str) {
 pub fn service_lines(urls: &[(String, String)]) -> String {
     let line = |(name, url): &(String, String)| format!("  {name:<9} {url}\n");
     urls.iter().map(line).collect()
+}
+
+/// Formats the line that says that this binary is not optimized, or nothing if it is.
+pub fn build_line() -> String {
+    match IS_OPTIMIZED {
+        true => String::new(),
+        false => format!("  warning   {UNOPTIMIZED}\n"),
+    }
 }

@@ -21,12 +21,12 @@ mod safe_output;
 pub mod table;
 mod version;
 
-pub use banner::{print_banner, service_lines};
+pub use banner::{build_line, print_banner, service_lines};
 pub use escape::{one_line, print_notice};
 pub use plural::counted;
 pub use progress::Progress;
 pub use safe_output::{TerminalSafe, is_shell_word, shell_word};
-pub use version::version;
+pub use version::{IS_OPTIMIZED, UNOPTIMIZED, version};
 
 /// A usage error: invalid arguments or settings.
 #[derive(Debug, thiserror::Error)]

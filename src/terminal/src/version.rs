@@ -1,4 +1,4 @@
-//! The version string of this build.
+//! The version of this build, and whether it is optimized.
 
 use std::sync::LazyLock;
 
@@ -16,3 +16,9 @@ pub fn version() -> &'static str {
     });
     &VERSION
 }
+
+/// Whether this binary is fit for measurements. Cargo's `dev` and `test` profiles are not.
+pub const IS_OPTIMIZED: bool = !cfg!(debug_assertions);
+
+/// The description of a binary that is not optimized, with the remedy.
+pub const UNOPTIMIZED: &str = "unoptimized build; for measurements, use `cargo build --release`";

@@ -26,6 +26,7 @@ use tailwater_terminal::{Progress, Usage, counted, notice};
 use super::TOPIC_UNKNOWN;
 use super::interrupt::Interrupt;
 use super::output::Output;
+use crate::unoptimized;
 use profiles::{Load, PROFILES};
 use report::Measurement;
 use workers::{Run, STAMP_BYTES};
@@ -142,6 +143,7 @@ impl Bench {
         let topic = format!("{TOPIC_PREFIX}{:016x}", u64::from_ne_bytes(random_bytes()));
         let run = Arc::new(Run::new(load, self.target.config()?, &topic));
         let mut client = self.target.connect()?;
+        unoptimized::warn_of_client_and_brokers(self.target.config()?);
         let interrupt = Interrupt::catch()?;
         notice!(
             "{}: {}, on the temporary topic {topic}",

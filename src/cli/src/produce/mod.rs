@@ -20,6 +20,7 @@ use super::completions;
 use super::latency::print_waterfall;
 use super::output::Output;
 use super::registry::EncodeArgs;
+use crate::unoptimized;
 use input::{Input, LineFormat, Lines};
 
 pub(super) use template::ValueTemplate;
@@ -279,6 +280,7 @@ impl Produce {
             let explained = response["explained"].as_array().into_iter().flatten();
             let mut own = explained.filter(|of| of["client"] == client && of["api"] == "Produce");
             if let Some(own) = own.next() {
+                unoptimized::warn_if_reported(&response);
                 if let Some(follower) = own["slowest_follower"].as_i64() {
                     notice!("the slowest follower was broker {follower}");
                 }

@@ -20,6 +20,7 @@ use tailwater_settings::client::Target;
 
 use super::admin_api::AdminApiClient;
 use super::output::Output;
+use crate::unoptimized;
 use views::{Source, View};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,12 +81,18 @@ impl Top {
             target: self.target.clone(),
             api: self.api.clone(),
         };
+        if !self.once {
+            self.output.check_repeatable()?;
+            if !self.output.is_non_default() && is_interactive() {
+                return session::run(&source, self.by);
+            }
+        }
+        // The groups have no latencies, and need no admin API.
+        if view != View::Group {
+            unoptimized::warn_if_reported(&self.admin_api.json("/v1/slow")?);
+        }
         if self.once {
             return self.output.print(view.columns(), source.rows(view)?);
-        }
-        self.output.check_repeatable()?;
-        if !self.output.is_non_default() && is_interactive() {
-            return session::run(&source, self.by);
         }
         loop {
             let began = Instant::now();

@@ -73,11 +73,18 @@ pub(super) fn render(frame: &mut Frame<'_>, app: &mut App, now: Duration) {
         Constraint::Length(1),
     ])
     .areas(area);
-    let title = [
+    let mut title = vec![
         "tailwater top".bold(),
         format!("  {}", one_line(&app.address)).into(),
     ];
-    frame.render_widget(Line::from(title.to_vec()), title_area);
+    if app
+        .history
+        .back()
+        .is_some_and(|(_, totals)| totals.is_unoptimized)
+    {
+        title.push("  unoptimized build: use `cargo build --release`".yellow());
+    }
+    frame.render_widget(Line::from(title), title_area);
     frame.render_widget(
         Paragraph::new(status).wrap(Wrap { trim: true }),
         status_area,

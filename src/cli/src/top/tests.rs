@@ -28,6 +28,7 @@ fn sample(second: u64) -> Update {
             requests_per_s: 300,
             p50_us: Some(400),
             p99_us: Some(2500),
+            is_unoptimized: false,
         },
         topics: Vec::new(),
         partitions: (0..100).map(partition).collect(),
@@ -230,5 +231,18 @@ fn topics_add_up_their_partitions() {
     assert_eq!(
         json!(rows),
         json!([["a-1", 2, 5, 0, 0, 20, 0], ["a", 1, 1, 0, 0, 10, 0]])
+    );
+}
+
+#[test]
+fn title_warns_only_of_an_unoptimized_broker() {
+    let mut app = app(None);
+    assert!(!screen(&mut app, (80, 24), NOW).contains("unoptimized"));
+    let mut sample = Sample::default();
+    sample.totals.is_unoptimized = true;
+    app.handle_update(Update::Sample(Ok(sample)), NOW);
+    assert_shows(
+        &screen(&mut app, (80, 24), NOW),
+        &["unoptimized build", "cargo build --release"],
     );
 }

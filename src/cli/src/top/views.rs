@@ -10,6 +10,7 @@ use tailwater_terminal::table::Column;
 
 use crate::admin_api::{AdminApiClient, longest, shard_values, us};
 use crate::groups;
+use crate::unoptimized;
 
 /// A table, named after what each of its rows describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -147,6 +148,7 @@ pub(super) struct Totals {
     /// The median and 99th percentile latency of that API, unless it had no requests.
     pub(super) p50_us: Option<u64>,
     pub(super) p99_us: Option<u64>,
+    pub(super) is_unoptimized: bool,
 }
 
 /// The totals, and the tables that come from the same response.
@@ -155,6 +157,13 @@ pub(super) struct Sample {
     pub(super) totals: Totals,
     pub(super) topics: Rows,
     pub(super) partitions: Rows,
+}
+
+/// The recent requests of one API.
+pub(super) struct ApiLatency {
+    requests_per_s: u64,
+    percentiles: Vec<Value>,
+    is_unoptimized: bool,
 }
 
 /// The broker that `top` queries.
@@ -183,7 +192,11 @@ impl Source {
     /// Measures the broker's totals, which takes one second.
     pub(super) fn sample(&self) -> anyhow::Result<Sample> {
         let partitions = self.partitions()?;
-        let (requests_per_s, percentiles) = self.latency(None)?;
+        let ApiLatency {
+            requests_per_s,
+            percentiles,
+            is_unoptimized,
+        } = self.latency(None)?;
         let rate = |name| sum(partitions.iter().map(|one| &one["per_second"][name]));
         let latency_us = |index: usize| us(&percentiles.get(index)?["upper_bound_ns"]).as_u64();
         Ok(Sample {
@@ -194,6 +207,7 @@ impl Source {
                 requests_per_s,
                 p50_us: latency_us(0),
                 p99_us: latency_us(1),
+                is_unoptimized,
             },
             topics: topic_rows(&partitions),
             partitions: partition_rows(&partitions),
@@ -201,7 +215,7 @@ impl Source {
     }
 
     /// Returns the API's recent request rate per second and its latency percentiles.
-    pub(super) fn latency(&self, shard: Option<usize>) -> anyhow::Result<(u64, Vec<Value>)> {
+    pub(super) fn latency(&self, shard: Option<usize>) -> anyhow::Result<ApiLatency> {
         let mut path = format!(
             "/v1/latency?api={}&percentile=50,99,99.9&last={WINDOW_SECONDS}",
             self.api
@@ -217,7 +231,11 @@ impl Source {
             .max(1);
         let requests = of["requests"].as_u64().unwrap_or(0);
         let percentiles = of["percentiles"].as_array().cloned().unwrap_or_default();
-        Ok((requests / seconds, percentiles))
+        Ok(ApiLatency {
+            requests_per_s: requests / seconds,
+            percentiles,
+            is_unoptimized: unoptimized::is_reported(&response),
+        })
     }
 
     fn shards(&self) -> anyhow::Result<Rows> {
@@ -227,7 +245,8 @@ impl Source {
         let budget = self.admin_api.json("/v1/shards")?["error_budget_remaining"].as_f64();
         let budget = budget.map(|left| (left * 100.0).round() as i64);
         let row = |(shard, (busy, stalls)): (usize, (f64, f64))| {
-            let (rate, at) = self.latency(Some(shard))?;
+            let latency = self.latency(Some(shard))?;
+            let (rate, at) = (latency.requests_per_s, latency.percentiles);
             let below = |index: usize| {
                 at.get(index)
                     .map_or(Value::Null, |at| us(&at["upper_bound_ns"]))
@@ -249,7 +268,7 @@ impl Source {
     }
 
     fn stages(&self) -> anyhow::Result<Rows> {
-        let (_, at) = self.latency(None)?;
+        let at = self.latency(None)?.percentiles;
         let stages = tailwater_shards_api::Stage::ALL
             .iter()
             .map(|stage| stage.name());

@@ -30,6 +30,10 @@ pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};
 pub use tiering::{REMOTE_STORAGE_CONFIG, REMOTE_STORAGE_SYSTEM_CONFIG};
 pub use topic_config::{Compression, SchemaValidation, TopicConfig};
 
+/// A read-only broker config that says whether the responding broker is an optimized build. DescribeConfigs returns it
+/// only if it is the only key requested.
+pub const OPTIMIZED_CONFIG: &str = "build.optimized";
+
 /// The topic and broker key for the minimum ISR size.
 pub(crate) const MIN_ISR_CONFIG: &str = "min.insync.replicas";
 /// The broker key that, set to `*`, keeps new replicas off a broker (KIP-1066).

@@ -2,7 +2,8 @@
 
 use tailwater_broker::{BrokerError, ResponseBudget};
 use tailwater_metadata::config::{
-    ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType, ResourceKind,
+    ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType, OPTIMIZED_CONFIG,
+    ResourceKind,
 };
 use tailwater_metadata::{MetadataError, error_code};
 use tailwater_security::Operation;
@@ -58,6 +59,10 @@ pub(crate) async fn handle(
                 }
                 None if requests_only(&query, ResourceKind::Topic, ENCRYPTED_CONFIG) => {
                     let entry = read_only(ENCRYPTED_CONFIG, shard.is_encrypted.to_string());
+                    vec![(query.resource, Ok(vec![entry]))]
+                }
+                None if requests_only(&query, ResourceKind::Broker, OPTIMIZED_CONFIG) => {
+                    let entry = read_only(OPTIMIZED_CONFIG, (!cfg!(debug_assertions)).to_string());
                     vec![(query.resource, Ok(vec![entry]))]
                 }
                 None => shard

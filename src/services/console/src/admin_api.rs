@@ -34,6 +34,8 @@ pub(crate) type Stages = BTreeMap<String, f64>;
 /// The response of `/v1/latency`.
 #[derive(Deserialize)]
 pub(crate) struct Latencies {
+    /// Whether the broker is an optimized build. Older versions do not say.
+    pub(crate) optimized: Option<bool>,
     pub(crate) apis: Vec<ApiLatency>,
 }
 

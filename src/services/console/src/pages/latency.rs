@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
+use tailwater_terminal::UNOPTIMIZED;
 
 use crate::admin_api::{
     ApiLatency, Latencies, LatencyHistory, Shards, SlowRequest, SlowRequests, Stages,
@@ -13,7 +14,7 @@ use crate::location::Location;
 use crate::view::chart::Period;
 use crate::view::layout::Page;
 use crate::view::table::{Cell, Table};
-use crate::view::{Tone, bar, card, empty, form, format, heat_map, segmented, stats};
+use crate::view::{Tone, bar, card, empty, form, format, heat_map, prose, segmented, stats};
 
 const PERCENTILES: [(&str, &str); 5] = [
     ("50", "p50"),
@@ -129,6 +130,7 @@ async fn broker_page(cx: &Context) -> Result<Page> {
             .map(|ratio| ("Error budget left", format::percent(ratio))),
     );
     let body = html! {
+        @if latencies.optimized == Some(false) { p.banner.warning { "This broker is an " (prose(UNOPTIMIZED)) "." } }
         (stats(&summary))
         section.card {
             header { h2 { "Where " (api) " requests spend their time" } (segmented(location, "percentile", &PERCENTILES, PERCENTILES[percentile].0)) }

@@ -1,0 +1,50 @@
+//! Warnings that a measurement comes from an unoptimized build. They go to standard error, in every output format.
+//!
+//! Apache Kafka and older versions of Tailwater do not report their build, and get no warning.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use tailwater_client::{Client, Config, Error, Thread, block_on};
+use tailwater_metadata::config::OPTIMIZED_CONFIG;
+use tailwater_terminal::{IS_OPTIMIZED, UNOPTIMIZED, notice};
+
+/// The time for which a failing request for a broker's build is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns whether a response of `/v1/latency` or `/v1/slow` comes from an unoptimized broker.
+pub(crate) fn is_reported(response: &Value) -> bool {
+    response["optimized"] == false
+}
+
+/// Warns if a response of `/v1/latency` or `/v1/slow` comes from an unoptimized broker.
+pub(crate) fn warn_if_reported(response: &Value) {
+    if is_reported(response) {
+        notice!("warning: the broker is an {UNOPTIMIZED}");
+    }
+}
+
+/// Warns of this binary and of the cluster's brokers, for a measurement that this process takes.
+pub(crate) fn warn_of_client_and_brokers(config: Config) {
+    if !IS_OPTIMIZED {
+        notice!("warning: this client is an {UNOPTIMIZED}");
+    }
+    // The measurement itself reports an unreachable cluster.
+    for id in unoptimized_brokers(config).unwrap_or_default() {
+        notice!("warning: broker {id} is an {UNOPTIMIZED}");
+    }
+}
+
+/// Returns the IDs of the brokers that report an unoptimized build. That needs DescribeConfigs on the cluster.
+fn unoptimized_brokers(mut config: Config) -> Result<Vec<i32>, Error> {
+    config.timeout = RETRY_TIMEOUT;
+    let mut client = block_on(Client::connect(Thread::default(), config))?;
+    let brokers = block_on(client.describe(Some(&[])))?.brokers;
+    let is_unoptimized = |id: &i32| {
+        let values = block_on(client.broker_configs(*id, &[OPTIMIZED_CONFIG])).unwrap_or_default();
+        values
+            .get(OPTIMIZED_CONFIG)
+            .is_some_and(|value| value == "false")
+    };
+    Ok(brokers.into_keys().filter(is_unoptimized).collect())
+}
