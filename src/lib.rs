@@ -32,8 +32,8 @@
 //! error or a panic stops only that broker, and [`Broker::health`] reports it; this needs the default
 //! `panic = "unwind"`. Any number of brokers can run at once.
 //!
-//! The default feature `tools` adds only the client commands of the `tailwater` binary, so depend on this crate with
-//! `default-features = false`.
+//! The default feature `tools` adds only the client commands and services of the `tailwater` binary, so depend on this
+//! crate with `default-features = false`.
 
 mod embedded;
 
