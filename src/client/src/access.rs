@@ -9,7 +9,6 @@ use kafka_protocol::messages::{
 };
 use tailwater_security::{Acl, NamePattern, Numbered, Operation, Permission, ResourceType};
 
-use crate::boxed::boxed;
 use crate::client::text;
 use crate::{Client, Error, Runtime};
 
@@ -42,33 +41,30 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the user is not authorized or the cluster has no authorizer.
     pub async fn acls(&mut self) -> Result<Vec<Acl>, Error> {
-        boxed(async move {
-            let request = |_| {
-                DescribeAclsRequest::default()
-                    .with_resource_type_filter(ANY)
-                    .with_resource_name_filter(None)
-                    .with_pattern_type_filter(ANY)
-                    .with_principal_filter(None)
-                    .with_host_filter(None)
-                    .with_operation(ANY)
-                    .with_permission_type(ANY)
-            };
-            let response = self.request_controller(3, request).await?;
-            let error_message = response.error_message.as_deref();
-            Error::check(response.error_code, error_message, || {
-                "listing ACLs".to_owned()
-            })?;
-            let mut all = Vec::new();
-            for of in &response.resources {
-                let resource = (of.resource_type, of.pattern_type, &*of.resource_name);
-                all.extend(of.acls.iter().filter_map(|entry| {
-                    let does = (entry.operation, entry.permission_type);
-                    acl(resource, &entry.principal, &entry.host, does)
-                }));
-            }
-            Ok(all)
-        })
-        .await
+        let request = |_| {
+            DescribeAclsRequest::default()
+                .with_resource_type_filter(ANY)
+                .with_resource_name_filter(None)
+                .with_pattern_type_filter(ANY)
+                .with_principal_filter(None)
+                .with_host_filter(None)
+                .with_operation(ANY)
+                .with_permission_type(ANY)
+        };
+        let response = self.request_controller(3, request).await?;
+        let error_message = response.error_message.as_deref();
+        Error::check(response.error_code, error_message, || {
+            "listing ACLs".to_owned()
+        })?;
+        let mut all = Vec::new();
+        for of in &response.resources {
+            let resource = (of.resource_type, of.pattern_type, &*of.resource_name);
+            all.extend(of.acls.iter().filter_map(|entry| {
+                let does = (entry.operation, entry.permission_type);
+                acl(resource, &entry.principal, &entry.host, does)
+            }));
+        }
+        Ok(all)
     }
 
     /// Returns whether the user may alter the cluster, which changing ACLs requires.
@@ -76,19 +72,15 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker responds.
     pub async fn may_alter_cluster(&mut self) -> Result<bool, Error> {
-        boxed(async move {
-            let request = |_| {
-                DescribeClusterRequest::default().with_include_cluster_authorized_operations(true)
-            };
-            let response = self.request_any(0, request).await?;
-            Error::check(
-                response.error_code,
-                response.error_message.as_deref(),
-                || "describing the cluster".to_owned(),
-            )?;
-            Ok(response.cluster_authorized_operations & (1 << Operation::Alter.code()) != 0)
-        })
-        .await
+        let request =
+            |_| DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
+        let response = self.request_any(0, request).await?;
+        Error::check(
+            response.error_code,
+            response.error_message.as_deref(),
+            || "describing the cluster".to_owned(),
+        )?;
+        Ok(response.cluster_authorized_operations & (1 << Operation::Alter.code()) != 0)
     }
 
     /// Creates ACLs.
@@ -96,27 +88,24 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if any ACL is rejected. The others may have been created.
     pub async fn add_acls(&mut self, acls: &[Acl]) -> Result<(), Error> {
-        boxed(async move {
-            let creation = |acl: &Acl| {
-                AclCreation::default()
-                    .with_resource_type(acl.resource.code())
-                    .with_resource_pattern_type(acl.pattern.code())
-                    .with_resource_name(text(&acl.name))
-                    .with_principal(text(&acl.principal))
-                    .with_host(text(&acl.host))
-                    .with_operation(acl.operation.code())
-                    .with_permission_type(acl.permission.code())
-            };
-            let creations: Vec<_> = acls.iter().map(creation).collect();
-            let request = |_| CreateAclsRequest::default().with_creations(creations.clone());
-            let response = self.request_controller(3, request).await?;
-            response.results.iter().try_for_each(|made| {
-                Error::check(made.error_code, made.error_message.as_deref(), || {
-                    "changing ACLs".to_owned()
-                })
+        let creation = |acl: &Acl| {
+            AclCreation::default()
+                .with_resource_type(acl.resource.code())
+                .with_resource_pattern_type(acl.pattern.code())
+                .with_resource_name(text(&acl.name))
+                .with_principal(text(&acl.principal))
+                .with_host(text(&acl.host))
+                .with_operation(acl.operation.code())
+                .with_permission_type(acl.permission.code())
+        };
+        let creations: Vec<_> = acls.iter().map(creation).collect();
+        let request = |_| CreateAclsRequest::default().with_creations(creations.clone());
+        let response = self.request_controller(3, request).await?;
+        response.results.iter().try_for_each(|made| {
+            Error::check(made.error_code, made.error_message.as_deref(), || {
+                "changing ACLs".to_owned()
             })
         })
-        .await
     }
 
     /// Deletes the ACLs that match `acls` exactly.
@@ -124,30 +113,27 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if any deletion is rejected. The others may have succeeded.
     pub async fn remove_acls(&mut self, acls: &[Acl]) -> Result<(), Error> {
-        boxed(async move {
-            let filter = |acl: &Acl| {
-                DeleteAclsFilter::default()
-                    .with_resource_type_filter(acl.resource.code())
-                    .with_pattern_type_filter(acl.pattern.code())
-                    .with_resource_name_filter(Some(text(&acl.name)))
-                    .with_principal_filter(Some(text(&acl.principal)))
-                    .with_host_filter(Some(text(&acl.host)))
-                    .with_operation(acl.operation.code())
-                    .with_permission_type(acl.permission.code())
-            };
-            let filters: Vec<_> = acls.iter().map(filter).collect();
-            let request = |_| DeleteAclsRequest::default().with_filters(filters.clone());
-            let response = self.request_controller(3, request).await?;
-            let what = || "changing ACLs".to_owned();
-            for filter in &response.filter_results {
-                Error::check(filter.error_code, filter.error_message.as_deref(), what)?;
-                for acl in &filter.matching_acls {
-                    Error::check(acl.error_code, acl.error_message.as_deref(), what)?;
-                }
+        let filter = |acl: &Acl| {
+            DeleteAclsFilter::default()
+                .with_resource_type_filter(acl.resource.code())
+                .with_pattern_type_filter(acl.pattern.code())
+                .with_resource_name_filter(Some(text(&acl.name)))
+                .with_principal_filter(Some(text(&acl.principal)))
+                .with_host_filter(Some(text(&acl.host)))
+                .with_operation(acl.operation.code())
+                .with_permission_type(acl.permission.code())
+        };
+        let filters: Vec<_> = acls.iter().map(filter).collect();
+        let request = |_| DeleteAclsRequest::default().with_filters(filters.clone());
+        let response = self.request_controller(3, request).await?;
+        let what = || "changing ACLs".to_owned();
+        for filter in &response.filter_results {
+            Error::check(filter.error_code, filter.error_message.as_deref(), what)?;
+            for acl in &filter.matching_acls {
+                Error::check(acl.error_code, acl.error_message.as_deref(), what)?;
             }
-            Ok(())
-        })
-        .await
+        }
+        Ok(())
     }
 
     /// Lists each entity's quotas as names and per-second values.
@@ -155,33 +141,30 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the user is not authorized.
     pub async fn quotas(&mut self) -> Result<Vec<(QuotaEntity, Vec<(String, f64)>)>, Error> {
-        boxed(async move {
-            let request = |_| DescribeClientQuotasRequest::default();
-            let response = self.request_controller(1, request).await?;
-            let error_message = response.error_message.as_deref();
-            Error::check(response.error_code, error_message, || {
-                "listing quotas".to_owned()
-            })?;
-            let entries = response
-                .entries
-                .unwrap_or_default()
-                .into_iter()
-                .map(|entry| {
-                    let name = |name: Option<kafka_protocol::protocol::StrBytes>| {
-                        name.map(|it| it.to_string())
-                    };
-                    let entity = entry.entity.into_iter();
-                    let entity =
-                        entity.map(|part| (part.entity_type.to_string(), name(part.entity_name)));
-                    let values = entry
-                        .values
-                        .into_iter()
-                        .map(|value| (value.key.to_string(), value.value));
-                    (entity.collect(), values.collect())
-                });
-            Ok(entries.collect())
-        })
-        .await
+        let request = |_| DescribeClientQuotasRequest::default();
+        let response = self.request_controller(1, request).await?;
+        let error_message = response.error_message.as_deref();
+        Error::check(response.error_code, error_message, || {
+            "listing quotas".to_owned()
+        })?;
+        let entries = response
+            .entries
+            .unwrap_or_default()
+            .into_iter()
+            .map(|entry| {
+                let name = |name: Option<kafka_protocol::protocol::StrBytes>| {
+                    name.map(|it| it.to_string())
+                };
+                let entity = entry.entity.into_iter();
+                let entity =
+                    entity.map(|part| (part.entity_type.to_string(), name(part.entity_name)));
+                let values = entry
+                    .values
+                    .into_iter()
+                    .map(|value| (value.key.to_string(), value.value));
+                (entity.collect(), values.collect())
+            });
+        Ok(entries.collect())
     }
 
     /// Changes an entity's quotas. A value of `None` removes the quota.
@@ -206,33 +189,30 @@ impl<R: Runtime> Client<R> {
         quotas: &[(String, Option<f64>)],
         only_validate: bool,
     ) -> Result<(), Error> {
-        boxed(async move {
-            let part = |(kind, name): &(String, Option<String>)| {
-                EntityData::default()
-                    .with_entity_type(text(kind))
-                    .with_entity_name(name.as_deref().map(text))
-            };
-            let operation = |(key, value): &(String, Option<f64>)| {
-                OpData::default()
-                    .with_key(text(key))
-                    .with_value(value.unwrap_or(0.0))
-                    .with_remove(value.is_none())
-            };
-            let entry = EntryData::default()
-                .with_entity(entity.iter().map(part).collect())
-                .with_ops(quotas.iter().map(operation).collect());
-            let request = |_| {
-                AlterClientQuotasRequest::default()
-                    .with_entries(vec![entry.clone()])
-                    .with_validate_only(only_validate)
-            };
-            let response = self.request_controller(1, request).await?;
-            response.entries.iter().try_for_each(|altered| {
-                Error::check(altered.error_code, altered.error_message.as_deref(), || {
-                    "changing quotas".to_owned()
-                })
+        let part = |(kind, name): &(String, Option<String>)| {
+            EntityData::default()
+                .with_entity_type(text(kind))
+                .with_entity_name(name.as_deref().map(text))
+        };
+        let operation = |(key, value): &(String, Option<f64>)| {
+            OpData::default()
+                .with_key(text(key))
+                .with_value(value.unwrap_or(0.0))
+                .with_remove(value.is_none())
+        };
+        let entry = EntryData::default()
+            .with_entity(entity.iter().map(part).collect())
+            .with_ops(quotas.iter().map(operation).collect());
+        let request = |_| {
+            AlterClientQuotasRequest::default()
+                .with_entries(vec![entry.clone()])
+                .with_validate_only(only_validate)
+        };
+        let response = self.request_controller(1, request).await?;
+        response.entries.iter().try_for_each(|altered| {
+            Error::check(altered.error_code, altered.error_message.as_deref(), || {
+                "changing quotas".to_owned()
             })
         })
-        .await
     }
 }

@@ -19,7 +19,6 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::Request;
 
-use crate::boxed::boxed;
 use crate::client::{text, topic_name};
 use crate::retry::retry;
 use crate::{Client, Error, Runtime};
@@ -138,32 +137,29 @@ impl<R: Runtime> Client<R> {
         topic: &NewTopic,
         only_validate: bool,
     ) -> Result<(), Error> {
-        boxed(async move {
-            let configs = topic.configs.iter().map(|(name, value)| {
-                CreatableTopicConfig::default()
-                    .with_name(text(name))
-                    .with_value(Some(text(value)))
-            });
-            let creatable = CreatableTopic::default()
-                .with_name(topic_name(&topic.name))
-                .with_num_partitions(topic.partitions.unwrap_or(-1))
-                .with_replication_factor(topic.replicas.unwrap_or(-1))
-                .with_configs(configs.collect());
-            let timeout_ms = self.timeout_ms();
-            let request = |_| {
-                CreateTopicsRequest::default()
-                    .with_topics(vec![creatable.clone()])
-                    .with_timeout_ms(timeout_ms)
-                    .with_validate_only(only_validate)
-            };
-            let response = self.request_controller(6, request).await?;
-            response.topics.iter().try_for_each(|made| {
-                Error::check(made.error_code, made.error_message.as_deref(), || {
-                    format!("creating topic {}", topic.name)
-                })
+        let configs = topic.configs.iter().map(|(name, value)| {
+            CreatableTopicConfig::default()
+                .with_name(text(name))
+                .with_value(Some(text(value)))
+        });
+        let creatable = CreatableTopic::default()
+            .with_name(topic_name(&topic.name))
+            .with_num_partitions(topic.partitions.unwrap_or(-1))
+            .with_replication_factor(topic.replicas.unwrap_or(-1))
+            .with_configs(configs.collect());
+        let timeout_ms = self.timeout_ms();
+        let request = |_| {
+            CreateTopicsRequest::default()
+                .with_topics(vec![creatable.clone()])
+                .with_timeout_ms(timeout_ms)
+                .with_validate_only(only_validate)
+        };
+        let response = self.request_controller(6, request).await?;
+        response.topics.iter().try_for_each(|made| {
+            Error::check(made.error_code, made.error_message.as_deref(), || {
+                format!("creating topic {}", topic.name)
             })
         })
-        .await
     }
 
     /// Deletes a topic and its data.
@@ -171,21 +167,18 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the topic does not exist or the deletion is not allowed.
     pub async fn delete_topic(&mut self, name: &str) -> Result<(), Error> {
-        boxed(async move {
-            let timeout_ms = self.timeout_ms();
-            let request = |_| {
-                DeleteTopicsRequest::default()
-                    .with_topic_names(vec![topic_name(name)])
-                    .with_timeout_ms(timeout_ms)
-            };
-            let response = self.request_controller(5, request).await?;
-            response.responses.iter().try_for_each(|result| {
-                Error::check(result.error_code, result.error_message.as_deref(), || {
-                    format!("deleting topic {name}")
-                })
+        let timeout_ms = self.timeout_ms();
+        let request = |_| {
+            DeleteTopicsRequest::default()
+                .with_topic_names(vec![topic_name(name)])
+                .with_timeout_ms(timeout_ms)
+        };
+        let response = self.request_controller(5, request).await?;
+        response.responses.iter().try_for_each(|result| {
+            Error::check(result.error_code, result.error_message.as_deref(), || {
+                format!("deleting topic {name}")
             })
         })
-        .await
     }
 
     /// Increases a topic's partition count to `count`.
@@ -198,26 +191,23 @@ impl<R: Runtime> Client<R> {
         count: i32,
         only_validate: bool,
     ) -> Result<(), Error> {
-        boxed(async move {
-            let topic = CreatePartitionsTopic::default()
-                .with_name(topic_name(name))
-                .with_count(count)
-                .with_assignments(None);
-            let timeout_ms = self.timeout_ms();
-            let request = |_| {
-                CreatePartitionsRequest::default()
-                    .with_topics(vec![topic.clone()])
-                    .with_timeout_ms(timeout_ms)
-                    .with_validate_only(only_validate)
-            };
-            let response = self.request_controller(3, request).await?;
-            response.results.iter().try_for_each(|made| {
-                Error::check(made.error_code, made.error_message.as_deref(), || {
-                    format!("adding partitions to {name}")
-                })
+        let topic = CreatePartitionsTopic::default()
+            .with_name(topic_name(name))
+            .with_count(count)
+            .with_assignments(None);
+        let timeout_ms = self.timeout_ms();
+        let request = |_| {
+            CreatePartitionsRequest::default()
+                .with_topics(vec![topic.clone()])
+                .with_timeout_ms(timeout_ms)
+                .with_validate_only(only_validate)
+        };
+        let response = self.request_controller(3, request).await?;
+        response.results.iter().try_for_each(|made| {
+            Error::check(made.error_code, made.error_message.as_deref(), || {
+                format!("adding partitions to {name}")
             })
         })
-        .await
     }
 
     /// Returns a topic's configuration entries, sorted by key.
@@ -234,7 +224,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker responds.
     pub async fn configs_of(&mut self, topics: &[&str]) -> Result<Configs, Error> {
-        boxed(self.describe_configs(TOPIC, topics, None)).await
+        self.describe_configs(TOPIC, topics, None).await
     }
 
     /// Describes the cluster-wide broker configuration key `name`.
@@ -242,14 +232,11 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the user is not authorized.
     pub async fn cluster_configs(&mut self, name: &str) -> Result<Vec<ConfigEntry>, Error> {
-        boxed(async move {
-            let found = self
-                .describe_configs(BROKER, &[""], Some(name))
-                .await?
-                .remove("");
-            found.ok_or_else(|| self.missing_from_response(name))?
-        })
-        .await
+        let found = self
+            .describe_configs(BROKER, &[""], Some(name))
+            .await?
+            .remove("");
+        found.ok_or_else(|| self.missing_from_response(name))?
     }
 
     async fn describe_configs(
@@ -297,12 +284,9 @@ impl<R: Runtime> Client<R> {
         changes: &[ConfigChange],
         only_validate: bool,
     ) -> Result<(), Error> {
-        boxed(async move {
-            let request = alter_request(TOPIC, topic, changes).with_validate_only(only_validate);
-            let response = self.request_controller(1, |_| request.clone()).await?;
-            check_altered(&response, topic)
-        })
-        .await
+        let request = alter_request(TOPIC, topic, changes).with_validate_only(only_validate);
+        let response = self.request_controller(1, |_| request.clone()).await?;
+        check_altered(&response, topic)
     }
 
     /// Changes the dynamic configuration of one broker, or the defaults of all brokers.
@@ -314,20 +298,17 @@ impl<R: Runtime> Client<R> {
         broker: Option<i32>,
         changes: &[ConfigChange],
     ) -> Result<(), Error> {
-        boxed(async move {
-            let name = broker.map(|id| id.to_string()).unwrap_or_default();
-            let what = broker.map_or("all brokers".to_owned(), |id| format!("broker {id}"));
-            let request = |_| alter_request(BROKER, &name, changes);
-            retry!(self, |client| {
-                // Kafka lets only the broker itself validate its configuration.
-                let running = client.brokers().await?;
-                let response = match broker.filter(|id| running.contains(id)) {
-                    Some(id) => client.request_node(id, 1, request).await?,
-                    None => client.request_any(1, request).await?,
-                };
-                check_altered(&response, &what)
-            })
-            .await
+        let name = broker.map(|id| id.to_string()).unwrap_or_default();
+        let what = broker.map_or("all brokers".to_owned(), |id| format!("broker {id}"));
+        let request = |_| alter_request(BROKER, &name, changes);
+        retry!(self, |client| {
+            // Kafka lets only the broker itself validate its configuration.
+            let running = client.brokers().await?;
+            let response = match broker.filter(|id| running.contains(id)) {
+                Some(id) => client.request_node(id, 1, request).await?,
+                None => client.request_any(1, request).await?,
+            };
+            check_altered(&response, &what)
         })
         .await
     }
@@ -341,27 +322,23 @@ impl<R: Runtime> Client<R> {
         broker: i32,
         keys: &[&str],
     ) -> Result<BTreeMap<String, String>, Error> {
-        boxed(async move {
-            let resource = DescribeConfigsResource::default()
-                .with_resource_type(BROKER)
-                .with_resource_name(text(&broker.to_string()))
-                .with_configuration_keys(Some(keys.iter().map(|key| text(key)).collect()));
-            let request =
-                |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
-            let response = retry!(self, |client| client.request_node(broker, 4, request).await);
-            let mut values = BTreeMap::new();
-            for found in response.await?.results {
-                Error::check(found.error_code, found.error_message.as_deref(), || {
-                    format!("describing configurations of broker {broker}")
-                })?;
-                let entries = found.configs.into_iter();
-                values.extend(
-                    entries.filter_map(|it| Some((it.name.to_string(), it.value?.to_string()))),
-                );
-            }
-            Ok(values)
-        })
-        .await
+        let resource = DescribeConfigsResource::default()
+            .with_resource_type(BROKER)
+            .with_resource_name(text(&broker.to_string()))
+            .with_configuration_keys(Some(keys.iter().map(|key| text(key)).collect()));
+        let request = |_| DescribeConfigsRequest::default().with_resources(vec![resource.clone()]);
+        let response = retry!(self, |client| client.request_node(broker, 4, request).await);
+        let mut values = BTreeMap::new();
+        for found in response.await?.results {
+            Error::check(found.error_code, found.error_message.as_deref(), || {
+                format!("describing configurations of broker {broker}")
+            })?;
+            let entries = found.configs.into_iter();
+            values.extend(
+                entries.filter_map(|it| Some((it.name.to_string(), it.value?.to_string()))),
+            );
+        }
+        Ok(values)
     }
 
     /// Returns the value of one configuration key by topic name. Omits the topics that cannot be described.
@@ -373,18 +350,15 @@ impl<R: Runtime> Client<R> {
         topics: &[&str],
         key: &str,
     ) -> Result<BTreeMap<String, String>, Error> {
-        boxed(async move {
-            const REQUEST_TOPICS_MAX: usize = 1_000;
-            let mut values = BTreeMap::new();
-            for topics in topics.chunks(REQUEST_TOPICS_MAX) {
-                for (topic, entries) in self.describe_configs(TOPIC, topics, Some(key)).await? {
-                    let entry = entries.into_iter().flatten().find(|it| it.name == key);
-                    values.extend(entry.and_then(|it| Some((topic, it.value?))));
-                }
+        const REQUEST_TOPICS_MAX: usize = 1_000;
+        let mut values = BTreeMap::new();
+        for topics in topics.chunks(REQUEST_TOPICS_MAX) {
+            for (topic, entries) in self.describe_configs(TOPIC, topics, Some(key)).await? {
+                let entry = entries.into_iter().flatten().find(|it| it.name == key);
+                values.extend(entry.and_then(|it| Some((topic, it.value?))));
             }
-            Ok(values)
-        })
-        .await
+        }
+        Ok(values)
     }
 
     /// Deletes a partition's records below an offset (DeleteRecords). Returns the new log start offset.
@@ -392,33 +366,30 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the offset is out of range.
     pub async fn trim(&mut self, topic: &str, partition: i32, below: i64) -> Result<i64, Error> {
-        boxed(async move {
-            let requested = DeleteRecordsPartition::default()
-                .with_partition_index(partition)
-                .with_offset(below);
-            let requested = DeleteRecordsTopic::default()
-                .with_name(topic_name(topic))
-                .with_partitions(vec![requested]);
-            let timeout_ms = self.timeout_ms();
-            let request = |_| {
-                DeleteRecordsRequest::default()
-                    .with_topics(vec![requested.clone()])
-                    .with_timeout_ms(timeout_ms)
-            };
-            retry!(self, |client| {
-                let leader = client.leader(topic, partition).await?;
-                let response = client.request_node(leader, 2, request).await?;
-                let done = response.topics.iter().flat_map(|topic| &topic.partitions);
-                let mut first = -1;
-                for done in done {
-                    Error::check(done.error_code, None, || {
-                        format!("trimming {topic}-{partition}")
-                    })?;
-                    first = done.low_watermark;
-                }
-                Ok(first)
-            })
-            .await
+        let requested = DeleteRecordsPartition::default()
+            .with_partition_index(partition)
+            .with_offset(below);
+        let requested = DeleteRecordsTopic::default()
+            .with_name(topic_name(topic))
+            .with_partitions(vec![requested]);
+        let timeout_ms = self.timeout_ms();
+        let request = |_| {
+            DeleteRecordsRequest::default()
+                .with_topics(vec![requested.clone()])
+                .with_timeout_ms(timeout_ms)
+        };
+        retry!(self, |client| {
+            let leader = client.leader(topic, partition).await?;
+            let response = client.request_node(leader, 2, request).await?;
+            let done = response.topics.iter().flat_map(|topic| &topic.partitions);
+            let mut first = -1;
+            for done in done {
+                Error::check(done.error_code, None, || {
+                    format!("trimming {topic}-{partition}")
+                })?;
+                first = done.low_watermark;
+            }
+            Ok(first)
         })
         .await
     }
@@ -429,22 +400,19 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if a broker does not respond.
     pub async fn fullest_disk(&mut self) -> Result<Option<(i32, f64)>, Error> {
-        boxed(async move {
-            let brokers = self.brokers().await?;
-            let mut fullest = None;
-            for node in brokers {
-                let nothing = |_| DescribeLogDirsRequest::default().with_topics(Some(Vec::new()));
-                let response = retry!(self, |client| client.request_node(node, 4, nothing).await);
-                for dir in response.await?.results {
-                    let used = 1.0 - dir.usable_bytes as f64 / dir.total_bytes as f64;
-                    if dir.total_bytes > 0 && fullest.is_none_or(|(_, most)| used > most) {
-                        fullest = Some((node, used));
-                    }
+        let brokers = self.brokers().await?;
+        let mut fullest = None;
+        for node in brokers {
+            let nothing = |_| DescribeLogDirsRequest::default().with_topics(Some(Vec::new()));
+            let response = retry!(self, |client| client.request_node(node, 4, nothing).await);
+            for dir in response.await?.results {
+                let used = 1.0 - dir.usable_bytes as f64 / dir.total_bytes as f64;
+                if dir.total_bytes > 0 && fullest.is_none_or(|(_, most)| used > most) {
+                    fullest = Some((node, used));
                 }
             }
-            Ok(fullest)
-        })
-        .await
+        }
+        Ok(fullest)
     }
 
     /// Returns each partition's size on disk in bytes, which is that of its largest replica on a running broker.
@@ -452,7 +420,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if a broker does not respond.
     pub async fn sizes(&mut self) -> Result<BTreeMap<(Arc<str>, i32), i64>, Error> {
-        boxed(retry!(self, |client| {
+        retry!(self, |client| {
             let mut sizes = BTreeMap::new();
             for broker in client.brokers().await? {
                 for (partition, size) in client.replica_sizes(broker, None).await? {
@@ -461,7 +429,7 @@ impl<R: Runtime> Client<R> {
                 }
             }
             Ok(sizes)
-        }))
+        })
         .await
     }
 }

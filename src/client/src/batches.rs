@@ -4,7 +4,6 @@ use bytes::Bytes;
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 
-use crate::boxed::boxed;
 use crate::client::topic_name;
 use crate::retry::retry;
 use crate::{Client, Error, Runtime};
@@ -24,30 +23,27 @@ impl<R: Runtime> Client<R> {
         partition: i32,
         offset: i64,
     ) -> Result<Bytes, Error> {
-        boxed(async move {
-            let requested = FetchPartition::default()
-                .with_partition(partition)
-                .with_fetch_offset(offset)
-                .with_partition_max_bytes(BYTES_MAX);
-            let requested = FetchTopic::default()
-                .with_topic(topic_name(topic))
-                .with_partitions(vec![requested]);
-            let request = |_| FetchRequest::default().with_topics(vec![requested.clone()]);
-            let what = || format!("reading {topic}-{partition} at {offset}");
-            retry!(self, |client| {
-                let leader = client.leader(topic, partition).await?;
-                let response = client.request_node(leader, 12, request).await?;
-                Error::check(response.error_code, None, what)?;
-                let found = response
-                    .responses
-                    .into_iter()
-                    .flat_map(|topic| topic.partitions)
-                    .next();
-                let found = found.ok_or_else(|| client.missing_from_response(topic))?;
-                Error::check(found.error_code, None, what)?;
-                Ok(found.records.unwrap_or_default())
-            })
-            .await
+        let requested = FetchPartition::default()
+            .with_partition(partition)
+            .with_fetch_offset(offset)
+            .with_partition_max_bytes(BYTES_MAX);
+        let requested = FetchTopic::default()
+            .with_topic(topic_name(topic))
+            .with_partitions(vec![requested]);
+        let request = |_| FetchRequest::default().with_topics(vec![requested.clone()]);
+        let what = || format!("reading {topic}-{partition} at {offset}");
+        retry!(self, |client| {
+            let leader = client.leader(topic, partition).await?;
+            let response = client.request_node(leader, 12, request).await?;
+            Error::check(response.error_code, None, what)?;
+            let found = response
+                .responses
+                .into_iter()
+                .flat_map(|topic| topic.partitions)
+                .next();
+            let found = found.ok_or_else(|| client.missing_from_response(topic))?;
+            Error::check(found.error_code, None, what)?;
+            Ok(found.records.unwrap_or_default())
         })
         .await
     }

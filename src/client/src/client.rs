@@ -14,7 +14,6 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::{Request, StrBytes};
 
-use crate::boxed::boxed;
 use crate::cluster::{Cluster, Topic};
 use crate::retry::retry;
 use crate::{Address, Config, Connection, Error, ErrorCode, Runtime};
@@ -99,12 +98,9 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker is reachable, with the error of each address.
     pub async fn connect(runtime: R, config: Config) -> Result<Self, Error> {
-        boxed(async move {
-            let mut client = Self::unconnected(runtime, config);
-            client.any().await?;
-            Ok(client)
-        })
-        .await
+        let mut client = Self::unconnected(runtime, config);
+        client.any().await?;
+        Ok(client)
     }
 
     /// Creates a client that connects on first use.
@@ -131,7 +127,7 @@ impl<R: Runtime> Client<R> {
             let mut addrs: Vec<Address> = addrs.cloned().collect();
             addrs.sort_by_key(|addr| self.silent.as_ref() == Some(addr));
             for addr in addrs {
-                match Connection::open(&self.runtime, &addr, &self.config).await {
+                match self.runtime.open(&addr, &self.config).await {
                     Ok(connection) => {
                         self.bootstrap = Some(connection);
                         break;
@@ -152,7 +148,9 @@ impl<R: Runtime> Client<R> {
             .bootstrap
             .as_mut()
             .expect("connection was opened above");
-        connection.reauthenticate_if_due(now).await?;
+        if connection.is_reauthentication_due(now) {
+            self.runtime.reauthenticate(connection).await?;
+        }
         Ok(connection)
     }
 
@@ -161,7 +159,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker is reachable.
     pub async fn supports_api(&mut self, api_key: i16, version: i16) -> Result<bool, Error> {
-        boxed(async move { Ok(self.any().await?.supports_api(api_key, version)) }).await
+        Ok(self.any().await?.supports_api(api_key, version))
     }
 
     /// Returns an idle connection to broker `id`. Replaces one that a cancelled call has left in use.
@@ -175,7 +173,7 @@ impl<R: Runtime> Client<R> {
                 .brokers
                 .get(&id)
                 .ok_or(Error::UnknownBroker(id))?;
-            let opened = Connection::open(&self.runtime, &broker.addr, &self.config).await;
+            let opened = self.runtime.open(&broker.addr, &self.config).await;
             let connection = opened.map_err(|error| self.misdirected(id, error))?;
             self.connections.insert(id, connection);
         }
@@ -184,7 +182,9 @@ impl<R: Runtime> Client<R> {
             .connections
             .get_mut(&id)
             .expect("connection was opened above");
-        connection.reauthenticate_if_due(now).await?;
+        if connection.is_reauthentication_due(now) {
+            self.runtime.reauthenticate(connection).await?;
+        }
         Ok(connection)
     }
 
@@ -249,7 +249,8 @@ impl<R: Runtime> Client<R> {
             if let Err(Error::Broken { addr, .. }) = &response
                 && connection.is_at_first_request()
             {
-                self.check_sasl_not_required(addr).await?;
+                // Boxed because it is rare, and would enlarge the future of every request.
+                Box::pin(self.check_sasl_not_required(addr)).await?;
             }
             response
         };
@@ -260,17 +261,14 @@ impl<R: Runtime> Client<R> {
     /// Fails if the listener at `addr` requires SASL and there are no credentials. Such a listener closes the
     /// connection at the first request without an error code, which would otherwise be retried like a broker restart.
     async fn check_sasl_not_required(&mut self, addr: &Address) -> Result<(), Error> {
-        boxed(async move {
-            if self.config.sasl.is_none()
-                && let Ok(mut probe) = Connection::open(&self.runtime, addr, &self.config).await
-                && let Some(mechanisms) = probe.probe_sasl_mechanisms().await
-            {
-                let addr = addr.clone();
-                return Err(Error::SaslRequired { addr, mechanisms });
-            }
-            Ok(())
-        })
-        .await
+        if self.config.sasl.is_none()
+            && let Ok(mut probe) = self.runtime.open(addr, &self.config).await
+            && let Some(mechanisms) = probe.probe_sasl_mechanisms().await
+        {
+            let addr = addr.clone();
+            return Err(Error::SaslRequired { addr, mechanisms });
+        }
+        Ok(())
     }
 
     /// Drops the connections if `response` is an error, because a late response would be mistaken for the response to a
@@ -360,7 +358,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker responds.
     pub async fn describe(&mut self, topics: Option<&[&str]>) -> Result<Cluster, Error> {
-        boxed(retry!(self, |client| client.metadata(topics, false).await)).await
+        retry!(self, |client| client.metadata(topics, false).await).await
     }
 
     /// Fetches topic metadata from one specific broker, whose view may be stale. Does not retry.
@@ -368,11 +366,8 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the broker does not respond.
     pub async fn describe_at(&mut self, node: i32, topics: &[&str]) -> Result<Cluster, Error> {
-        boxed(async move {
-            let request = |version| metadata_request(Some(topics), false, version);
-            Ok(Cluster::of(self.request_node(node, 12, request).await?))
-        })
-        .await
+        let request = |version| metadata_request(Some(topics), false, version);
+        Ok(Cluster::of(self.request_node(node, 12, request).await?))
     }
 
     pub(crate) async fn metadata(
@@ -380,16 +375,13 @@ impl<R: Runtime> Client<R> {
         topics: Option<&[&str]>,
         may_create: bool,
     ) -> Result<Cluster, Error> {
-        boxed(async move {
-            let request = |version| metadata_request(topics, may_create, version);
-            let cluster = Cluster::of(self.request_any(12, request).await?);
-            self.cluster.brokers.clone_from(&cluster.brokers);
-            let known = cluster.topics.iter().filter(|(_, topic)| topic.error == 0);
-            let known = known.map(|(name, topic)| (Arc::clone(name), Arc::clone(topic)));
-            self.cluster.topics.extend(known);
-            Ok(cluster)
-        })
-        .await
+        let request = |version| metadata_request(topics, may_create, version);
+        let cluster = Cluster::of(self.request_any(12, request).await?);
+        self.cluster.brokers.clone_from(&cluster.brokers);
+        let known = cluster.topics.iter().filter(|(_, topic)| topic.error == 0);
+        let known = known.map(|(name, topic)| (Arc::clone(name), Arc::clone(topic)));
+        self.cluster.topics.extend(known);
+        Ok(cluster)
     }
 
     /// Returns a topic's metadata, from the cache if present.
@@ -423,8 +415,7 @@ impl<R: Runtime> Client<R> {
         if let Some(topic) = cached.filter(|topic| !topic.partitions.is_empty()) {
             return Ok(Arc::clone(topic));
         }
-        let found = retry!(self, |client| client.try_topic_to_write(name).await);
-        boxed(found).await
+        retry!(self, |client| client.try_topic_to_write(name).await).await
     }
 
     /// Makes one attempt of [`Client::topic_to_write`].
@@ -432,27 +423,24 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Also fails, with a retriable error, while the topic is being created.
     pub async fn try_topic_to_write(&mut self, name: &str) -> Result<Arc<Topic>, Error> {
-        boxed(async move {
-            match self.look_up_topic(name, true).await {
-                Ok(topic) if topic.partitions.is_empty() => {
-                    Err(self.missing_from_response(&format!("the partitions of {name}")))
-                }
-                Err(Error::Broker(mut denied))
-                    if denied.code == ErrorCode::TopicAuthorizationFailed.code() =>
-                {
-                    // The code is the same for a missing DESCRIBE permission, which a plain lookup also runs into.
-                    let code = self.topic(name).await.err().and_then(|error| error.code());
-                    if code == Some(UNKNOWN_TOPIC_OR_PARTITION) {
-                        let reason =
-                            "the topic does not exist, and creating it requires the CREATE permission";
-                        denied.message = Some(reason.to_owned());
-                    }
-                    Err(Error::Broker(denied))
-                }
-                found => found,
+        match self.look_up_topic(name, true).await {
+            Ok(topic) if topic.partitions.is_empty() => {
+                Err(self.missing_from_response(&format!("the partitions of {name}")))
             }
-        })
-        .await
+            Err(Error::Broker(mut denied))
+                if denied.code == ErrorCode::TopicAuthorizationFailed.code() =>
+            {
+                // The code is the same for a missing DESCRIBE permission, which a plain lookup also runs into.
+                let code = self.topic(name).await.err().and_then(|error| error.code());
+                if code == Some(UNKNOWN_TOPIC_OR_PARTITION) {
+                    let reason =
+                        "the topic does not exist, and creating it requires the CREATE permission";
+                    denied.message = Some(reason.to_owned());
+                }
+                Err(Error::Broker(denied))
+            }
+            found => found,
+        }
     }
 
     /// Returns the ID of a partition's leader.
@@ -479,15 +467,12 @@ impl<R: Runtime> Client<R> {
         &mut self,
         requested: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<Vec<Option<i64>>, Error> {
-        boxed(async move {
-            let found = retry!(self, |client| client.offsets_once(requested).await).await?;
-            let of = |(topic, partition, _): &(Arc<str>, i32, OffsetQuery)| {
-                let offset = found.get(&(Arc::clone(topic), *partition)).copied();
-                offset.filter(|offset| *offset >= 0)
-            };
-            Ok(requested.iter().map(of).collect())
-        })
-        .await
+        let found = retry!(self, |client| client.offsets_once(requested).await).await?;
+        let of = |(topic, partition, _): &(Arc<str>, i32, OffsetQuery)| {
+            let offset = found.get(&(Arc::clone(topic), *partition)).copied();
+            offset.filter(|offset| *offset >= 0)
+        };
+        Ok(requested.iter().map(of).collect())
     }
 
     /// Like [`Client::offsets`], but returns the end offset if no record is at or after the timestamp.
@@ -498,23 +483,18 @@ impl<R: Runtime> Client<R> {
         &mut self,
         requested: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<Vec<i64>, Error> {
-        boxed(async move {
-            let found = self.offsets(requested).await?;
-            let without = requested.iter().zip(&found).filter(|(_, at)| at.is_none());
-            let ends: Vec<_> = without
-                .map(|((topic, partition, _), _)| {
-                    (Arc::clone(topic), *partition, OffsetQuery::Latest)
-                })
-                .collect();
-            let mut ends = match ends.is_empty() {
-                true => Vec::new(),
-                false => self.offsets(&ends).await?,
-            }
-            .into_iter();
-            let or_end = |found: Option<i64>| found.or_else(|| ends.next().flatten()).unwrap_or(0);
-            Ok(found.into_iter().map(or_end).collect())
-        })
-        .await
+        let found = self.offsets(requested).await?;
+        let without = requested.iter().zip(&found).filter(|(_, at)| at.is_none());
+        let ends: Vec<_> = without
+            .map(|((topic, partition, _), _)| (Arc::clone(topic), *partition, OffsetQuery::Latest))
+            .collect();
+        let mut ends = match ends.is_empty() {
+            true => Vec::new(),
+            false => self.offsets(&ends).await?,
+        }
+        .into_iter();
+        let or_end = |found: Option<i64>| found.or_else(|| ends.next().flatten()).unwrap_or(0);
+        Ok(found.into_iter().map(or_end).collect())
     }
 
     /// Returns the start and end offset of each partition that has a leader.
@@ -522,27 +502,24 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Returns the first error of any partition.
     pub async fn bounds(&mut self, topic: &Topic) -> Result<BTreeMap<i32, (i64, i64)>, Error> {
-        boxed(async move {
-            let led = topic.partitions.iter();
-            let led = led.filter(|partition| partition.leader.is_some());
-            let led: Vec<i32> = led.map(|partition| partition.index).collect();
-            let at = |when| {
-                led.iter()
-                    .map(move |index| (Arc::clone(&topic.name), *index, when))
-            };
-            let first = self
-                .offsets_or_end(&at(OffsetQuery::Earliest).collect::<Vec<_>>())
-                .await?;
-            let next = self
-                .offsets_or_end(&at(OffsetQuery::Latest).collect::<Vec<_>>())
-                .await?;
-            Ok(led
-                .iter()
-                .copied()
-                .zip(first.into_iter().zip(next))
-                .collect())
-        })
-        .await
+        let led = topic.partitions.iter();
+        let led = led.filter(|partition| partition.leader.is_some());
+        let led: Vec<i32> = led.map(|partition| partition.index).collect();
+        let at = |when| {
+            led.iter()
+                .map(move |index| (Arc::clone(&topic.name), *index, when))
+        };
+        let first = self
+            .offsets_or_end(&at(OffsetQuery::Earliest).collect::<Vec<_>>())
+            .await?;
+        let next = self
+            .offsets_or_end(&at(OffsetQuery::Latest).collect::<Vec<_>>())
+            .await?;
+        Ok(led
+            .iter()
+            .copied()
+            .zip(first.into_iter().zip(next))
+            .collect())
     }
 
     /// Builds the error for a response that omits a requested item.

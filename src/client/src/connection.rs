@@ -11,7 +11,6 @@ use kafka_protocol::protocol::{Encodable, Request, StrBytes};
 use tailwater_wire::cluster_rpc;
 use tailwater_wire::prevalidate::response;
 
-use crate::boxed::boxed;
 use crate::tls::{Tls, Transport};
 use crate::{Address, Config, Error, Runtime, SaslCredentials, Stream};
 
@@ -88,55 +87,51 @@ impl<S: Stream> Connection<S> {
         addr: &Address,
         config: &Config,
     ) -> Result<Self, Error> {
-        boxed(async move {
-            let connected = runtime.connect(addr, config.connect_timeout).await;
-            let stream = connected.map_err(|reason| Error::Unreachable {
-                addr: addr.clone(),
-                reason: Arc::new(reason),
-            })?;
-            let stream = match &config.tls {
-                None => Transport::Plain(stream),
-                Some(tls) => {
-                    let opening =
-                        Tls::open(stream, Arc::clone(tls), &addr.host, config.connect_timeout)
-                            .await;
-                    let opened = opening.map_err(|reason| Error::TlsHandshake {
-                        addr: addr.clone(),
-                        reason: Arc::new(reason),
-                    })?;
-                    Transport::Tls(Box::new(opened))
-                }
-            };
-            let mut connection = Self {
-                stream,
-                addr: addr.clone(),
-                client_id: StrBytes::from_string(config.client_id.clone()),
-                response_bytes_max: config.response_bytes_max.min(HANDSHAKE_BYTES_MAX),
-                request_timeout: config.request_timeout,
-                served: Vec::new(),
-                spare: Bytes::new(),
-                length_prefix: ([0; 4], 0),
-                correlation: 0,
-                sent: VecDeque::new(),
-                is_mid_frame: false,
-                sasl: None,
-            };
-            // Every broker supports ApiVersions version 0.
-            let versions = connection.call(0, &ApiVersionsRequest::default()).await;
-            let versions = versions.map_err(|error| connection.classify_first_error(error))?;
-            let row = |row: &kafka_protocol::messages::api_versions_response::ApiVersion| {
-                (row.api_key, row.min_version, row.max_version)
-            };
-            connection.served = versions.api_keys.iter().map(row).collect();
-            if let Some(sasl) = &config.sasl {
-                connection
-                    .start_sasl_session(sasl.clone(), runtime.now())
-                    .await?;
+        let connected = runtime.connect(addr, config.connect_timeout).await;
+        let stream = connected.map_err(|reason| Error::Unreachable {
+            addr: addr.clone(),
+            reason: Arc::new(reason),
+        })?;
+        let stream = match &config.tls {
+            None => Transport::Plain(stream),
+            Some(tls) => {
+                let opening =
+                    Tls::open(stream, Arc::clone(tls), &addr.host, config.connect_timeout).await;
+                let opened = opening.map_err(|reason| Error::TlsHandshake {
+                    addr: addr.clone(),
+                    reason: Arc::new(reason),
+                })?;
+                Transport::Tls(Box::new(opened))
             }
-            connection.set_response_limit(config.response_bytes_max);
-            Ok(connection)
-        })
-        .await
+        };
+        let mut connection = Self {
+            stream,
+            addr: addr.clone(),
+            client_id: StrBytes::from_string(config.client_id.clone()),
+            response_bytes_max: config.response_bytes_max.min(HANDSHAKE_BYTES_MAX),
+            request_timeout: config.request_timeout,
+            served: Vec::new(),
+            spare: Bytes::new(),
+            length_prefix: ([0; 4], 0),
+            correlation: 0,
+            sent: VecDeque::new(),
+            is_mid_frame: false,
+            sasl: None,
+        };
+        // Every broker supports ApiVersions version 0.
+        let versions = connection.call(0, &ApiVersionsRequest::default()).await;
+        let versions = versions.map_err(|error| connection.classify_first_error(error))?;
+        let row = |row: &kafka_protocol::messages::api_versions_response::ApiVersion| {
+            (row.api_key, row.min_version, row.max_version)
+        };
+        connection.served = versions.api_keys.iter().map(row).collect();
+        if let Some(sasl) = &config.sasl {
+            connection
+                .start_sasl_session(sasl.clone(), runtime.now())
+                .await?;
+        }
+        connection.set_response_limit(config.response_bytes_max);
+        Ok(connection)
     }
 
     async fn start_sasl_session(
@@ -144,14 +139,11 @@ impl<S: Stream> Connection<S> {
         sasl: SaslCredentials,
         now: Duration,
     ) -> Result<(), Error> {
-        boxed(async move {
-            let lifetime = self.authenticate(&sasl).await?;
-            // Re-authenticate before the session expires, as the Java client does.
-            let due = lifetime.map(|lifetime| now + lifetime.mul_f64(0.85));
-            self.sasl = Some((sasl, due));
-            Ok(())
-        })
-        .await
+        let lifetime = self.authenticate(&sasl).await?;
+        // Re-authenticate before the session expires, as the Java client does.
+        let due = lifetime.map(|lifetime| now + lifetime.mul_f64(0.85));
+        self.sasl = Some((sasl, due));
+        Ok(())
     }
 
     /// Re-authenticates if the SASL session is about to expire and no request is in flight.

@@ -12,7 +12,6 @@ use tailwater_record::{
     BatchHeader, BatchRange, Limits, RecordError, RecordStream, Workspace, batches, computed_crc,
 };
 
-use crate::boxed::boxed;
 use crate::client::topic_name;
 use crate::records::{Header, Record};
 use crate::retry::retry;
@@ -138,69 +137,66 @@ impl<R: Runtime> Consumer<R> {
     /// # Errors
     /// Fails if an offset is out of range, records cannot be decoded, or a partition stays unavailable.
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        boxed(async move {
-            self.resets.clear();
-            if self.positions.is_empty() {
-                self.client.runtime.sleep(wait).await;
-                return Ok(Vec::new());
-            }
-            let (positions, rotation) = (&self.positions, self.rotation);
-            let storage_errors = &mut self.storage_errors;
-            storage_errors.retain_unmoved(positions);
-            let requested = retry!(&mut self.client, |client| fetch(
-                client,
-                positions,
-                storage_errors,
-                rotation,
-                wait
-            )
-            .await);
-            let (partition_responses, unserved) = requested.await?;
-            self.rotation = self.rotation.wrapping_add(1);
-            self.unserved_since = match unserved {
-                None => None,
-                Some(error) => {
-                    let now = self.client.runtime.now();
-                    let since = self.unserved_since.unwrap_or(now);
-                    if now >= since + self.client.config.timeout {
-                        return Err(error);
-                    }
-                    Some(since)
+        self.resets.clear();
+        if self.positions.is_empty() {
+            self.client.runtime.sleep(wait).await;
+            return Ok(Vec::new());
+        }
+        let (positions, rotation) = (&self.positions, self.rotation);
+        let storage_errors = &mut self.storage_errors;
+        storage_errors.retain_unmoved(positions);
+        let requested = retry!(&mut self.client, |client| fetch(
+            client,
+            positions,
+            storage_errors,
+            rotation,
+            wait
+        )
+        .await);
+        let (partition_responses, unserved) = requested.await?;
+        self.rotation = self.rotation.wrapping_add(1);
+        self.unserved_since = match unserved {
+            None => None,
+            Some(error) => {
+                let now = self.client.runtime.now();
+                let since = self.unserved_since.unwrap_or(now);
+                if now >= since + self.client.config.timeout {
+                    return Err(error);
                 }
-            };
-            let mut all = Vec::new();
-            let mut resets = Vec::new();
-            let mut bytes_left = self.poll_bytes_max.max(1);
-            for (topic, response) in partition_responses {
-                let topic_partition = (topic, response.partition_index);
-                if response.error_code == OFFSET_OUT_OF_RANGE
-                    && let Some(reset) = self.reset
-                    && let Some(&from) = self.positions.get(&topic_partition)
-                {
-                    let query = [(Arc::clone(&topic_partition.0), topic_partition.1, reset)];
-                    let found = self.client.offsets_or_end(&query).await?;
-                    resets.push(OffsetReset {
-                        partition: topic_partition,
-                        from,
-                        to: found[0],
-                    });
-                    continue;
-                }
-                let fetched = self.taken(topic_partition, response, &mut bytes_left)?;
-                all.extend(fetched);
+                Some(since)
             }
-            // Advance positions last: after an error in one partition, the records of the others would otherwise be
-            // skipped.
-            let read = all.iter().map(|one: &Fetched| {
-                let topic_partition = (Arc::clone(&one.topic), one.partition);
-                (topic_partition, one.next_offset)
-            });
-            let reset_to = resets.iter().map(|it| (it.partition.clone(), it.to));
-            self.positions.extend(read.chain(reset_to));
-            self.resets = resets;
-            Ok(all)
-        })
-        .await
+        };
+        let mut all = Vec::new();
+        let mut resets = Vec::new();
+        let mut bytes_left = self.poll_bytes_max.max(1);
+        for (topic, response) in partition_responses {
+            let topic_partition = (topic, response.partition_index);
+            if response.error_code == OFFSET_OUT_OF_RANGE
+                && let Some(reset) = self.reset
+                && let Some(&from) = self.positions.get(&topic_partition)
+            {
+                let query = [(Arc::clone(&topic_partition.0), topic_partition.1, reset)];
+                let found = self.client.offsets_or_end(&query).await?;
+                resets.push(OffsetReset {
+                    partition: topic_partition,
+                    from,
+                    to: found[0],
+                });
+                continue;
+            }
+            let fetched = self.taken(topic_partition, response, &mut bytes_left)?;
+            all.extend(fetched);
+        }
+        // Advance positions last: after an error in one partition, the records of the others would otherwise be
+        // skipped.
+        let read = all.iter().map(|one: &Fetched| {
+            let topic_partition = (Arc::clone(&one.topic), one.partition);
+            (topic_partition, one.next_offset)
+        });
+        let reset_to = resets.iter().map(|it| (it.partition.clone(), it.to));
+        self.positions.extend(read.chain(reset_to));
+        self.resets = resets;
+        Ok(all)
     }
 
     /// Returns the timestamp in Unix milliseconds of the first record at or after each offset. Partitions that return
@@ -213,24 +209,21 @@ impl<R: Runtime> Consumer<R> {
         offsets: &BTreeMap<Position, i64>,
         at_most: Duration,
     ) -> Result<BTreeMap<Position, i64>, Error> {
-        boxed(async move {
-            const WAIT: Duration = Duration::from_millis(100);
-            self.positions.clone_from(offsets);
-            let due = self.client.runtime.now() + at_most;
-            let mut times = BTreeMap::new();
-            while !self.positions.is_empty() && self.client.runtime.now() < due {
-                for fetched in self.poll(WAIT).await? {
-                    if let Some(record) = fetched.records.first() {
-                        let topic_partition = (fetched.topic, fetched.partition);
-                        self.positions.remove(&topic_partition);
-                        times.insert(topic_partition, record.timestamp);
-                    }
+        const WAIT: Duration = Duration::from_millis(100);
+        self.positions.clone_from(offsets);
+        let due = self.client.runtime.now() + at_most;
+        let mut times = BTreeMap::new();
+        while !self.positions.is_empty() && self.client.runtime.now() < due {
+            for fetched in self.poll(WAIT).await? {
+                if let Some(record) = fetched.records.first() {
+                    let topic_partition = (fetched.topic, fetched.partition);
+                    self.positions.remove(&topic_partition);
+                    times.insert(topic_partition, record.timestamp);
                 }
             }
-            self.clear();
-            Ok(times)
-        })
-        .await
+        }
+        self.clear();
+        Ok(times)
     }
 
     fn taken(

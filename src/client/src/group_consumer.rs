@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::boxed::boxed;
 use crate::{
     Client, Committed, Consumer, Error, Fetched, GroupConfig, GroupMetadata, Member, OffsetReset,
     Position, Runtime, Tokio,
@@ -91,12 +91,12 @@ impl GroupConsumer {
     ///
     /// # Errors
     /// Fails like [`Member::join_with`].
-    pub async fn join(
+    pub fn join(
         client: Client<Tokio>,
         config: GroupConfig,
         topics: &[Arc<str>],
-    ) -> Result<Self, Error> {
-        boxed(async move {
+    ) -> BoxFuture<'_, Result<Self, Error>> {
+        Box::pin(async move {
             // Heartbeats need connections of their own: a broker responds in order, and a fetch can wait.
             let mut heartbeat_client = Client::unconnected(Tokio, client.config.clone());
             // An unresponsive coordinator must be given up while there is time to reach its successor.
@@ -114,21 +114,19 @@ impl GroupConsumer {
                 heartbeats: Heartbeats { liveness, task },
             })
         })
-        .await
     }
 
     /// Waits up to `wait` for records, or longer during a rebalance. No record is lost if the call is cancelled.
     ///
     /// # Errors
     /// Fails like [`Member::poll`], or once with [`Error::MaxPollIntervalExceeded`], after which the next poll rejoins.
-    pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        boxed(async move {
+    pub fn poll(&mut self, wait: Duration) -> BoxFuture<'_, Result<Vec<Fetched>, Error>> {
+        Box::pin(async move {
             let liveness = Arc::clone(&self.heartbeats.liveness);
             let _polling = Polling(&liveness);
             self.rebalance_if_due(&liveness).await?;
             self.member.fetch(wait).await
         })
-        .await
     }
 
     /// Does what a poll does before it fetches: heartbeat, automatic commit and rebalance. It counts as a poll.
@@ -138,13 +136,12 @@ impl GroupConsumer {
     ///
     /// # Errors
     /// Fails like [`GroupConsumer::poll`].
-    pub async fn maintain_membership(&mut self) -> Result<(), Error> {
-        boxed(async move {
+    pub fn maintain_membership(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
             let liveness = Arc::clone(&self.heartbeats.liveness);
             let _polling = Polling(&liveness);
             self.rebalance_if_due(&liveness).await
         })
-        .await
     }
 
     /// Returns the consumer of the assigned partitions. Its positions are the ones that are committed. Do not add or
@@ -205,16 +202,16 @@ impl GroupConsumer {
     ///
     /// # Errors
     /// Fails if the coordinator does not respond.
-    pub async fn rewind(&mut self) -> Result<(), Error> {
-        self.member.rewind().await
+    pub fn rewind(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.member.rewind())
     }
 
     /// Commits the current positions, which covers all records that have been polled.
     ///
     /// # Errors
     /// Fails like [`GroupConsumer::commit_offsets`].
-    pub async fn commit(&mut self) -> Result<(), Error> {
-        self.commit_offsets(&self.member.uncommitted()).await
+    pub fn commit(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move { self.commit_offsets(&self.member.uncommitted()).await })
     }
 
     /// Commits the given offsets. Each is the next offset to consume.
@@ -222,18 +219,23 @@ impl GroupConsumer {
     /// # Errors
     /// Fails if the coordinator does not respond, or with [`Error::requires_rejoin`] if the group has rebalanced. The
     /// next poll then rejoins, and the records are consumed again.
-    pub async fn commit_offsets(&mut self, offsets: &Committed) -> Result<(), Error> {
-        self.member.commit_offsets(offsets).await
+    pub fn commit_offsets<'a>(
+        &'a mut self,
+        offsets: &'a Committed,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(self.member.commit_offsets(offsets))
     }
 
     /// Leaves the group, after committing the current positions if [`GroupConfig::auto_commit`] is set.
     ///
     /// # Errors
     /// Fails if the coordinator does not respond or rejects the commit.
-    pub async fn close(self) -> Result<(), Error> {
-        match self.member.config().auto_commit {
-            true => self.member.leave().await,
-            false => self.member.abandon().await,
-        }
+    pub fn close(self) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(async move {
+            match self.member.config().auto_commit {
+                true => self.member.leave().await,
+                false => self.member.abandon().await,
+            }
+        })
     }
 }

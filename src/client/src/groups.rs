@@ -14,7 +14,6 @@ use kafka_protocol::messages::{
 };
 use tailwater_codec::consumer_protocol::{Assignment, ElementBudget};
 
-use crate::boxed::boxed;
 use crate::client::{text, topic_name};
 use crate::replicas::indexes_by_topic;
 use crate::retry::retry;
@@ -111,7 +110,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if a broker does not respond.
     pub async fn list_groups(&mut self) -> Result<Vec<Listed>, Error> {
-        boxed(retry!(self, |client| client.list_groups_once().await)).await
+        retry!(self, |client| client.list_groups_once().await).await
     }
 
     async fn list_groups_once(&mut self) -> Result<Vec<Listed>, Error> {
@@ -141,16 +140,13 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the group does not exist.
     pub async fn describe_group(&mut self, group: &str) -> Result<Group, Error> {
-        boxed(retry!(
-            self,
-            |client| match client.describe_newer(group).await {
-                Err(error) if error.code() == Some(GROUP_ID_NOT_FOUND) => {
-                    client.describe_classic(group).await
-                }
-                Err(Error::Unsupported { .. }) => client.describe_classic(group).await,
-                done => done,
+        retry!(self, |client| match client.describe_newer(group).await {
+            Err(error) if error.code() == Some(GROUP_ID_NOT_FOUND) => {
+                client.describe_classic(group).await
             }
-        ))
+            Err(Error::Unsupported { .. }) => client.describe_classic(group).await,
+            done => done,
+        })
         .await
     }
 
@@ -210,13 +206,10 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the coordinator is unreachable or returns an error.
     pub async fn committed(&mut self, group: &str) -> Result<Committed, Error> {
-        boxed(async move {
-            let commits = self.commits(group).await?.into_iter();
-            Ok(commits
-                .map(|(topic_partition, commit)| (topic_partition, commit.offset))
-                .collect())
-        })
-        .await
+        let commits = self.commits(group).await?.into_iter();
+        Ok(commits
+            .map(|(topic_partition, commit)| (topic_partition, commit.offset))
+            .collect())
     }
 
     /// Like [`Client::committed`], but includes leader epochs and metadata.
@@ -227,7 +220,7 @@ impl<R: Runtime> Client<R> {
         &mut self,
         group: &str,
     ) -> Result<BTreeMap<(Arc<str>, i32), Commit>, Error> {
-        boxed(self.fetch_commits(group, None)).await
+        self.fetch_commits(group, None).await
     }
 
     /// Returns the committed offsets of `partitions`, once no open transaction is about to change them (KIP-447).
@@ -289,21 +282,16 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the request to the coordinator or to a partition leader fails.
     pub async fn lag(&mut self, group: &str) -> Result<BTreeMap<(Arc<str>, i32), Lag>, Error> {
-        boxed(async move {
-            let committed = self.committed(group).await?;
-            let partitions = committed.keys();
-            let partitions: Vec<_> = partitions
-                .map(|(topic, index)| (Arc::clone(topic), *index, OffsetQuery::Latest))
-                .collect();
-            let ends = self.offsets_or_end(&partitions).await?;
-            let lag = committed.into_iter().zip(ends);
-            Ok(lag
-                .map(|((topic_partition, committed), end)| {
-                    (topic_partition, Lag { committed, end })
-                })
-                .collect())
-        })
-        .await
+        let committed = self.committed(group).await?;
+        let partitions = committed.keys();
+        let partitions: Vec<_> = partitions
+            .map(|(topic, index)| (Arc::clone(topic), *index, OffsetQuery::Latest))
+            .collect();
+        let ends = self.offsets_or_end(&partitions).await?;
+        let lag = committed.into_iter().zip(ends);
+        Ok(lag
+            .map(|((topic_partition, committed), end)| (topic_partition, Lag { committed, end }))
+            .collect())
     }
 
     /// Commits offsets for a group that has no members.
@@ -311,9 +299,9 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the group has members or the user is not authorized.
     pub async fn commit(&mut self, group: &str, offsets: &Committed) -> Result<(), Error> {
-        boxed(retry!(self, |client| client
+        retry!(self, |client| client
             .commit_as(group, "", -1, offsets)
-            .await))
+            .await)
         .await
     }
 
@@ -357,14 +345,14 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the group has members or does not exist.
     pub async fn delete_group(&mut self, group: &str) -> Result<(), Error> {
-        boxed(retry!(self, |client| {
+        retry!(self, |client| {
             let names = vec![GroupId(text(group))];
             let request = |_| DeleteGroupsRequest::default().with_groups_names(names.clone());
             let response = client.request_coordinator(group, 2, request).await?;
             let what = || format!("deleting group {group}");
             let mut results = response.results.iter();
             results.try_for_each(|result| Error::check(result.error_code, None, what))
-        }))
+        })
         .await
     }
 }

@@ -51,7 +51,6 @@ mod access;
 mod address;
 mod admin;
 mod batches;
-mod boxed;
 mod client;
 mod cluster;
 mod config;
@@ -61,7 +60,6 @@ mod custom_request;
 mod error;
 mod group_consumer;
 mod groups;
-mod instances;
 mod lookup;
 mod member;
 mod membership;
@@ -93,8 +91,6 @@ pub use consumer::{Consumer, Fetched, OffsetReset, Position, Start};
 pub use error::{Error, ErrorResponse, code_name};
 pub use group_consumer::GroupConsumer;
 pub use groups::{Commit, Committed, Group, GroupMember, Lag, Listed};
-#[doc(hidden)]
-pub use instances::instantiate;
 pub use kafka_protocol;
 /// A Kafka error code. New codes may be added, so a `match` needs a wildcard.
 pub use kafka_protocol::error::ResponseError as ErrorCode;

@@ -3,7 +3,6 @@
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 
-use crate::boxed::boxed;
 use crate::client::topic_name;
 use crate::consumer::select_records;
 use crate::retry::retry;
@@ -29,51 +28,48 @@ impl<R: Runtime> Client<R> {
         offsets: &'a [i64],
         bytes_max: usize,
     ) -> Result<(Vec<Record>, &'a [i64]), Error> {
-        boxed(async move {
-            let Some((&offset, others)) = offsets.split_first() else {
-                return Ok((Vec::new(), offsets));
-            };
-            let requested = FetchPartition::default()
-                .with_partition(partition)
-                .with_fetch_offset(offset)
-                .with_partition_max_bytes(FETCH_BYTES);
-            let requested = FetchTopic::default()
-                .with_topic(topic_name(topic))
-                .with_partitions(vec![requested]);
-            let request = |_| {
-                FetchRequest::default()
-                    .with_min_bytes(1)
-                    .with_max_wait_ms(FETCH_WAIT_MS)
-                    .with_topics(vec![requested.clone()])
-            };
-            let what = || format!("reading {topic}-{partition} at offset {offset}");
-            let fetched = retry!(self, |client| {
-                let leader = client.leader(topic, partition).await?;
-                let response = client.request_node(leader, 12, request).await?;
-                Error::check(response.error_code, None, what)?;
-                let found = response
-                    .responses
-                    .into_iter()
-                    .flat_map(|topic| topic.partitions)
-                    .next();
-                let found = found.ok_or_else(|| client.missing_from_response(topic))?;
-                Error::check(found.error_code, None, what)?;
-                Ok(found)
-            });
-            let bytes = match fetched.await {
-                Ok(found) if offset < found.high_watermark => found.records.unwrap_or_default(),
-                Err(error) if error.error_code() != Some(ErrorCode::OffsetOutOfRange) => {
-                    return Err(error);
-                }
-                _ => return Ok((Vec::new(), others)),
-            };
-            select_records(&bytes, offsets, bytes_max).map_err(|error| Error::Records {
-                topic: topic.to_owned(),
-                partition,
-                offset,
-                error,
-            })
+        let Some((&offset, others)) = offsets.split_first() else {
+            return Ok((Vec::new(), offsets));
+        };
+        let requested = FetchPartition::default()
+            .with_partition(partition)
+            .with_fetch_offset(offset)
+            .with_partition_max_bytes(FETCH_BYTES);
+        let requested = FetchTopic::default()
+            .with_topic(topic_name(topic))
+            .with_partitions(vec![requested]);
+        let request = |_| {
+            FetchRequest::default()
+                .with_min_bytes(1)
+                .with_max_wait_ms(FETCH_WAIT_MS)
+                .with_topics(vec![requested.clone()])
+        };
+        let what = || format!("reading {topic}-{partition} at offset {offset}");
+        let fetched = retry!(self, |client| {
+            let leader = client.leader(topic, partition).await?;
+            let response = client.request_node(leader, 12, request).await?;
+            Error::check(response.error_code, None, what)?;
+            let found = response
+                .responses
+                .into_iter()
+                .flat_map(|topic| topic.partitions)
+                .next();
+            let found = found.ok_or_else(|| client.missing_from_response(topic))?;
+            Error::check(found.error_code, None, what)?;
+            Ok(found)
+        });
+        let bytes = match fetched.await {
+            Ok(found) if offset < found.high_watermark => found.records.unwrap_or_default(),
+            Err(error) if error.error_code() != Some(ErrorCode::OffsetOutOfRange) => {
+                return Err(error);
+            }
+            _ => return Ok((Vec::new(), others)),
+        };
+        select_records(&bytes, offsets, bytes_max).map_err(|error| Error::Records {
+            topic: topic.to_owned(),
+            partition,
+            offset,
+            error,
         })
-        .await
     }
 }

@@ -15,7 +15,6 @@ use tailwater_codec::consumer_protocol::{
     Assignment, ElementBudget, NamedPartitions, Subscription,
 };
 
-use crate::boxed::boxed;
 use crate::client::{millis, text};
 use crate::consumer::{Consumer, Fetched, OffsetReset, Position, Start};
 use crate::groups::{Committed, assigned};
@@ -81,27 +80,24 @@ impl<R: Runtime> Member<R> {
         config: GroupConfig,
         topics: &[Arc<str>],
     ) -> Result<Self, Error> {
-        boxed(async move {
-            config.validate()?;
-            let mut consumer = Consumer::new(client);
-            consumer.reset = config.reset;
-            let mut member = Self {
-                consumer,
-                identity: GroupMetadata::non_member(config.group.clone()),
-                config,
-                topics: topics.to_vec(),
-                must_rejoin: true,
-                last_heartbeat: Duration::ZERO,
-                committed: Committed::new(),
-                rejected_commit: None,
-                initial: Committed::new(),
-                partition_counts: BTreeMap::new(),
-                last_metadata_check: Duration::ZERO,
-            };
-            member.rejoin().await?;
-            Ok(member)
-        })
-        .await
+        config.validate()?;
+        let mut consumer = Consumer::new(client);
+        consumer.reset = config.reset;
+        let mut member = Self {
+            consumer,
+            identity: GroupMetadata::non_member(config.group.clone()),
+            config,
+            topics: topics.to_vec(),
+            must_rejoin: true,
+            last_heartbeat: Duration::ZERO,
+            committed: Committed::new(),
+            rejected_commit: None,
+            initial: Committed::new(),
+            partition_counts: BTreeMap::new(),
+            last_metadata_check: Duration::ZERO,
+        };
+        member.rejoin().await?;
+        Ok(member)
     }
 
     /// Returns the member's settings.
@@ -135,11 +131,8 @@ impl<R: Runtime> Member<R> {
     /// # Errors
     /// Fails like [`Consumer::poll`], or if the coordinator does not respond.
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
-        boxed(async move {
-            self.maintain_membership().await?;
-            self.fetch(wait).await
-        })
-        .await
+        self.maintain_membership().await?;
+        self.fetch(wait).await
     }
 
     pub(crate) async fn maintain_membership(&mut self) -> Result<(), Error> {
@@ -186,24 +179,21 @@ impl<R: Runtime> Member<R> {
     /// # Errors
     /// Fails if the coordinator does not respond.
     pub async fn rewind(&mut self) -> Result<(), Error> {
-        boxed(async move {
-            let partitions: Vec<_> = self.positions().keys().cloned().collect();
-            let client = self.consumer.client();
-            self.committed = client
-                .stable_offsets(&self.config.group, &partitions)
-                .await?;
-            for partition in &partitions {
-                if let Some(offset) = self
-                    .committed
-                    .get(partition)
-                    .or(self.initial.get(partition))
-                {
-                    self.consumer.assign(&partition.0, partition.1, *offset);
-                }
+        let partitions: Vec<_> = self.positions().keys().cloned().collect();
+        let client = self.consumer.client();
+        self.committed = client
+            .stable_offsets(&self.config.group, &partitions)
+            .await?;
+        for partition in &partitions {
+            if let Some(offset) = self
+                .committed
+                .get(partition)
+                .or(self.initial.get(partition))
+            {
+                self.consumer.assign(&partition.0, partition.1, *offset);
             }
-            Ok(())
-        })
-        .await
+        }
+        Ok(())
     }
 
     /// Returns the positions that differ from the committed offsets.
@@ -226,28 +216,25 @@ impl<R: Runtime> Member<R> {
     /// # Errors
     /// Fails if the coordinator does not respond, or with [`Error::requires_rejoin`] if the group has rebalanced.
     pub async fn commit_offsets(&mut self, offsets: &Committed) -> Result<(), Error> {
-        boxed(async move {
-            if offsets.is_empty() {
-                return Ok(());
-            }
-            let GroupMetadata {
-                group,
-                member_id,
-                generation,
-            } = &self.identity;
-            let committed = retry!(self.consumer.client(), |client| {
-                client
-                    .commit_as(group, member_id, *generation, offsets)
-                    .await
-            })
-            .await;
-            match &committed {
-                Ok(()) => self.committed.extend(offsets.clone()),
-                Err(error) => self.must_rejoin |= error.requires_rejoin(),
-            }
-            committed
+        if offsets.is_empty() {
+            return Ok(());
+        }
+        let GroupMetadata {
+            group,
+            member_id,
+            generation,
+        } = &self.identity;
+        let committed = retry!(self.consumer.client(), |client| {
+            client
+                .commit_as(group, member_id, *generation, offsets)
+                .await
         })
-        .await
+        .await;
+        match &committed {
+            Ok(()) => self.committed.extend(offsets.clone()),
+            Err(error) => self.must_rejoin |= error.requires_rejoin(),
+        }
+        committed
     }
 
     /// Commits and leaves the group, which reassigns the partitions immediately.
@@ -264,7 +251,7 @@ impl<R: Runtime> Member<R> {
     /// # Errors
     /// Fails if the coordinator does not respond.
     pub async fn abandon(mut self) -> Result<(), Error> {
-        boxed(self.identity.leave(self.consumer.client())).await
+        self.identity.leave(self.consumer.client()).await
     }
 
     fn now(&mut self) -> Duration {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use kafka_protocol::messages::DescribeClusterRequest;
 use tailwater_security::{Numbered, Operation};
 
-use crate::boxed::boxed;
 use crate::client::metadata_request;
 use crate::retry::retry;
 use crate::{Client, Error, ErrorCode, Runtime};
@@ -29,29 +28,25 @@ impl<R: Runtime> Client<R> {
         &mut self,
         topics: &[&str],
     ) -> Result<BTreeMap<String, Vec<Operation>>, Error> {
-        boxed(async move {
-            let request = |version| {
-                metadata_request(Some(topics), false, version)
-                    .with_include_topic_authorized_operations(version >= 8)
-            };
-            let response = retry!(self, |client| client.request_any(12, request).await).await?;
-            let mut all = BTreeMap::new();
-            for topic in response.topics {
-                let name = topic.name.map_or(String::new(), |name| name.0.to_string());
-                let bits = topic.topic_authorized_operations;
-                if bits == OMITTED && topic.error_code != ErrorCode::TopicAuthorizationFailed.code()
-                {
-                    Error::check(topic.error_code, None, || format!("topic {name}"))?;
-                    return Err(self.missing_from_response("the authorized operations"));
-                }
-                all.insert(name, operations(bits));
+        let request = |version| {
+            metadata_request(Some(topics), false, version)
+                .with_include_topic_authorized_operations(version >= 8)
+        };
+        let response = retry!(self, |client| client.request_any(12, request).await).await?;
+        let mut all = BTreeMap::new();
+        for topic in response.topics {
+            let name = topic.name.map_or(String::new(), |name| name.0.to_string());
+            let bits = topic.topic_authorized_operations;
+            if bits == OMITTED && topic.error_code != ErrorCode::TopicAuthorizationFailed.code() {
+                Error::check(topic.error_code, None, || format!("topic {name}"))?;
+                return Err(self.missing_from_response("the authorized operations"));
             }
-            match topics.iter().find(|name| !all.contains_key(**name)) {
-                Some(name) => Err(self.missing_from_response(name)),
-                None => Ok(all),
-            }
-        })
-        .await
+            all.insert(name, operations(bits));
+        }
+        match topics.iter().find(|name| !all.contains_key(**name)) {
+            Some(name) => Err(self.missing_from_response(name)),
+            None => Ok(all),
+        }
     }
 
     /// Returns the operations that the user may perform on the cluster. A user who may not describe it has none.
@@ -59,17 +54,13 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker responds.
     pub async fn cluster_operations(&mut self) -> Result<Vec<Operation>, Error> {
-        boxed(async move {
-            let request = |_| {
-                DescribeClusterRequest::default().with_include_cluster_authorized_operations(true)
-            };
-            let response = retry!(self, |client| client.request_any(1, request).await).await?;
-            let message = response.error_message.as_deref();
-            Error::check(response.error_code, message, || {
-                "describing the cluster".to_owned()
-            })?;
-            Ok(operations(response.cluster_authorized_operations))
-        })
-        .await
+        let request =
+            |_| DescribeClusterRequest::default().with_include_cluster_authorized_operations(true);
+        let response = retry!(self, |client| client.request_any(1, request).await).await?;
+        let message = response.error_message.as_deref();
+        Error::check(response.error_code, message, || {
+            "describing the cluster".to_owned()
+        })?;
+        Ok(operations(response.cluster_authorized_operations))
     }
 }

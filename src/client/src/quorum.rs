@@ -10,7 +10,6 @@ use kafka_protocol::messages::{
 };
 use uuid::Uuid;
 
-use crate::boxed::boxed;
 use crate::client::topic_name;
 use crate::retry::retry;
 use crate::{Address, Broker, Client, Error, Runtime};
@@ -72,29 +71,25 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker responds.
     pub async fn fenced_brokers(&mut self) -> Result<BTreeMap<i32, Broker>, Error> {
-        boxed(async move {
-            let request = |version| {
-                DescribeClusterRequest::default().with_include_fenced_brokers(version >= 2)
-            };
-            let response = retry!(self, |client| client.request_any(2, request).await);
-            let response = match response.await {
-                Err(Error::Unsupported { .. }) => return Ok(BTreeMap::new()),
-                response => response?,
-            };
-            Error::check(
-                response.error_code,
-                response.error_message.as_deref(),
-                || "describing the cluster".to_owned(),
-            )?;
-            let fenced = response.brokers.into_iter().filter(|it| it.is_fenced);
-            let fenced = fenced.map(|broker| {
-                let addr = Address::advertised(&broker.host, broker.port);
-                let rack = broker.rack.map(|rack| rack.to_string());
-                (broker.broker_id.0, Broker { addr, rack })
-            });
-            Ok(fenced.collect())
-        })
-        .await
+        let request =
+            |version| DescribeClusterRequest::default().with_include_fenced_brokers(version >= 2);
+        let response = retry!(self, |client| client.request_any(2, request).await);
+        let response = match response.await {
+            Err(Error::Unsupported { .. }) => return Ok(BTreeMap::new()),
+            response => response?,
+        };
+        Error::check(
+            response.error_code,
+            response.error_message.as_deref(),
+            || "describing the cluster".to_owned(),
+        )?;
+        let fenced = response.brokers.into_iter().filter(|it| it.is_fenced);
+        let fenced = fenced.map(|broker| {
+            let addr = Address::advertised(&broker.host, broker.port);
+            let rack = broker.rack.map(|rack| rack.to_string());
+            (broker.broker_id.0, Broker { addr, rack })
+        });
+        Ok(fenced.collect())
     }
 
     /// Describes the metadata quorum. Does not retry.
@@ -102,35 +97,32 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if there is no active controller, or the user is not authorized.
     pub async fn quorum(&mut self) -> Result<Quorum, Error> {
-        boxed(async move {
-            let log = TopicData::default()
-                .with_topic_name(topic_name("__cluster_metadata"))
-                .with_partitions(vec![PartitionData::default()]);
-            let request = |_| DescribeQuorumRequest::default().with_topics(vec![log.clone()]);
-            let response = self.request_any(2, request).await?;
-            let what = || "describing the metadata quorum".to_owned();
-            Error::check(response.error_code, response.error_message.as_deref(), what)?;
-            let log = response.topics.iter().flat_map(|it| &it.partitions).next();
-            let log = log.ok_or_else(|| self.missing_from_response("the metadata log"))?;
-            Error::check(log.error_code, log.error_message.as_deref(), what)?;
-            let member = |replica: &ReplicaState, is_voter| QuorumMember {
-                id: replica.replica_id.0,
-                directory: replica.replica_directory_id,
-                is_voter,
-                lag: (replica.log_end_offset >= 0).then(|| {
-                    let lag = log.high_watermark.saturating_sub(replica.log_end_offset);
-                    lag.max(0)
-                }),
-            };
-            let voters = log.current_voters.iter().map(|it| member(it, true));
-            let observers = log.observers.iter().map(|it| member(it, false));
-            Ok(Quorum {
-                leader: log.leader_id.0,
-                epoch: log.leader_epoch,
-                members: voters.chain(observers).collect(),
-            })
+        let log = TopicData::default()
+            .with_topic_name(topic_name("__cluster_metadata"))
+            .with_partitions(vec![PartitionData::default()]);
+        let request = |_| DescribeQuorumRequest::default().with_topics(vec![log.clone()]);
+        let response = self.request_any(2, request).await?;
+        let what = || "describing the metadata quorum".to_owned();
+        Error::check(response.error_code, response.error_message.as_deref(), what)?;
+        let log = response.topics.iter().flat_map(|it| &it.partitions).next();
+        let log = log.ok_or_else(|| self.missing_from_response("the metadata log"))?;
+        Error::check(log.error_code, log.error_message.as_deref(), what)?;
+        let member = |replica: &ReplicaState, is_voter| QuorumMember {
+            id: replica.replica_id.0,
+            directory: replica.replica_directory_id,
+            is_voter,
+            lag: (replica.log_end_offset >= 0).then(|| {
+                let lag = log.high_watermark.saturating_sub(replica.log_end_offset);
+                lag.max(0)
+            }),
+        };
+        let voters = log.current_voters.iter().map(|it| member(it, true));
+        let observers = log.observers.iter().map(|it| member(it, false));
+        Ok(Quorum {
+            leader: log.leader_id.0,
+            epoch: log.leader_epoch,
+            members: voters.chain(observers).collect(),
         })
-        .await
     }
 
     /// Makes an observer a voter. Succeeds if it already is one. Sends no listeners, which Apache Kafka requires.
@@ -138,20 +130,17 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the node does not catch up with the metadata log.
     pub async fn add_voter(&mut self, member: &QuorumMember) -> Result<(), Error> {
-        boxed(async move {
-            let request = AddRaftVoterRequest::default()
-                .with_cluster_id(None)
-                .with_timeout_ms(self.timeout_ms())
-                .with_voter_id(member.id)
-                .with_voter_directory_id(member.directory);
-            retry!(self, |client| {
-                let response = client.request_any(0, |_| request.clone()).await?;
-                let outcome = (response.error_code, response.error_message.as_deref());
-                check_change(outcome, DUPLICATE_VOTER, || {
-                    format!("adding voter {}", member.id)
-                })
+        let request = AddRaftVoterRequest::default()
+            .with_cluster_id(None)
+            .with_timeout_ms(self.timeout_ms())
+            .with_voter_id(member.id)
+            .with_voter_directory_id(member.directory);
+        retry!(self, |client| {
+            let response = client.request_any(0, |_| request.clone()).await?;
+            let outcome = (response.error_code, response.error_message.as_deref());
+            check_change(outcome, DUPLICATE_VOTER, || {
+                format!("adding voter {}", member.id)
             })
-            .await
         })
         .await
     }
@@ -161,19 +150,16 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the other voters would have no majority.
     pub async fn remove_voter(&mut self, member: &QuorumMember) -> Result<(), Error> {
-        boxed(async move {
-            let request = RemoveRaftVoterRequest::default()
-                .with_cluster_id(None)
-                .with_voter_id(member.id)
-                .with_voter_directory_id(member.directory);
-            retry!(self, |client| {
-                let response = client.request_any(0, |_| request.clone()).await?;
-                let outcome = (response.error_code, response.error_message.as_deref());
-                check_change(outcome, VOTER_NOT_FOUND, || {
-                    format!("removing voter {}", member.id)
-                })
+        let request = RemoveRaftVoterRequest::default()
+            .with_cluster_id(None)
+            .with_voter_id(member.id)
+            .with_voter_directory_id(member.directory);
+        retry!(self, |client| {
+            let response = client.request_any(0, |_| request.clone()).await?;
+            let outcome = (response.error_code, response.error_message.as_deref());
+            check_change(outcome, VOTER_NOT_FOUND, || {
+                format!("removing voter {}", member.id)
             })
-            .await
         })
         .await
     }
@@ -183,16 +169,13 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if there is no active controller, or the user is not authorized.
     pub async fn unregister_broker(&mut self, id: i32) -> Result<(), Error> {
-        boxed(async move {
-            let request = |_| UnregisterBrokerRequest::default().with_broker_id(id.into());
-            retry!(self, |client| {
-                let response = client.request_any(0, request).await?;
-                let outcome = (response.error_code, response.error_message.as_deref());
-                check_change(outcome, BROKER_ID_NOT_REGISTERED, || {
-                    format!("unregistering broker {id}")
-                })
+        let request = |_| UnregisterBrokerRequest::default().with_broker_id(id.into());
+        retry!(self, |client| {
+            let response = client.request_any(0, request).await?;
+            let outcome = (response.error_code, response.error_message.as_deref());
+            check_change(outcome, BROKER_ID_NOT_REGISTERED, || {
+                format!("unregistering broker {id}")
             })
-            .await
         })
         .await
     }

@@ -15,7 +15,6 @@ use kafka_protocol::messages::{
     ListOffsetsRequest, ListPartitionReassignmentsRequest, TopicName,
 };
 
-use crate::boxed::boxed;
 use crate::client::topic_name;
 use crate::retry::retry;
 use crate::{Client, Error, Position, RemoteStatus, Runtime, Topic};
@@ -65,34 +64,31 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker responds, or the user is not authorized.
     pub async fn reassignments(&mut self) -> Result<BTreeMap<Position, Reassignment>, Error> {
-        boxed(async move {
-            let request = ListPartitionReassignmentsRequest::default()
-                .with_timeout_ms(self.timeout_ms())
-                .with_topics(None);
-            let topics = retry!(self, |client| {
-                let response = client.request_any(0, |_| request.clone()).await?;
-                let message = response.error_message.as_deref();
-                Error::check(response.error_code, message, || {
-                    "listing reassignments".to_owned()
-                })?;
-                Ok(response.topics)
-            });
-            let ids = |ids: Vec<BrokerId>| ids.iter().map(|id| id.0).collect();
-            let mut all = BTreeMap::new();
-            for topic in topics.await? {
-                let name: Arc<str> = Arc::from(&*topic.name.0);
-                for partition in topic.partitions {
-                    let reassignment = Reassignment {
-                        replicas: ids(partition.replicas),
-                        adding: ids(partition.adding_replicas),
-                        removing: ids(partition.removing_replicas),
-                    };
-                    all.insert((Arc::clone(&name), partition.partition_index), reassignment);
-                }
+        let request = ListPartitionReassignmentsRequest::default()
+            .with_timeout_ms(self.timeout_ms())
+            .with_topics(None);
+        let topics = retry!(self, |client| {
+            let response = client.request_any(0, |_| request.clone()).await?;
+            let message = response.error_message.as_deref();
+            Error::check(response.error_code, message, || {
+                "listing reassignments".to_owned()
+            })?;
+            Ok(response.topics)
+        });
+        let ids = |ids: Vec<BrokerId>| ids.iter().map(|id| id.0).collect();
+        let mut all = BTreeMap::new();
+        for topic in topics.await? {
+            let name: Arc<str> = Arc::from(&*topic.name.0);
+            for partition in topic.partitions {
+                let reassignment = Reassignment {
+                    replicas: ids(partition.replicas),
+                    adding: ids(partition.adding_replicas),
+                    removing: ids(partition.removing_replicas),
+                };
+                all.insert((Arc::clone(&name), partition.partition_index), reassignment);
             }
-            Ok(all)
-        })
-        .await
+        }
+        Ok(all)
     }
 
     /// Starts to move each partition to the given replicas, or cancels its reassignment if they are `None`. Skips
@@ -101,25 +97,22 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Returns the first error of any partition. Other partitions may have been changed.
     pub async fn reassign(&mut self, targets: &[(Position, Option<&[i32]>)]) -> Result<(), Error> {
-        boxed(async move {
-            for targets in targets.chunks(REQUEST_PARTITIONS_MAX) {
-                let partitions = targets.iter().map(|((topic, index), replicas)| {
-                    let replicas = replicas.map(|ids| ids.iter().copied().map(BrokerId).collect());
-                    let partition = ReassignablePartition::default().with_partition_index(*index);
-                    (topic, partition.with_replicas(replicas))
-                });
-                let topics = by_topic(partitions).map(|(name, partitions)| {
-                    let topic = ReassignableTopic::default().with_name(name);
-                    topic.with_partitions(partitions)
-                });
-                let request = AlterPartitionReassignmentsRequest::default()
-                    .with_timeout_ms(self.timeout_ms())
-                    .with_topics(topics.collect());
-                retry!(self, |client| client.reassign_once(&request).await).await?;
-            }
-            Ok(())
-        })
-        .await
+        for targets in targets.chunks(REQUEST_PARTITIONS_MAX) {
+            let partitions = targets.iter().map(|((topic, index), replicas)| {
+                let replicas = replicas.map(|ids| ids.iter().copied().map(BrokerId).collect());
+                let partition = ReassignablePartition::default().with_partition_index(*index);
+                (topic, partition.with_replicas(replicas))
+            });
+            let topics = by_topic(partitions).map(|(name, partitions)| {
+                let topic = ReassignableTopic::default().with_name(name);
+                topic.with_partitions(partitions)
+            });
+            let request = AlterPartitionReassignmentsRequest::default()
+                .with_timeout_ms(self.timeout_ms())
+                .with_topics(topics.collect());
+            retry!(self, |client| client.reassign_once(&request).await).await?;
+        }
+        Ok(())
     }
 
     async fn reassign_once(
@@ -154,22 +147,19 @@ impl<R: Runtime> Client<R> {
         &mut self,
         partitions: &[Position],
     ) -> Result<usize, Error> {
-        boxed(async move {
-            let mut ineligible = 0;
-            for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
-                let topics = indexes_by_topic(partitions).map(|(name, indexes)| {
-                    let topic = TopicPartitions::default().with_topic(name);
-                    topic.with_partitions(indexes)
-                });
-                let request = ElectLeadersRequest::default()
-                    .with_timeout_ms(self.timeout_ms())
-                    .with_topic_partitions(Some(topics.collect()));
-                let elected = retry!(self, |client| client.elect_once(&request).await);
-                ineligible += elected.await?;
-            }
-            Ok(ineligible)
-        })
-        .await
+        let mut ineligible = 0;
+        for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
+            let topics = indexes_by_topic(partitions).map(|(name, indexes)| {
+                let topic = TopicPartitions::default().with_topic(name);
+                topic.with_partitions(indexes)
+            });
+            let request = ElectLeadersRequest::default()
+                .with_timeout_ms(self.timeout_ms())
+                .with_topic_partitions(Some(topics.collect()));
+            let elected = retry!(self, |client| client.elect_once(&request).await);
+            ineligible += elected.await?;
+        }
+        Ok(ineligible)
     }
 
     async fn elect_once(&mut self, request: &ElectLeadersRequest) -> Result<usize, Error> {
@@ -200,37 +190,31 @@ impl<R: Runtime> Client<R> {
         broker: i32,
         partitions: Option<&[Position]>,
     ) -> Result<BTreeMap<Position, i64>, Error> {
-        boxed(async move {
-            let replicas = self
-                .describe_replicas(broker, partitions)
-                .await?
-                .into_iter();
-            Ok(replicas.map(|(at, it)| (at, it.partition_size)).collect())
-        })
-        .await
+        let replicas = self
+            .describe_replicas(broker, partitions)
+            .await?
+            .into_iter();
+        Ok(replicas.map(|(at, it)| (at, it.partition_size)).collect())
     }
 
     /// Returns the tiered storage status of a topic's partitions, by index. Omits those that are not tiered, and those
     /// whose leader does not respond, denies the request or is not a Tailwater broker. Does not retry.
     pub async fn remote_statuses(&mut self, topic: &Topic) -> BTreeMap<i32, RemoteStatus> {
-        boxed(async move {
-            let mut by_leader: BTreeMap<i32, Vec<Position>> = BTreeMap::new();
-            for partition in &topic.partitions {
-                if let Some(leader) = partition.leader {
-                    let at = (Arc::clone(&topic.name), partition.index);
-                    by_leader.entry(leader).or_default().push(at);
-                }
+        let mut by_leader: BTreeMap<i32, Vec<Position>> = BTreeMap::new();
+        for partition in &topic.partitions {
+            if let Some(leader) = partition.leader {
+                let at = (Arc::clone(&topic.name), partition.index);
+                by_leader.entry(leader).or_default().push(at);
             }
-            let mut statuses = BTreeMap::new();
-            for (leader, partitions) in by_leader {
-                let replicas = self.describe_replicas(leader, Some(&partitions)).await;
-                for ((_, index), replica) in replicas.unwrap_or_default() {
-                    statuses.extend(RemoteStatus::of(&replica).map(|status| (index, status)));
-                }
+        }
+        let mut statuses = BTreeMap::new();
+        for (leader, partitions) in by_leader {
+            let replicas = self.describe_replicas(leader, Some(&partitions)).await;
+            for ((_, index), replica) in replicas.unwrap_or_default() {
+                statuses.extend(RemoteStatus::of(&replica).map(|status| (index, status)));
             }
-            statuses
-        })
-        .await
+        }
+        statuses
     }
 
     async fn describe_replicas(
@@ -266,32 +250,27 @@ impl<R: Runtime> Client<R> {
         broker: i32,
         partitions: &[Position],
     ) -> Result<BTreeMap<Position, i64>, Error> {
-        boxed(async move {
-            const LATEST: i64 = -1;
-            let mut ends = BTreeMap::new();
-            for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
-                let queries = partitions.iter().map(|(topic, index)| {
-                    let query = ListOffsetsPartition::default().with_partition_index(*index);
-                    (topic, query.with_timestamp(LATEST))
-                });
-                let topics = by_topic(queries).map(|(name, queries)| {
-                    let topic = ListOffsetsTopic::default().with_name(name);
-                    topic.with_partitions(queries)
-                });
-                let request = ListOffsetsRequest::default()
-                    .with_replica_id(BrokerId(DEBUGGING_REPLICA_ID))
-                    .with_topics(topics.collect());
-                let response = self.request_node(broker, 7, |_| request.clone()).await?;
-                for topic in response.topics {
-                    let name: Arc<str> = Arc::from(&*topic.name.0);
-                    let found = topic.partitions.iter().filter(|it| it.error_code == 0);
-                    ends.extend(
-                        found.map(|it| ((Arc::clone(&name), it.partition_index), it.offset)),
-                    );
-                }
+        const LATEST: i64 = -1;
+        let mut ends = BTreeMap::new();
+        for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
+            let queries = partitions.iter().map(|(topic, index)| {
+                let query = ListOffsetsPartition::default().with_partition_index(*index);
+                (topic, query.with_timestamp(LATEST))
+            });
+            let topics = by_topic(queries).map(|(name, queries)| {
+                let topic = ListOffsetsTopic::default().with_name(name);
+                topic.with_partitions(queries)
+            });
+            let request = ListOffsetsRequest::default()
+                .with_replica_id(BrokerId(DEBUGGING_REPLICA_ID))
+                .with_topics(topics.collect());
+            let response = self.request_node(broker, 7, |_| request.clone()).await?;
+            for topic in response.topics {
+                let name: Arc<str> = Arc::from(&*topic.name.0);
+                let found = topic.partitions.iter().filter(|it| it.error_code == 0);
+                ends.extend(found.map(|it| ((Arc::clone(&name), it.partition_index), it.offset)));
             }
-            Ok(ends)
-        })
-        .await
+        }
+        Ok(ends)
     }
 }

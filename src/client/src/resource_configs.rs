@@ -8,7 +8,6 @@ use kafka_protocol::messages::describe_configs_request::DescribeConfigsResource;
 use kafka_protocol::messages::describe_configs_response::DescribeConfigsResourceResult;
 
 use crate::admin::{BROKER, TOPIC, alter_request, check_altered};
-use crate::boxed::boxed;
 use crate::client::text;
 use crate::retry::retry;
 use crate::{Client, ConfigChange, Error, Runtime};
@@ -136,14 +135,11 @@ impl<R: Runtime> Client<R> {
         &mut self,
         resource: &ConfigResource,
     ) -> Result<DescribedConfigs, Error> {
-        boxed(async move {
-            let mut all = self
-                .describe_resources(std::slice::from_ref(resource))
-                .await?;
-            let found = all.remove(&resource.encoded().1);
-            found.ok_or_else(|| self.missing_from_response(&resource.to_string()))
-        })
-        .await
+        let mut all = self
+            .describe_resources(std::slice::from_ref(resource))
+            .await?;
+        let found = all.remove(&resource.encoded().1);
+        found.ok_or_else(|| self.missing_from_response(&resource.to_string()))
     }
 
     /// Like [`Client::resource_configs`], for many topics. Returns their entries by topic name.
@@ -154,16 +150,13 @@ impl<R: Runtime> Client<R> {
         &mut self,
         topics: &[&str],
     ) -> Result<BTreeMap<String, DescribedConfigs>, Error> {
-        boxed(async move {
-            let mut all = BTreeMap::new();
-            for topics in topics.chunks(REQUEST_TOPICS_MAX) {
-                let resource = |name: &&str| ConfigResource::Topic((*name).to_owned());
-                let resources: Vec<_> = topics.iter().map(resource).collect();
-                all.append(&mut self.describe_resources(&resources).await?);
-            }
-            Ok(all)
-        })
-        .await
+        let mut all = BTreeMap::new();
+        for topics in topics.chunks(REQUEST_TOPICS_MAX) {
+            let resource = |name: &&str| ConfigResource::Topic((*name).to_owned());
+            let resources: Vec<_> = topics.iter().map(resource).collect();
+            all.append(&mut self.describe_resources(&resources).await?);
+        }
+        Ok(all)
     }
 
     /// Describes one resource or several topics, by resource name.
@@ -218,18 +211,15 @@ impl<R: Runtime> Client<R> {
         changes: &[ConfigChange],
         only_validate: bool,
     ) -> Result<(), Error> {
-        boxed(async move {
-            let (kind, name) = resource.encoded();
-            let request = alter_request(kind, &name, changes).with_validate_only(only_validate);
-            let response = match resource {
-                // Kafka lets only the broker itself validate its configuration.
-                ConfigResource::Broker(id) if self.brokers().await?.contains(id) => {
-                    self.request_node(*id, 1, |_| request.clone()).await?
-                }
-                _ => self.request_controller(1, |_| request.clone()).await?,
-            };
-            check_altered(&response, &resource.to_string())
-        })
-        .await
+        let (kind, name) = resource.encoded();
+        let request = alter_request(kind, &name, changes).with_validate_only(only_validate);
+        let response = match resource {
+            // Kafka lets only the broker itself validate its configuration.
+            ConfigResource::Broker(id) if self.brokers().await?.contains(id) => {
+                self.request_node(*id, 1, |_| request.clone()).await?
+            }
+            _ => self.request_controller(1, |_| request.clone()).await?,
+        };
+        check_altered(&response, &resource.to_string())
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::Address;
+use crate::{Address, Config, Connection, Error};
 
 /// A provider of connections and a clock.
-pub trait Runtime {
+pub trait Runtime: Sized {
     /// A connection to a broker.
     type Stream: Stream;
 
@@ -25,6 +25,24 @@ pub trait Runtime {
 
     /// Returns the monotonic time since an arbitrary fixed point.
     fn now(&self) -> Duration;
+
+    /// Calls [`Connection::open`]. A runtime that many crates use returns a `dyn Future` from this method and the next,
+    /// so that the TLS and SASL handshakes are compiled once instead of in each of those crates.
+    fn open<'a>(
+        &'a self,
+        to: &'a Address,
+        config: &'a Config,
+    ) -> impl Future<Output = Result<Connection<Self::Stream>, Error>> {
+        Connection::open(self, to, config)
+    }
+
+    /// Calls [`Connection::reauthenticate_if_due`].
+    fn reauthenticate(
+        &self,
+        connection: &mut Connection<Self::Stream>,
+    ) -> impl Future<Output = Result<(), Error>> {
+        connection.reauthenticate_if_due(self.now())
+    }
 }
 
 /// A bidirectional byte stream. An operation that takes longer than `at_most` fails with [`io::ErrorKind::TimedOut`].

@@ -12,7 +12,9 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use crate::{Address, Runtime, Stream};
+use futures_util::FutureExt;
+
+use crate::{Address, Config, Connection, Error, Runtime, Stream};
 
 /// A runtime that blocks the current thread.
 #[derive(Debug, Clone)]
@@ -63,6 +65,21 @@ impl Runtime for Thread {
 
     fn now(&self) -> Duration {
         self.began.elapsed()
+    }
+
+    fn open<'a>(
+        &'a self,
+        to: &'a Address,
+        config: &'a Config,
+    ) -> impl Future<Output = Result<Connection<TcpStream>, Error>> {
+        Connection::open(self, to, config).boxed()
+    }
+
+    fn reauthenticate(
+        &self,
+        connection: &mut Connection<TcpStream>,
+    ) -> impl Future<Output = Result<(), Error>> {
+        connection.reauthenticate_if_due(self.now()).boxed()
     }
 }
 

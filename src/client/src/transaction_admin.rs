@@ -13,7 +13,6 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::Request;
 
-use crate::boxed::boxed;
 use crate::client::{CoordinatorKind, text, topic_name};
 use crate::retry::retry;
 use crate::{Client, Error, Position, Runtime};
@@ -75,7 +74,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if a broker does not respond.
     pub async fn list_transactions(&mut self) -> Result<Vec<TransactionListing>, Error> {
-        boxed(retry!(self, |client| {
+        retry!(self, |client| {
             let mut all = BTreeMap::new();
             for node in client.brokers().await? {
                 let request = |_| ListTransactionsRequest::default();
@@ -94,7 +93,7 @@ impl<R: Runtime> Client<R> {
                 }
             }
             Ok(all.into_values().collect())
-        }))
+        })
         .await
     }
 
@@ -119,34 +118,31 @@ impl<R: Runtime> Client<R> {
         &mut self,
         id: &str,
     ) -> Result<TransactionDescription, Error> {
-        boxed(async move {
-            let ids = vec![TransactionalId(text(id))];
-            let request = DescribeTransactionsRequest::default().with_transactional_ids(ids);
-            let found = retry!(self, |client| {
-                let response = client.request_coordinator_of_transaction(id, 0, &request);
-                let found = response.await?.transaction_states.into_iter().next();
-                let found = found.ok_or_else(|| client.missing_from_response(id))?;
-                Error::check(found.error_code, None, || format!("transactional ID {id}"))?;
-                Ok(found)
-            })
-            .await?;
-            let mut partitions = Vec::new();
-            for topic in &found.topics {
-                let name: Arc<str> = Arc::from(&*topic.topic.0);
-                let indexes = topic.partitions.iter();
-                partitions.extend(indexes.map(|index| (Arc::clone(&name), *index)));
-            }
-            partitions.sort_unstable();
-            Ok(TransactionDescription {
-                state: found.transaction_state.to_string(),
-                producer_id: found.producer_id.0,
-                producer_epoch: found.producer_epoch,
-                timeout_ms: found.transaction_timeout_ms,
-                started_ms: Some(found.transaction_start_time_ms).filter(|ms| *ms >= 0),
-                partitions,
-            })
+        let ids = vec![TransactionalId(text(id))];
+        let request = DescribeTransactionsRequest::default().with_transactional_ids(ids);
+        let found = retry!(self, |client| {
+            let response = client.request_coordinator_of_transaction(id, 0, &request);
+            let found = response.await?.transaction_states.into_iter().next();
+            let found = found.ok_or_else(|| client.missing_from_response(id))?;
+            Error::check(found.error_code, None, || format!("transactional ID {id}"))?;
+            Ok(found)
         })
-        .await
+        .await?;
+        let mut partitions = Vec::new();
+        for topic in &found.topics {
+            let name: Arc<str> = Arc::from(&*topic.topic.0);
+            let indexes = topic.partitions.iter();
+            partitions.extend(indexes.map(|index| (Arc::clone(&name), *index)));
+        }
+        partitions.sort_unstable();
+        Ok(TransactionDescription {
+            state: found.transaction_state.to_string(),
+            producer_id: found.producer_id.0,
+            producer_epoch: found.producer_epoch,
+            timeout_ms: found.transaction_timeout_ms,
+            started_ms: Some(found.transaction_start_time_ms).filter(|ms| *ms >= 0),
+            partitions,
+        })
     }
 
     /// Fences the producer of a transactional ID, which makes the coordinator abort its ongoing transaction.
@@ -154,19 +150,16 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the user may not write to the ID.
     pub async fn fence_producer(&mut self, id: &str, timeout_ms: i32) -> Result<(), Error> {
-        boxed(async move {
-            let request = InitProducerIdRequest::default()
-                .with_transactional_id(Some(TransactionalId(text(id))))
-                .with_transaction_timeout_ms(timeout_ms);
-            retry!(self, |client| {
-                let response = client.request_coordinator_of_transaction(id, 4, &request);
-                match response.await?.error_code {
-                    // The coordinator is ending the transaction. Another attempt could fence the producer's successor.
-                    CONCURRENT_TRANSACTIONS => Ok(()),
-                    code => Error::check(code, None, || format!("fencing transactional ID {id}")),
-                }
-            })
-            .await
+        let request = InitProducerIdRequest::default()
+            .with_transactional_id(Some(TransactionalId(text(id))))
+            .with_transaction_timeout_ms(timeout_ms);
+        retry!(self, |client| {
+            let response = client.request_coordinator_of_transaction(id, 4, &request);
+            match response.await?.error_code {
+                // The coordinator is ending the transaction. Another attempt could fence the producer's successor.
+                CONCURRENT_TRANSACTIONS => Ok(()),
+                code => Error::check(code, None, || format!("fencing transactional ID {id}")),
+            }
         })
         .await
     }
@@ -179,18 +172,15 @@ impl<R: Runtime> Client<R> {
         &mut self,
         partitions: &[Position],
     ) -> Result<Vec<OpenTransaction>, Error> {
-        boxed(async move {
-            let mut all = Vec::new();
-            for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
-                let open = retry!(self, |client| client
-                    .open_transactions_once(partitions)
-                    .await);
-                all.append(&mut open.await?);
-            }
-            all.sort_unstable_by_key(|open| (open.partition.clone(), open.start_offset));
-            Ok(all)
-        })
-        .await
+        let mut all = Vec::new();
+        for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
+            let open = retry!(self, |client| client
+                .open_transactions_once(partitions)
+                .await);
+            all.append(&mut open.await?);
+        }
+        all.sort_unstable_by_key(|open| (open.partition.clone(), open.start_offset));
+        Ok(all)
     }
 
     async fn open_transactions_once(
@@ -246,27 +236,24 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the producer's epoch has changed, or the user may not alter the cluster.
     pub async fn write_abort_marker(&mut self, open: &OpenTransaction) -> Result<(), Error> {
-        boxed(async move {
-            let (topic, index) = &open.partition;
-            let requested = WritableTxnMarkerTopic::default()
-                .with_name(topic_name(topic))
-                .with_partition_indexes(vec![*index]);
-            let marker = WritableTxnMarker::default()
-                .with_producer_id(ProducerId(open.producer_id))
-                .with_producer_epoch(open.producer_epoch)
-                .with_coordinator_epoch(open.coordinator_epoch.max(0))
-                .with_transaction_result(false)
-                .with_topics(vec![requested]);
-            let request = WriteTxnMarkersRequest::default().with_markers(vec![marker]);
-            let leader = self.leader(topic, *index).await?;
-            let response = self.request_node(leader, 1, |_| request.clone()).await?;
-            let topics = response.markers.iter().flat_map(|marker| &marker.topics);
-            let result = topics.flat_map(|topic| &topic.partitions).next();
-            let result = result.ok_or_else(|| self.missing_from_response(topic))?;
-            Error::check(result.error_code, None, || {
-                format!("aborting the transaction in {topic}-{index}")
-            })
+        let (topic, index) = &open.partition;
+        let requested = WritableTxnMarkerTopic::default()
+            .with_name(topic_name(topic))
+            .with_partition_indexes(vec![*index]);
+        let marker = WritableTxnMarker::default()
+            .with_producer_id(ProducerId(open.producer_id))
+            .with_producer_epoch(open.producer_epoch)
+            .with_coordinator_epoch(open.coordinator_epoch.max(0))
+            .with_transaction_result(false)
+            .with_topics(vec![requested]);
+        let request = WriteTxnMarkersRequest::default().with_markers(vec![marker]);
+        let leader = self.leader(topic, *index).await?;
+        let response = self.request_node(leader, 1, |_| request.clone()).await?;
+        let topics = response.markers.iter().flat_map(|marker| &marker.topics);
+        let result = topics.flat_map(|topic| &topic.partitions).next();
+        let result = result.ok_or_else(|| self.missing_from_response(topic))?;
+        Error::check(result.error_code, None, || {
+            format!("aborting the transaction in {topic}-{index}")
         })
-        .await
     }
 }

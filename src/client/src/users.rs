@@ -11,7 +11,6 @@ use kafka_protocol::messages::{
 use tailwater_security::tls::Secret;
 use tailwater_security::{Scram, base64, random_bytes};
 
-use crate::boxed::boxed;
 use crate::client::text;
 use crate::{Client, Error, Runtime};
 
@@ -45,26 +44,23 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the user is not authorized.
     pub async fn credentials(&mut self) -> Result<Vec<ScramCredentialInfo>, Error> {
-        boxed(async move {
-            let request = |_| DescribeUserScramCredentialsRequest::default().with_users(None);
-            let response = self.request_controller(0, request).await?;
-            let error_message = response.error_message.as_deref();
-            Error::check(response.error_code, error_message, || {
-                "listing users".to_owned()
-            })?;
-            let all = response.results.into_iter().flat_map(|of| {
-                let user = of.user.to_string();
-                of.credential_infos
-                    .into_iter()
-                    .map(move |info| ScramCredentialInfo {
-                        user: user.clone(),
-                        mechanism: Scram::from_code(info.mechanism),
-                        iterations: info.iterations,
-                    })
-            });
-            Ok(all.collect())
-        })
-        .await
+        let request = |_| DescribeUserScramCredentialsRequest::default().with_users(None);
+        let response = self.request_controller(0, request).await?;
+        let error_message = response.error_message.as_deref();
+        Error::check(response.error_code, error_message, || {
+            "listing users".to_owned()
+        })?;
+        let all = response.results.into_iter().flat_map(|of| {
+            let user = of.user.to_string();
+            of.credential_infos
+                .into_iter()
+                .map(move |info| ScramCredentialInfo {
+                    user: user.clone(),
+                    mechanism: Scram::from_code(info.mechanism),
+                    iterations: info.iterations,
+                })
+        });
+        Ok(all.collect())
     }
 
     /// Sets a user's password for the given SCRAM mechanisms. The password is hashed locally and never sent.
@@ -78,25 +74,22 @@ impl<R: Runtime> Client<R> {
         mechanisms: &[Scram],
         iterations: i32,
     ) -> Result<(), Error> {
-        boxed(async move {
-            let upsertion = |scram: &Scram| {
-                let salt = random_bytes::<24>();
-                let salted = scram.salted(password.0.as_bytes(), &salt, iterations.unsigned_abs());
-                ScramCredentialUpsertion::default()
-                    .with_name(text(user))
-                    .with_mechanism(scram.code())
-                    .with_iterations(iterations)
-                    .with_salt(salt.to_vec().into())
-                    .with_salted_password(salted.into())
-            };
-            // One request may alter a user only once.
-            for scram in mechanisms {
-                self.alter_credentials(user, Vec::new(), vec![upsertion(scram)])
-                    .await?;
-            }
-            Ok(())
-        })
-        .await
+        let upsertion = |scram: &Scram| {
+            let salt = random_bytes::<24>();
+            let salted = scram.salted(password.0.as_bytes(), &salt, iterations.unsigned_abs());
+            ScramCredentialUpsertion::default()
+                .with_name(text(user))
+                .with_mechanism(scram.code())
+                .with_iterations(iterations)
+                .with_salt(salt.to_vec().into())
+                .with_salted_password(salted.into())
+        };
+        // One request may alter a user only once.
+        for scram in mechanisms {
+            self.alter_credentials(user, Vec::new(), vec![upsertion(scram)])
+                .await?;
+        }
+        Ok(())
     }
 
     /// Deletes a user's credentials for the given SCRAM mechanisms.
@@ -108,19 +101,16 @@ impl<R: Runtime> Client<R> {
         user: &str,
         mechanisms: &[Scram],
     ) -> Result<(), Error> {
-        boxed(async move {
-            let deletion = |scram: &Scram| {
-                ScramCredentialDeletion::default()
-                    .with_name(text(user))
-                    .with_mechanism(scram.code())
-            };
-            for scram in mechanisms {
-                self.alter_credentials(user, vec![deletion(scram)], Vec::new())
-                    .await?;
-            }
-            Ok(())
-        })
-        .await
+        let deletion = |scram: &Scram| {
+            ScramCredentialDeletion::default()
+                .with_name(text(user))
+                .with_mechanism(scram.code())
+        };
+        for scram in mechanisms {
+            self.alter_credentials(user, vec![deletion(scram)], Vec::new())
+                .await?;
+        }
+        Ok(())
     }
 
     async fn alter_credentials(
@@ -151,7 +141,7 @@ impl<R: Runtime> Client<R> {
         renewers: &[String],
         lifetime_ms: Option<i64>,
     ) -> Result<DelegationToken, Error> {
-        boxed(self.request_token(None, renewers, lifetime_ms)).await
+        self.request_token(None, renewers, lifetime_ms).await
     }
 
     /// Like [`Client::create_token`], but the token is owned by, and authenticates as, the user `owner` (KIP-373).
@@ -164,18 +154,15 @@ impl<R: Runtime> Client<R> {
         renewers: &[String],
         lifetime_ms: Option<i64>,
     ) -> Result<DelegationToken, Error> {
-        boxed(async move {
-            // An earlier version has no owner field, and would return a token for the caller.
-            let connection = self.any().await?;
-            if connection.version::<CreateDelegationTokenRequest>(3)? < 3 {
-                return Err(Error::Unsupported {
-                    addr: connection.addr().clone(),
-                    api: "CreateDelegationToken with an owner".to_owned(),
-                });
-            }
-            self.request_token(Some(owner), renewers, lifetime_ms).await
-        })
-        .await
+        // An earlier version has no owner field, and would return a token for the caller.
+        let connection = self.any().await?;
+        if connection.version::<CreateDelegationTokenRequest>(3)? < 3 {
+            return Err(Error::Unsupported {
+                addr: connection.addr().clone(),
+                api: "CreateDelegationToken with an owner".to_owned(),
+            });
+        }
+        self.request_token(Some(owner), renewers, lifetime_ms).await
     }
 
     async fn request_token(
@@ -218,21 +205,18 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if delegation tokens are disabled or the request is not allowed.
     pub async fn tokens(&mut self) -> Result<Vec<DelegationToken>, Error> {
-        boxed(async move {
-            let request = |_| DescribeDelegationTokenRequest::default().with_owners(None);
-            let response = self.request_any(3, request).await?;
-            Error::check(response.error_code, None, || "listing tokens".to_owned())?;
-            let token = |token: kafka_protocol::messages::describe_delegation_token_response::DescribedDelegationToken| {
-                DelegationToken {
-                    id: token.token_id.to_string(),
-                    hmac: Secret(base64(&token.hmac)),
-                    owner: token.principal_name.to_string(),
-                    ends_ms: (token.expiry_timestamp, token.max_timestamp),
-                }
-            };
-            Ok(response.tokens.into_iter().map(token).collect())
-        })
-        .await
+        let request = |_| DescribeDelegationTokenRequest::default().with_owners(None);
+        let response = self.request_any(3, request).await?;
+        Error::check(response.error_code, None, || "listing tokens".to_owned())?;
+        let token = |token: kafka_protocol::messages::describe_delegation_token_response::DescribedDelegationToken| {
+            DelegationToken {
+                id: token.token_id.to_string(),
+                hmac: Secret(base64(&token.hmac)),
+                owner: token.principal_name.to_string(),
+                ends_ms: (token.expiry_timestamp, token.max_timestamp),
+            }
+        };
+        Ok(response.tokens.into_iter().map(token).collect())
     }
 
     /// Expires a delegation token immediately.
@@ -240,23 +224,20 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the token does not exist or belongs to another user.
     pub async fn expire_token(&mut self, id: &str) -> Result<(), Error> {
-        boxed(async move {
-            let request = |_| DescribeDelegationTokenRequest::default().with_owners(None);
-            let all = self.request_any(3, request).await?;
-            Error::check(all.error_code, None, || "listing tokens".to_owned())?;
-            let found = all.tokens.into_iter().find(|token| &*token.token_id == id);
-            let found =
-                found.ok_or_else(|| Error::Usage(format!("delegation token {id} not found")))?;
-            let request = |_| {
-                ExpireDelegationTokenRequest::default()
-                    .with_hmac(found.hmac.clone())
-                    .with_expiry_time_period_ms(-1)
-            };
-            let ended = self.request_controller(2, request).await?;
-            Error::check(ended.error_code, None, || {
-                format!("expiring delegation token {id}")
-            })
+        let request = |_| DescribeDelegationTokenRequest::default().with_owners(None);
+        let all = self.request_any(3, request).await?;
+        Error::check(all.error_code, None, || "listing tokens".to_owned())?;
+        let found = all.tokens.into_iter().find(|token| &*token.token_id == id);
+        let found =
+            found.ok_or_else(|| Error::Usage(format!("delegation token {id} not found")))?;
+        let request = |_| {
+            ExpireDelegationTokenRequest::default()
+                .with_hmac(found.hmac.clone())
+                .with_expiry_time_period_ms(-1)
+        };
+        let ended = self.request_controller(2, request).await?;
+        Error::check(ended.error_code, None, || {
+            format!("expiring delegation token {id}")
         })
-        .await
     }
 }

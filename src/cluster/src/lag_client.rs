@@ -106,7 +106,7 @@ impl LagClient {
             Some((connection, epoch)) if epoch == node.epoch => connection,
             _ => Box::pin(self.peers.connect_to_broker(cluster_id, node, ShardId(0))).await?,
         };
-        connection.reauthenticate_if_due(OnShard.now()).await?;
+        Box::pin(connection.reauthenticate_if_due(OnShard.now())).await?;
         let encode = |query: &LagQuery| {
             let (tp, oldest) = (query.tp, encode_time(query.oldest));
             (tp.topic, tp.partition, query.offset, oldest)

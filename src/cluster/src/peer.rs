@@ -76,7 +76,7 @@ impl PeerConnector {
     pub async fn connect(&self, to: &Address, shard: ShardId) -> Result<PeerConnection, PeerError> {
         let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
         let runtime = ToShard(shard);
-        let opening = Connection::open(&runtime, to, &config);
+        let opening = Box::pin(Connection::open(&runtime, to, &config));
         let opened = timeout(OPEN_TIMEOUT, opening).await;
         match opened.map_err(|_| timed_out(to, OPEN_TIMEOUT))? {
             Err(error) if error.code() == Some(SASL_AUTHENTICATION_FAILED) => {

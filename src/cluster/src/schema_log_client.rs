@@ -50,7 +50,7 @@ impl PeerSchemaLogClient {
             Some((connection, peer)) if peer == (node_id, node.epoch) => connection,
             _ => Box::pin(self.peers.connect_to_broker(cluster_id, node, ShardId(0))).await?,
         };
-        connection.reauthenticate_if_due(OnShard.now()).await?;
+        Box::pin(connection.reauthenticate_if_due(OnShard.now())).await?;
         let request = PeerRequest {
             cluster_id: Some(cluster_id),
             body: RequestBody::SchemaLog(request),

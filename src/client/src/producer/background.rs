@@ -15,7 +15,6 @@ use super::request::ProduceParams;
 use super::shared::{FailedBatches, Shared, State, Waiter, retry_shared};
 use super::tasks::Control;
 use super::{Acks, ProducerConfig};
-use crate::boxed::boxed;
 use crate::on_tokio::wall_clock_ms;
 use crate::{Client, Error, Record, Runtime, Tokio};
 
@@ -193,7 +192,8 @@ impl BackgroundProducer {
     ) -> Result<Delivery, Error> {
         let shared = self.shared();
         if !shared.state().accumulator.has_topic(topic) {
-            self.look_up(topic).await?;
+            // Boxed because it is rare, and would enlarge the future of every record.
+            Box::pin(self.look_up(topic)).await?;
         }
         let permit = self.reserve(record.bytes() + DELIVERY_BYTES).await?;
         if record.timestamp == 0 {
@@ -218,15 +218,11 @@ impl BackgroundProducer {
     }
 
     async fn look_up(&self, topic: &Arc<str>) -> Result<(), Error> {
-        boxed(async move {
-            let shared = self.shared();
-            let found =
-                retry_shared!(shared, |client| client.try_topic_to_write(topic).await).await?;
-            let count = found.partitions.len();
-            shared.state().accumulator.set_partition_count(topic, count);
-            Ok(())
-        })
-        .await
+        let shared = self.shared();
+        let found = retry_shared!(shared, |client| client.try_topic_to_write(topic).await).await?;
+        let count = found.partitions.len();
+        shared.state().accumulator.set_partition_count(topic, count);
+        Ok(())
     }
 
     /// Waits for room in the buffer. Every buffered record completes or expires, so the wait ends.
@@ -254,19 +250,16 @@ impl BackgroundProducer {
     /// Returns the latest failure if a record of any clone has failed since this clone's previous flush, so every clone
     /// learns of a failure. A new clone does not repeat failures that a flush reported before it was created.
     pub async fn flush(&self) -> Result<(), Error> {
-        boxed(async move {
-            // Read before waiting, so that concurrent flushes of one clone all report a failure.
-            let seen = self.failures_seen.load(Ordering::Relaxed);
-            self.shared().flush().await;
-            let mut state = self.shared().state();
-            let failed = &mut state.failed_batches;
-            failed.reported = failed.count;
-            self.failures_seen.store(failed.count, Ordering::Relaxed);
-            match &failed.last_error {
-                Some(error) if failed.count > seen => Err(error.clone()),
-                _ => Ok(()),
-            }
-        })
-        .await
+        // Read before waiting, so that concurrent flushes of one clone all report a failure.
+        let seen = self.failures_seen.load(Ordering::Relaxed);
+        self.shared().flush().await;
+        let mut state = self.shared().state();
+        let failed = &mut state.failed_batches;
+        failed.reported = failed.count;
+        self.failures_seen.store(failed.count, Ordering::Relaxed);
+        match &failed.last_error {
+            Some(error) if failed.count > seen => Err(error.clone()),
+            _ => Ok(()),
+        }
     }
 }

@@ -17,7 +17,6 @@ use std::sync::Arc;
 
 use tailwater_record::{Codec, Compression};
 
-use crate::boxed::boxed;
 use crate::retry::retry;
 use crate::{Client, Error, Record, Runtime};
 use accumulator::Accumulator;
@@ -147,32 +146,29 @@ impl<R: Runtime> Producer<R> {
     /// # Errors
     /// Returns the first error. Other batches may have been written, and all buffered records are discarded.
     pub async fn flush(&mut self) -> Result<Vec<Delivered>, Error> {
-        boxed(async move {
-            let (params, accumulator) = (&self.params, &mut self.accumulator);
-            let written = retry!(&mut self.client, |client| {
-                while !accumulator.is_empty() {
-                    write(client, params, accumulator).await?;
-                }
-                Ok(())
-            })
-            .await;
-            if let Err(error) = &written {
-                self.accumulator.fail_all(error);
+        let (params, accumulator) = (&self.params, &mut self.accumulator);
+        let written = retry!(&mut self.client, |client| {
+            while !accumulator.is_empty() {
+                write(client, params, accumulator).await?;
             }
-            self.buffered_bytes = 0;
-            let completions = std::mem::take(&mut self.accumulator.completions);
-            written?;
-            let delivered = completions.into_iter().map(|completion| {
-                Ok(Delivered {
-                    topic: completion.partition.0,
-                    partition: completion.partition.1,
-                    base_offset: completion.result?,
-                    records: u32::try_from(completion.waiters.len()).unwrap_or(u32::MAX),
-                })
-            });
-            delivered.collect()
+            Ok(())
         })
-        .await
+        .await;
+        if let Err(error) = &written {
+            self.accumulator.fail_all(error);
+        }
+        self.buffered_bytes = 0;
+        let completions = std::mem::take(&mut self.accumulator.completions);
+        written?;
+        let delivered = completions.into_iter().map(|completion| {
+            Ok(Delivered {
+                topic: completion.partition.0,
+                partition: completion.partition.1,
+                base_offset: completion.result?,
+                records: u32::try_from(completion.waiters.len()).unwrap_or(u32::MAX),
+            })
+        });
+        delivered.collect()
     }
 }
 

@@ -245,7 +245,7 @@ impl Sender {
     async fn serve(&mut self, addr: &Address) -> Result<std::convert::Infallible, Error> {
         let shared = Arc::clone(&self.shared);
         let request_timeout = shared.config.request_timeout;
-        let mut connection = Connection::open(&Tokio, addr, &shared.config).await?;
+        let mut connection = Tokio.open(addr, &shared.config).await?;
         loop {
             connection.reauthenticate_if_due(Tokio.now()).await?;
             let changed = shared.changed.notified();

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+
 use super::background::{BackgroundProducer, Delivery, PipelineConfig};
 use super::coordinator::TransactionSession;
 use super::shared::{Shared, retry_shared};
 use super::{ProducerConfig, ProducerId};
-use crate::boxed::boxed;
 use crate::{Client, Committed, Error, ErrorCode, GroupMetadata, Record, Tokio};
 
 /// The settings of a [`TransactionalProducer`].
@@ -105,8 +106,11 @@ impl TransactionalProducer {
     ///
     /// # Errors
     /// Fails if the settings are invalid, the user is not authorized, or no coordinator is available.
-    pub async fn init(client: Client<Tokio>, config: TransactionConfig) -> Result<Self, Error> {
-        boxed(async move {
+    pub fn init(
+        client: Client<Tokio>,
+        config: TransactionConfig,
+    ) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(async move {
             let session = TransactionSession {
                 id: config.transactional_id,
                 timeout: config.timeout,
@@ -128,7 +132,6 @@ impl TransactionalProducer {
             this.next_epoch().await?;
             Ok(this)
         })
-        .await
     }
 
     /// Begins a transaction.
@@ -161,12 +164,12 @@ impl TransactionalProducer {
     ///
     /// # Errors
     /// Fails if the group has rebalanced since `member` was taken, or the user is not authorized.
-    pub async fn send_offsets(
-        &mut self,
-        member: &GroupMetadata,
-        offsets: &Committed,
-    ) -> Result<(), Error> {
-        boxed(async move {
+    pub fn send_offsets<'a>(
+        &'a mut self,
+        member: &'a GroupMetadata,
+        offsets: &'a Committed,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
             self.require("send_offsets", &[Phase::Open])?;
             self.check_failure()?;
             if offsets.is_empty() {
@@ -183,15 +186,14 @@ impl TransactionalProducer {
             }
             self.check_failure()
         })
-        .await
     }
 
     /// Waits for all records to be acknowledged and commits the transaction.
     ///
     /// # Errors
     /// Fails if a record or an offset commit has failed, or the coordinator rejects the commit or does not respond.
-    pub async fn commit(&mut self) -> Result<(), Error> {
-        boxed(async move {
+    pub fn commit(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
             self.require("commit", &[Phase::Open, Phase::Committing])?;
             self.shared().flush().await;
             self.check_failure()?;
@@ -199,15 +201,14 @@ impl TransactionalProducer {
             let ended = self.end(true).await;
             self.finish(ended)
         })
-        .await
     }
 
     /// Aborts the transaction. The deliveries of unacknowledged records fail with [`Error::Aborted`].
     ///
     /// # Errors
     /// Fails if the producer has been fenced or the coordinator does not respond.
-    pub async fn abort(&mut self) -> Result<(), Error> {
-        boxed(async move {
+    pub fn abort(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
             self.require("abort", &[Phase::Open, Phase::Aborting])?;
             self.phase = Phase::Aborting;
             let shared = self.shared();
@@ -230,7 +231,6 @@ impl TransactionalProducer {
             }
             self.finish(ended)
         })
-        .await
     }
 
     fn shared(&self) -> Arc<Shared> {

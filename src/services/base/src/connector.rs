@@ -69,10 +69,10 @@ impl Connector {
     /// Connects to a bootstrap server or a known broker, and refreshes the known brokers if they are stale.
     pub(crate) async fn connect(&self) -> Result<Client<Tokio>, Error> {
         let config = self.known.append_to(self.config.clone());
-        let mut client = Client::connect(Tokio, config).await?;
+        let mut client = Box::pin(Client::connect(Tokio, config)).await?;
         if self.known.is_stale() {
             // After a failure the client is still usable, and the next one tries again.
-            let described = timeout(DISCOVERY_TIMEOUT, client.describe(Some(&[])));
+            let described = timeout(DISCOVERY_TIMEOUT, Box::pin(client.describe(Some(&[]))));
             if let Ok(Ok(cluster)) = described.await {
                 self.known
                     .update(cluster.brokers.into_values().map(|broker| broker.addr));

@@ -125,7 +125,7 @@ impl Console {
     ) -> std::result::Result<Client<Tokio>, tailwater_client::Error> {
         let mut config = self.config.kafka.clone();
         config.sasl.clone_from(&session.credentials);
-        Client::connect(Tokio, config).await
+        Box::pin(Client::connect(Tokio, config)).await
     }
 
     /// Returns a Kafka client from the session's pool.

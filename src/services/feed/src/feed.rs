@@ -217,7 +217,7 @@ impl Feed {
         consumer: &mut Consumer<Tokio>,
         wait: Duration,
     ) -> Result<Vec<Fetched>, FeedError> {
-        let polled = consumer.poll(wait).await.map_err(FeedError::from);
+        let polled = Box::pin(consumer.poll(wait)).await.map_err(FeedError::from);
         let needs_check = match &polled {
             Ok(fetched) => !fetched.is_empty(),
             Err(error) => error.is_out_of_range(),

@@ -91,7 +91,7 @@ pub(crate) async fn list_groups(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<GroupList>, ApiError> {
     let mut client = caller.client().await?;
-    let listed = client.list_groups().await?;
+    let listed = Box::pin(client.list_groups()).await?;
     let groups = listed.into_iter().map(|it| GroupSummary {
         group: it.group,
         state: it.state,
@@ -110,8 +110,8 @@ pub(crate) async fn describe_group(
 ) -> Result<Json<GroupDescription>, ApiError> {
     let mut client = caller.client().await?;
     let audit = Audit::group(&caller, "Describe", &group);
-    let found = audit.access(client.describe_group(&group).await)?;
-    let lags = audit.access(client.lag(&group).await)?;
+    let found = audit.access(Box::pin(client.describe_group(&group)).await)?;
+    let lags = audit.access(Box::pin(client.lag(&group)).await)?;
     let lag = lags.values().map(|it| it.offsets());
     let lag = lag.fold(0, i64::saturating_add);
     let offsets = lags.iter().map(|((topic, partition), lag)| PartitionLag {
@@ -172,7 +172,7 @@ pub(crate) async fn set_group_offsets(
         let found = Audit::topic(&caller, "Describe", topic).access(found)?;
         check_partition(topic, *partition, found.partitions.len())?;
     }
-    let result = client.commit(&group, &committed).await;
+    let result = Box::pin(client.commit(&group, &committed)).await;
     let details = json!({"partitions": committed.len()});
     Audit::group(&caller, "AlterOffsets", &group).change(result, details)?;
     Ok(StatusCode::NO_CONTENT)
@@ -188,7 +188,7 @@ pub(crate) async fn delete_group(
     GroupPath { group }: GroupPath,
 ) -> Result<StatusCode, ApiError> {
     let mut client = caller.client().await?;
-    let deleted = client.delete_group(&group).await;
+    let deleted = Box::pin(client.delete_group(&group)).await;
     Audit::group(&caller, "Delete", &group).change(deleted, json!({}))?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -99,7 +99,7 @@ pub(crate) async fn list_topics(
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<TopicList>, ApiError> {
     let mut client = caller.client().await?;
-    let cluster = client.describe(None).await?;
+    let cluster = Box::pin(client.describe(None)).await?;
     let topics = cluster.topics.values().map(|topic| TopicSummary {
         name: topic.name.to_string(),
         partitions: topic.partitions.len(),
@@ -119,8 +119,8 @@ pub(crate) async fn describe_topic(
     let mut client = caller.client().await?;
     let topic = describe(&mut client, &name).await;
     let topic = Audit::topic(&caller, "Describe", &name).access(topic)?;
-    let bounds = client.bounds(&topic).await?;
-    let configs = match client.configs(&name).await {
+    let bounds = Box::pin(client.bounds(&topic)).await?;
+    let configs = match Box::pin(client.configs(&name)).await {
         Err(error) if error.is_unauthorized() => None,
         entries => {
             let entries = entries?.into_iter();
@@ -173,7 +173,7 @@ pub(crate) async fn create_topic(
         configs: input.configs.into_iter().collect(),
     };
     let mut client = caller.client().await?;
-    let created = client.create_topic(&new, false).await;
+    let created = Box::pin(client.create_topic(&new, false)).await;
     Audit::topic(&caller, "Create", &new.name).change(created, details)?;
     // Gives the metadata time to propagate. The topic exists even if the caller cannot see it.
     _ = describe_new(&mut client, &new.name).await;
@@ -209,15 +209,15 @@ pub(crate) async fn alter_topic(
     let count = input.partitions.filter(is_change);
     // Validated first, so that an invalid count leaves the configuration unchanged.
     if let Some(count) = count {
-        alter.access(client.add_partitions(&topic, count, true).await)?;
+        alter.access(Box::pin(client.add_partitions(&topic, count, true)).await)?;
     }
     if !changes.is_empty() {
-        let altered = client.alter_configs(&topic, &changes, false).await;
+        let altered = Box::pin(client.alter_configs(&topic, &changes, false)).await;
         let details = json!({"configs": input.configs.keys().collect::<Vec<_>>()});
         Audit::topic(&caller, "AlterConfigs", &topic).change(altered, details)?;
     }
     if let Some(count) = count {
-        let added = client.add_partitions(&topic, count, false).await;
+        let added = Box::pin(client.add_partitions(&topic, count, false)).await;
         alter.change(added, json!({"partitions": count}))?;
     }
     Ok(StatusCode::NO_CONTENT)
@@ -231,7 +231,7 @@ pub(crate) async fn delete_topic(
     TopicPath { topic }: TopicPath,
 ) -> Result<StatusCode, ApiError> {
     let mut client = caller.client().await?;
-    let deleted = client.delete_topic(&topic).await;
+    let deleted = Box::pin(client.delete_topic(&topic)).await;
     Audit::topic(&caller, "Delete", &topic).change(deleted, json!({}))?;
     forget(&caller, &topic);
     Ok(StatusCode::NO_CONTENT)

@@ -21,7 +21,7 @@ pub(crate) async fn principal(runtime: &JobRuntime, caller: &Caller) -> Result<S
         return Ok(caller.name().to_owned());
     }
     let request = || async {
-        match caller.client().await?.create_token(&[], Some(1)).await {
+        match Box::pin(caller.client().await?.create_token(&[], Some(1))).await {
             Ok(token) => Ok(token.owner),
             Err(error) if error.error_code().is_none() || error.is_retriable() => {
                 Err(JobError::from(ServiceError::from(error)))

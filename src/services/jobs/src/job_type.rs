@@ -107,5 +107,5 @@ impl JobContext {
 }
 
 pub(crate) async fn connect(config: &Config) -> Result<Client<Tokio>, JobError> {
-    Ok(Client::connect(Tokio, config.clone()).await?)
+    Ok(Box::pin(Client::connect(Tokio, config.clone())).await?)
 }

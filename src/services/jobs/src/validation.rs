@@ -89,8 +89,7 @@ async fn require(
     topic: &str,
     needed: &[Operation],
 ) -> Result<(), JobError> {
-    let allowed = client
-        .topic_operations(&[topic])
+    let allowed = Box::pin(client.topic_operations(&[topic]))
         .await?
         .remove(topic)
         .unwrap_or_default();

@@ -41,11 +41,7 @@ pub(crate) async fn fetch_records(
     let mut records: BTreeMap<Position, Record> =
         try_join_all(fetches).await?.into_iter().flatten().collect();
     // The fetches were by name.
-    let current = caller
-        .client()
-        .await?
-        .describe(Some(&[&topic.name]))
-        .await?;
+    let current = Box::pin(caller.client().await?.describe(Some(&[&topic.name]))).await?;
     if current
         .topics
         .get(&*topic.name)
@@ -82,14 +78,13 @@ async fn fetch_part(
         let mut pending = offsets.as_slice();
         while !pending.is_empty() {
             let records;
-            (records, pending) = client
-                .records_at(
-                    topic,
-                    partition,
-                    pending,
-                    RESULT_BYTES_MAX / CONNECTIONS_MAX,
-                )
-                .await?;
+            (records, pending) = Box::pin(client.records_at(
+                topic,
+                partition,
+                pending,
+                RESULT_BYTES_MAX / CONNECTIONS_MAX,
+            ))
+            .await?;
             budget.charge(records.iter().map(size_bytes).sum())?;
             found.extend(
                 records

@@ -113,15 +113,14 @@ impl JobType for SearchService {
 }
 
 async fn is_compacted(client: &mut Client<Tokio>, topic: &str) -> Result<bool, JobError> {
-    let configs = client
-        .configs(topic)
-        .await
-        .map_err(|error| match error.error_code() {
+    let configs = Box::pin(client.configs(topic)).await.map_err(|error| {
+        match error.error_code() {
             Some(ErrorCode::TopicAuthorizationFailed) => JobError::Forbidden(format!(
                 "an index needs DescribeConfigs on topic {topic}, to see whether it is compacted"
             )),
             _ => error.into(),
-        })?;
+        }
+    })?;
     let policy = configs
         .into_iter()
         .find(|config| config.name == "cleanup.policy")
@@ -135,9 +134,7 @@ async fn check_encryption(
     client: &mut Client<Tokio>,
     topic: &str,
 ) -> Result<(), JobError> {
-    let values = client
-        .topic_config_values(&[topic], ENCRYPTED_CONFIG)
-        .await?;
+    let values = Box::pin(client.topic_config_values(&[topic], ENCRYPTED_CONFIG)).await?;
     if values.get(topic).is_some_and(|value| value == "true")
         && !service.config.indexes_encrypted_topics
     {

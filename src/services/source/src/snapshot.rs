@@ -42,8 +42,8 @@ impl TopicSnapshot {
                 .map(|index| (Arc::clone(&topic.name), *index, at))
                 .collect::<Vec<_>>()
         };
-        let starts = client.offsets_or_end(&query(OffsetQuery::Earliest)).await?;
-        let ends = client.offsets_or_end(&query(OffsetQuery::Latest)).await?;
+        let starts = Box::pin(client.offsets_or_end(&query(OffsetQuery::Earliest))).await?;
+        let ends = Box::pin(client.offsets_or_end(&query(OffsetQuery::Latest))).await?;
         let bounds = partitions.into_iter().zip(starts.into_iter().zip(ends));
         Ok(Self {
             name: Arc::clone(&topic.name),
@@ -79,7 +79,7 @@ pub(crate) async fn describe(
     name: &str,
 ) -> Result<Arc<Topic>, SourceError> {
     let unknown = || SourceError::UnknownTopic(name.into());
-    let mut cluster = client.describe(Some(&[name])).await?;
+    let mut cluster = Box::pin(client.describe(Some(&[name]))).await?;
     let topic = cluster.topics.remove(name).ok_or_else(unknown)?;
     Error::check(topic.error, None, || format!("reading topic {name}")).map_err(
         |error| match error.error_code() {

@@ -18,10 +18,7 @@ pub(crate) const SCHEMA: &str = "public";
 
 /// Returns the topics that `caller` may read, in order, without the internal ones whose names start with `_`.
 pub(crate) async fn table_names(caller: Caller) -> QueryResult<Vec<String>> {
-    let cluster = caller
-        .client()
-        .await?
-        .describe(None)
+    let cluster = Box::pin(caller.client().await?.describe(None))
         .await
         .map_err(ServiceError::from)?;
     let names: Vec<&str> = cluster

@@ -63,7 +63,7 @@ impl QueryContext {
 
     /// Connects to Kafka as the caller.
     pub(crate) async fn connect(&self) -> QueryResult<Client<Tokio>> {
-        Ok(Client::connect(Tokio, self.kafka.clone())
+        Ok(Box::pin(Client::connect(Tokio, self.kafka.clone()))
             .await
             .map_err(ServiceError::from)?)
     }

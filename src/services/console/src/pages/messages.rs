@@ -148,7 +148,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let mut consumer = cx.console.consumer(&cx.session).await?;
     consumer.reset = Some(tailwater_client::OffsetQuery::Latest);
     consumer.assign(&topic.name, partition, offset);
-    let fetched = consumer.poll(Duration::ZERO).await?;
+    let fetched = Box::pin(consumer.poll(Duration::ZERO)).await?;
     let record = fetched
         .iter()
         .flat_map(|fetched| &fetched.records)

@@ -226,7 +226,7 @@ impl Scanner {
             );
         }
         while !self.consumer.positions().is_empty() && Instant::now() < self.deadline {
-            let fetched = self.consumer.poll(POLL_WAIT).await?;
+            let fetched = Box::pin(self.consumer.poll(POLL_WAIT)).await?;
             let mut records: BTreeMap<_, _> = fetched
                 .into_iter()
                 .map(|it| (it.partition, it.records))

@@ -66,8 +66,7 @@ pub(super) async fn offset_ranges(
             })
             .collect();
         let mut client = table.query.connect().await?;
-        let starts = client
-            .offsets_or_end(&lookups)
+        let starts = Box::pin(client.offsets_or_end(&lookups))
             .await
             .map_err(ServiceError::from)?;
         for ((_, range), start) in ranges.iter_mut().zip(starts) {
