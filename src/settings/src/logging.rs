@@ -8,7 +8,6 @@ use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::filter::{FilterExt as _, Targets, filter_fn};
 use tracing_subscriber::fmt::format::debug_fn;
 use tracing_subscriber::layer::SubscriberExt as _;
-use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::{Settings, Warning, words};
 
@@ -72,8 +71,7 @@ pub fn start(format: LogFormat) -> Result<(), String> {
     if format == LogFormat::Json {
         let events = tracing_subscriber::fmt::layer().json().flatten_event(true);
         let events = events.with_writer(std::io::stderr).with_filter(levels);
-        tracing_subscriber::registry().with(events).init();
-        return Ok(());
+        return install(tracing_subscriber::registry().with(events));
     }
     let has_colour = std::io::stderr().is_terminal()
         && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
@@ -95,9 +93,11 @@ pub fn start(format: LogFormat) -> Result<(), String> {
         .with_writer(std::io::stderr)
         .with_ansi(has_colour)
         .with_filter(levels.and(is_counters));
-    tracing_subscriber::registry()
-        .with(events)
-        .with(counters)
-        .init();
-    Ok(())
+    install(tracing_subscriber::registry().with(events).with(counters))
+}
+
+/// Sets the process's subscriber. Unlike `SubscriberInitExt::init`, it never forwards the records of the `log` crate, with
+/// which a peer could make the TLS library flood the log.
+fn install(subscriber: impl tracing::Subscriber + Send + Sync) -> Result<(), String> {
+    tracing::subscriber::set_global_default(subscriber).map_err(|error| error.to_string())
 }
