@@ -12,7 +12,7 @@ use tailwater_storage::{LogConfig, TopicPartition};
 use tailwater_transaction::TransactionCoordinatorShard;
 
 use crate::broker::BrokerShard;
-use crate::controller_service::MetadataDelta;
+use crate::control_plane::MetadataDelta;
 use crate::{BrokerError, coordinator};
 
 impl BrokerShard {

@@ -1,7 +1,7 @@
 //! The per-shard broker: its state and its public entry points.
 
 use crate::clamp_warning::ClampWarning;
-use crate::controller_service::ControllerService;
+use crate::control_plane::ControllerService;
 use crate::coordinator::{self, CoordinatorMemory, Coordinators};
 use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches};

@@ -14,7 +14,7 @@ mod apply_metadata;
 mod broker;
 mod clamp_warning;
 mod cluster;
-mod controller_service;
+mod control_plane;
 mod coordinator;
 mod cross_shard;
 mod error;

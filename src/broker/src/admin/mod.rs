@@ -4,7 +4,7 @@ mod internal_topics;
 
 use crate::BrokerError;
 use crate::broker::Broker;
-use crate::controller_service::new_topic_id;
+use crate::control_plane::new_topic_id;
 use crate::routing::Routing;
 use crate::shadow;
 use internal_topics::{INTERNAL_TOPICS, internal_topic};

@@ -25,7 +25,7 @@ use tailwater_shards::sync::Notify;
 use tailwater_shards::{now, spawn, timeout, yield_now};
 
 use crate::broker::BrokerShard;
-use crate::controller_service::MetadataDelta;
+use crate::control_plane::MetadataDelta;
 use pending::PendingRequests;
 use runtime::since_start;
 

@@ -20,7 +20,7 @@ use tailwater_tiered::{Bucket, RemoteConfig};
 
 use super::backup::{BackupError, MetadataBackup, choose_cluster};
 use crate::broker::BrokerShard;
-use crate::controller_service::change_metadata;
+use crate::control_plane::change_metadata;
 use crate::{Broker, BrokerError};
 
 /// The most partitions whose manifests a shard loads concurrently.

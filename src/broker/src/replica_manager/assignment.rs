@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::LostReplica;
 use crate::broker::BrokerShard;
-use crate::controller_service::MetadataDelta;
+use crate::control_plane::MetadataDelta;
 use crate::{BrokerError, coordinator};
 
 /// A new image, and what differs from the previous one. All shards share it.

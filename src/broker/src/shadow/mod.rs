@@ -16,7 +16,7 @@ pub use self::partition::ShadowPartition;
 pub(crate) use self::promotion::{promote, source_entry, to_promote};
 use crate::BrokerError;
 use crate::broker::Broker;
-use crate::controller_service::new_topic_id;
+use crate::control_plane::new_topic_id;
 
 impl Broker {
     /// Creates a shadow topic, or updates its partitions and configuration to match the source. Returns once the change
