@@ -1,7 +1,7 @@
 //! The per-shard broker: its state and its public entry points.
 
 use crate::clamp_warning::ClampWarning;
-use crate::control_plane::ControllerService;
+use crate::control_plane::LocalControlPlane;
 use crate::coordinator::{self, CoordinatorMemory, Coordinators};
 use crate::cross_shard::{ShardReply, ShardRequest};
 use crate::fetch::{FetchOutcome, FetchRequest, Fetches};
@@ -23,9 +23,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use tailwater_group::GroupCoordinatorShard;
 use tailwater_metadata::config::BrokerSettings;
-use tailwater_metadata::{
-    Controller, MetadataImage, MetadataState, Nodes, PartitionState, Topic, TopicTarget,
-};
+use tailwater_metadata::{MetadataImage, MetadataState, Nodes, PartitionState, Topic, TopicTarget};
 use tailwater_partition::{PartitionStats, PartitionTable, ReplicaContext};
 use tailwater_record::Workspace;
 use tailwater_shards::sync::{Notify, Semaphore};
@@ -152,12 +150,9 @@ pub(crate) struct BrokerShard {
     pub(crate) producer_ids: ProducerIds,
     pub(crate) schema_ids: Box<SchemaIds>,
     pub(crate) is_cluster_node: bool,
-    /// Present on a cluster node.
-    pub(crate) replicas: Option<Box<ReplicaManager>>,
-    /// The control plane of a cluster node; present on shard 0 only.
+    pub(crate) replica_manager: Box<ReplicaManager>,
+    /// Present on shard 0 only.
     pub(crate) control_plane: OnceCell<Rc<dyn ControlPlane>>,
-    /// The controller of a standalone broker; present on shard 0 only.
-    pub(crate) controller: Option<ControllerService>,
     /// The newest metadata backup; `None` until there is one, and once another cluster has taken over the bucket.
     pub(crate) backup: RefCell<Option<Arc<BackupContents>>>,
     /// Present if the broker has a bucket.
@@ -180,18 +175,10 @@ impl Broker {
         config: &BrokerConfig,
     ) -> Result<Self, BrokerError> {
         let (shard, shards) = (mesh.shard(), mesh.shards());
-        if config.is_cluster_node {
-            mesh.reserve_credits(CONTROL_CREDITS);
-        }
         let image = Arc::new(seed.metadata.image().clone());
         let fetches = Fetches::new(image.settings().fetch_sessions_max, shard, shards);
-        let controller = (shard == ShardId(0) && !config.is_cluster_node).then(|| {
-            let controller =
-                Controller::new(seed.metadata, seed.generation.0, config.nodes.clone());
-            ControllerService::new(controller)
-        });
-        let context = (config.is_cluster_node)
-            .then(|| ReplicaContext::new(config.nodes.id(shard), image.clone()));
+        let context = ReplicaContext::new(config.nodes.id(shard), image.clone());
+        let partitions = PartitionTable::new(config.is_cluster_node.then(|| context.clone()));
         let inner = Rc::new(BrokerShard {
             shard,
             shards,
@@ -200,7 +187,7 @@ impl Broker {
             generation: seed.generation,
             data_dir: config.data_dir.clone(),
             mesh,
-            partitions: RefCell::new(PartitionTable::new(context.clone())),
+            partitions: RefCell::new(partitions),
             fetches,
             traffic: TopicTraffic::default(),
             groups: Coordinators::new(),
@@ -218,27 +205,21 @@ impl Broker {
             producer_ids: ProducerIds::new(),
             schema_ids: Box::new(SchemaIds::new()),
             is_cluster_node: config.is_cluster_node,
-            replicas: context.map(|context| Box::new(ReplicaManager::new(context))),
+            replica_manager: Box::new(ReplicaManager::new(context)),
             control_plane: OnceCell::new(),
-            controller,
             backup: RefCell::default(),
             remote: config.remote.clone().map(RemoteStorage::new),
             stopping: Notify::new(),
             is_stopping: Cell::new(false),
-            image: RefCell::new(image.clone()),
+            image: RefCell::new(image),
         });
-        if let Some(service) = &inner.controller {
-            let controller = service.controller();
-            inner
-                .storage
-                .set_metadata_snapshot(Rc::new(move || controller.borrow().state().snapshot()));
+        if config.is_cluster_node {
+            inner.mesh.reserve_credits(CONTROL_CREDITS);
+            inner.replica_manager.start_replication(&inner);
+        } else if shard == ShardId(0) {
+            LocalControlPlane::start(&inner, seed.metadata);
         }
-        for topic in image.topics() {
-            inner.open_partitions(topic)?;
-        }
-        if let Some(replicas) = &inner.replicas {
-            replicas.start(&inner);
-        }
+        inner.open_recovered_replicas()?;
         crate::cross_shard::serve(&inner);
         crate::remote::start(&inner);
         coordinator::start::<GroupCoordinatorShard>(&inner);
@@ -364,9 +345,7 @@ impl Broker {
         self.inner.is_stopping.set(true);
         self.inner.stopping.notify_all();
         self.inner.schema_ids.wake();
-        if let Some(replicas) = &self.inner.replicas {
-            replicas.stop();
-        }
+        self.inner.replica_manager.stop();
         coordinator::stop::<GroupCoordinatorShard>(&self.inner);
         coordinator::stop::<TransactionCoordinatorShard>(&self.inner);
         for partition in self.inner.partitions.borrow().all() {
@@ -407,6 +386,16 @@ impl BrokerShard {
 
     pub(crate) fn owner(&self, tp: TopicPartition) -> ShardId {
         owner(tp, self.shards)
+    }
+
+    /// Returns the partitions of `topic` that this shard owns.
+    pub(crate) fn own_partitions(&self, topic: &Topic) -> impl Iterator<Item = TopicPartition> {
+        let (id, shards) = (topic.id, i32::from(self.shards));
+        // Partitions are assigned round-robin, starting at the owner of partition 0.
+        let start = self.owner(TopicPartition::new(id, 0));
+        let first = (i32::from(self.shard.0) - i32::from(start.0)).rem_euclid(shards);
+        let own = (first..topic.partitions).step_by(usize::from(self.shards));
+        own.map(move |partition| TopicPartition::new(id, partition))
     }
 
     /// Returns the broker ID under which this shard is advertised. In a cluster it is the node ID.

@@ -1,36 +1,20 @@
-//! The broker's interface to the rest of a cluster. The `cluster` crate implements the traits and calls the methods.
+//! The broker's interface to the rest of a cluster. The `cluster` crate implements [`ControlPlane`] and calls these
+//! methods.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::LocalBoxFuture;
 use tailwater_metadata::config::REMOTE_STORAGE_CONFIG;
-use tailwater_metadata::{ControllerRequest, ControllerResponse, MetadataImage, MetadataRecord};
+use tailwater_metadata::{MetadataImage, MetadataRecord};
 use tailwater_partition::{Partition, ReplicationStats};
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
 use crate::broker::BrokerShard;
 use crate::cross_shard::CallKind;
-use crate::replica_manager::ClusterUpdate;
-use crate::{Broker, BrokerError};
-
-/// This node's part in the metadata quorum. It runs on shard 0.
-pub trait ControlPlane {
-    /// Sends a request to the active controller, and retries while there is none. Returns once this node's shards have
-    /// applied the changes, or have had a short time to do so.
-    ///
-    /// # Errors
-    /// `RequestTimedOut` if no controller responded in time. The request may have taken effect, or may still do so.
-    fn call_controller(
-        &self,
-        request: ControllerRequest,
-    ) -> LocalBoxFuture<'_, Result<ControllerResponse, BrokerError>>;
-
-    /// Handles an encoded request from another node's control plane, and returns the encoded response.
-    fn handle_peer_request(&self, request: Bytes) -> LocalBoxFuture<'_, Bytes>;
-}
+use crate::replica_manager::LogDrops;
+use crate::{Broker, BrokerError, ControlPlane};
 
 /// The result of [`Broker::check_health`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,15 +29,9 @@ impl Broker {
         self.inner.is_cluster_node
     }
 
-    /// Connects the broker to its control plane. Must be called once, on shard 0.
+    /// Connects a cluster node to its control plane. Must be called once, on shard 0.
     pub fn set_control_plane(&self, control_plane: Rc<dyn ControlPlane>) {
-        assert_eq!(
-            self.inner.shard,
-            ShardId(0),
-            "the control plane is on shard 0"
-        );
-        let is_first = self.inner.control_plane.set(control_plane).is_ok();
-        assert!(is_first, "a broker has one control plane");
+        self.inner.set_control_plane(control_plane);
     }
 
     /// Passes a request from another node to the control plane. The caller limits how many are in flight.
@@ -62,11 +40,7 @@ impl Broker {
     /// `ShuttingDown` if the control plane is not running.
     pub async fn handle_peer_request(&self, request: Bytes) -> Result<Bytes, BrokerError> {
         let handle = async move |broker: &Rc<BrokerShard>| {
-            let control_plane = broker
-                .control_plane
-                .get()
-                .ok_or(BrokerError::ShuttingDown)?;
-            Ok(control_plane.handle_peer_request(request).await)
+            broker.control_plane()?.handle_peer_request(request).await
         };
         self.inner
             .invoke_on(ShardId(0), CallKind::Internal, handle)
@@ -81,9 +55,11 @@ impl Broker {
         image: Arc<MetadataImage>,
         changes: Option<Vec<MetadataRecord>>,
     ) {
-        if let Some(changes) = &changes {
-            self.inner.clamp_warning.log_for(&image, changes);
-        } else if let Some(warning) = image.clamped_limits_warning() {
+        // The first image does not follow from the empty one that the node starts with.
+        let changes = changes.filter(|_| self.image().cluster().is_some());
+        if changes.is_none()
+            && let Some(warning) = image.clamped_limits_warning()
+        {
             tracing::warn!("{warning}");
         }
         let sets_tiering = |change: &MetadataRecord| match change {
@@ -100,11 +76,9 @@ impl Broker {
         {
             tracing::error!(%error, "this node cannot upload or read remote data");
         }
-        let update = Arc::new(ClusterUpdate::new(&self.image(), image, changes));
-        let apply =
-            async move |broker: &Rc<BrokerShard>| broker.apply_cluster_update(&update).await;
-        // Ignore errors: a shard is unreachable only when the process is shutting down.
-        self.inner.broadcast(apply).await;
+        self.inner
+            .publish_metadata(image, changes, LogDrops::InBackground)
+            .await;
     }
 
     /// Returns this shard's replica of a partition.
@@ -121,6 +95,6 @@ impl Broker {
     /// Waits until this shard's replicas have changed, and returns those that were opened or closed, went offline or got a new
     /// [`PartitionState`](tailwater_metadata::PartitionState) since the previous call. For the replica fetchers only.
     pub async fn changed_replicas(&self) -> Vec<TopicPartition> {
-        self.inner.replica_manager().changed.take(usize::MAX).await
+        self.inner.replica_manager.changed.take(usize::MAX).await
     }
 }

@@ -10,7 +10,6 @@
 //! broker, and [`Broker::direct`] serves that shard only.
 
 mod admin;
-mod apply_metadata;
 mod broker;
 mod clamp_warning;
 mod cluster;
@@ -42,7 +41,8 @@ pub use broker::{
     Broker, BrokerConfig, BrokerMesh, BrokerMeshEnds, RecoveredMetadata, WeakBroker, broker_mesh,
     recovery_topics,
 };
-pub use cluster::{BrokerHealth, ControlPlane};
+pub use cluster::BrokerHealth;
+pub use control_plane::ControlPlane;
 pub use cross_shard::{ShardReply, ShardRequest};
 pub use error::{BrokerError, code_of};
 pub use remote::backup::{BackupError, MetadataBackup, choose_cluster};

@@ -363,9 +363,12 @@ impl ControlPlane for BrokerLink {
         .boxed_local()
     }
 
-    fn handle_peer_request(&self, request: Bytes) -> LocalBoxFuture<'_, Bytes> {
+    fn handle_peer_request(
+        &self,
+        request: Bytes,
+    ) -> LocalBoxFuture<'_, Result<Bytes, BrokerError>> {
         async move {
-            match self.0.upgrade() {
+            Ok(match self.0.upgrade() {
                 Some(services) => {
                     let quorum = &services.quorum;
                     quorum.handle_peer_request(&services.broker, request).await
@@ -374,7 +377,7 @@ impl ControlPlane for BrokerLink {
                     &PeerResponse::Rejected("the node is stopping".to_owned()),
                     &[],
                 ),
-            }
+            })
         }
         .boxed_local()
     }

@@ -162,21 +162,16 @@ impl Partition {
         Ok(partition)
     }
 
-    /// Applies changed topic metadata. `config` is the topic's [`log_config`](crate::log_config).
-    pub fn configure(&self, topic: Arc<Topic>, config: Rc<LogConfig>) {
+    /// Applies changed topic metadata, which may promote a shadow. `config` is the topic's
+    /// [`log_config`](crate::log_config).
+    ///
+    /// [Applies](Self::apply_state) `state` in the same step. Otherwise the high watermark could advance under a
+    /// combination of ISR and `min.insync.replicas` that the controller never had.
+    pub fn configure(&self, topic: Arc<Topic>, config: Rc<LogConfig>, state: &PartitionState) {
         self.set_topic(topic, config);
-        self.update_min_isr();
-    }
-
-    /// Like [`Self::configure`] and [`Self::apply_state`] in one step. In between, the high watermark could advance
-    /// under a combination of ISR and `min.insync.replicas` that the controller never had.
-    pub fn configure_with_state(
-        &self,
-        topic: Arc<Topic>,
-        config: Rc<LogConfig>,
-        state: &PartitionState,
-    ) {
-        self.set_topic(topic, config);
+        if self.replica().is_none() {
+            return self.set_role(Role::unreplicated(&self.topic()));
+        }
         self.apply_state(state);
         self.update_min_isr();
     }
@@ -290,8 +285,8 @@ impl Partition {
         self.tp
     }
 
-    /// Returns the topic's metadata as of its last configuration change, so its partition states may be stale. Do not
-    /// hold the reference across an await.
+    /// Returns the topic's metadata as of its last configuration change, so its partition count and states may be
+    /// stale. Do not hold the reference across an await.
     pub fn topic(&self) -> Ref<'_, Arc<Topic>> {
         self.topic.borrow()
     }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::task::Waker;
 use std::time::Duration;
 
-use tailwater_metadata::{BrokerIds, BrokerRegistration, PartitionState};
+use tailwater_metadata::{BrokerIds, BrokerRegistration, PartitionState, Topic};
 use tailwater_shards::poll_began;
 
 use crate::isr::{Isr, IsrInputs};
@@ -22,6 +22,16 @@ pub enum Role {
     /// A replica in a cluster, even if it is the only one, because a reassignment can add others at any time. It leads
     /// or follows as [`Partition::apply_state`] directs, and does neither before.
     Replica(Rc<ReplicaContext>),
+}
+
+impl Role {
+    /// Returns the role of the partitions of `topic` on a standalone broker.
+    pub fn unreplicated(topic: &Topic) -> Self {
+        match topic.followed() {
+            Some(_) => Self::Shadow,
+            None => Self::SoleLeader,
+        }
+    }
 }
 
 /// A [`Role`] with the state that it needs.

@@ -44,11 +44,6 @@ impl PartitionTable {
         }
     }
 
-    /// Returns whether the partition exists on this shard.
-    pub fn contains(&self, tp: TopicPartition) -> bool {
-        self.partitions.contains_key(&tp)
-    }
-
     /// Adds a newly opened partition.
     ///
     /// # Panics

@@ -19,13 +19,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_coordinator::{CoordinatorShard, Topics};
-use tailwater_metadata::MetadataRecord;
 use tailwater_partition::Partition;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{now, spawn, timeout, yield_now};
+use uuid::Uuid;
 
 use crate::broker::BrokerShard;
-use crate::control_plane::MetadataDelta;
 use pending::PendingRequests;
 use runtime::since_start;
 
@@ -204,12 +203,14 @@ pub(crate) fn start<M: CoordinatorKind>(broker: &Rc<BrokerShard>) {
 }
 
 /// Applies a metadata update: opens and closes coordinators, and notifies them of deleted topics.
-pub(crate) fn apply_metadata<M: CoordinatorKind>(broker: &Rc<BrokerShard>, delta: &MetadataDelta) {
+pub(crate) fn apply_metadata<M: CoordinatorKind>(
+    broker: &Rc<BrokerShard>,
+    deleted_topics: &[Uuid],
+) {
     follow_leadership::<M>(broker);
-    let mut changes = delta.changes.iter();
-    if changes.any(|change| matches!(change, MetadataRecord::DeleteTopic { .. })) {
+    if !deleted_topics.is_empty() {
         for runtime in M::coordinators(broker).all() {
-            let step_ok = runtime.topics_deleted(&*delta.image);
+            let step_ok = runtime.topics_deleted(&*broker.image());
             Coordinators::after_step(broker, &runtime, step_ok);
         }
     }

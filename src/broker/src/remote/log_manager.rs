@@ -196,7 +196,7 @@ impl RemoteLogManager {
 
     /// Lets the elected replicas with empty logs lead, once they have looked for remote records.
     async fn recover_empty_leaders(self: Rc<Self>) {
-        let queue = &self.broker.replica_manager().context.empty_leaders;
+        let queue = &self.broker.replica_manager.context.empty_leaders;
         let recover = async |tp| {
             let (Some(partition), Some(bucket)) = (self.partition(tp), self.broker.bucket()) else {
                 return;

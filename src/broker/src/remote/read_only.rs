@@ -20,7 +20,7 @@ use tailwater_tiered::{Bucket, RemoteConfig};
 
 use super::backup::{BackupError, MetadataBackup, choose_cluster};
 use crate::broker::BrokerShard;
-use crate::control_plane::change_metadata;
+use crate::control_plane::LocalControlPlane;
 use crate::{Broker, BrokerError};
 
 /// The most partitions whose manifests a shard loads concurrently.
@@ -220,7 +220,11 @@ impl BucketFollower {
                     (topics, security): (Vec<SourceTopic>, Security)| {
             controller.copy_backup(topics, &security)
         };
-        change_metadata(broker, spawn_blocking(decode).await?, |_, _| true, copy).await?;
+        let decoded = spawn_blocking(decode).await?;
+        LocalControlPlane::of(broker)
+            .expect("a read-only broker is standalone")
+            .change_metadata(decoded, |_, _| true, copy)
+            .await?;
         self.backup_number.set(number);
         Ok(())
     }

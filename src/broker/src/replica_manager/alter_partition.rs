@@ -16,7 +16,7 @@ use crate::BrokerError;
 use crate::broker::BrokerShard;
 
 pub(super) async fn run(broker: Rc<BrokerShard>) {
-    let queue = &broker.replica_manager().context.isr_proposals;
+    let queue = &broker.replica_manager.context.isr_proposals;
     let (limit, mut backoff) = (Semaphore::new(1), Backoff::default());
     loop {
         let proposal = |tp| {

@@ -1,5 +1,6 @@
-//! Makes a shard's replicas match the cluster metadata. Nothing here waits for the disk.
+//! Makes a shard's replicas match the metadata.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tailwater_group::GroupCoordinatorShard;
 use tailwater_metadata::{MetadataImage, MetadataRecord, PartitionState, Topic};
-use tailwater_partition::{Partition, Role, Truncation, log_config};
+use tailwater_partition::{Partition, PartitionError, Role, Truncation, log_config};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{YieldBudget, spawn, wall_clock_ms};
 use tailwater_storage::{LogConfig, TopicPartition};
@@ -15,77 +16,17 @@ use tailwater_transaction::TransactionCoordinatorShard;
 use uuid::Uuid;
 
 use super::LostReplica;
+use super::update::MetadataUpdate;
 use crate::broker::BrokerShard;
-use crate::control_plane::MetadataDelta;
 use crate::{BrokerError, coordinator};
 
-/// A new image, and what differs from the previous one. All shards share it.
-#[derive(Debug)]
-pub(crate) struct ClusterUpdate {
-    image: Arc<MetadataImage>,
-    /// The partitions that have a new state, or `None` if any may have.
-    partitions: Option<Vec<TopicPartition>>,
-    deleted_topics: Vec<Uuid>,
-    /// The topics whose configuration has changed, or `None` if that of any may have.
-    reconfigured_topics: Option<BTreeSet<Uuid>>,
-    /// Whether a broker's registration or the settings may have changed.
-    affects_all_leaders: bool,
-}
-
-impl ClusterUpdate {
-    /// Describes the step from `before` to `image`, which `changes` caused if they are known.
-    pub(crate) fn new(
-        before: &MetadataImage,
-        image: Arc<MetadataImage>,
-        changes: Option<Vec<MetadataRecord>>,
-    ) -> Self {
-        let Some(changes) = changes.filter(|_| before.cluster().is_some()) else {
-            let ids = before.topics().map(|topic| topic.id);
-            return Self {
-                deleted_topics: ids.filter(|id| image.topic_by_id(*id).is_none()).collect(),
-                image,
-                partitions: None,
-                reconfigured_topics: None,
-                affects_all_leaders: true,
-            };
-        };
-        let (mut partitions, mut deleted_topics) = (Vec::new(), Vec::new());
-        let (mut reconfigured, mut have_brokers_changed) = (BTreeSet::new(), false);
-        for change in changes {
-            match change {
-                MetadataRecord::SetPartitionStates { id, states } => {
-                    let indexes = states.into_iter().map(|(index, _)| index);
-                    partitions.extend(indexes.map(|index| TopicPartition::new(id, index)));
-                }
-                MetadataRecord::DeleteTopic { id } => deleted_topics.push(id),
-                MetadataRecord::SetTopicOverrides { id, .. } => {
-                    reconfigured.insert(id);
-                }
-                MetadataRecord::SetBroker(_) | MetadataRecord::RemoveBroker { .. } => {
-                    have_brokers_changed = true
-                }
-                // New partitions come with their states, and new settings are detected below.
-                MetadataRecord::CreateTopic { .. }
-                | MetadataRecord::SetPartitions { .. }
-                | MetadataRecord::SetBrokerValues { .. }
-                | MetadataRecord::SetBrokerConfigs { .. }
-                | MetadataRecord::CreateShadow { .. }
-                | MetadataRecord::SetOrigin { .. }
-                | MetadataRecord::GrantProducerIds { .. }
-                | MetadataRecord::Secure(_)
-                | MetadataRecord::SetRemoteDeletion { .. }
-                | MetadataRecord::SetFeatureLevel { .. } => {}
-            }
-        }
-        let has_same_settings = Arc::ptr_eq(before.settings(), image.settings());
-        Self {
-            image,
-            partitions: Some(partitions),
-            deleted_topics,
-            reconfigured_topics: has_same_settings.then_some(reconfigured),
-            affects_all_leaders: have_brokers_changed || !has_same_settings,
-        }
-    }
+/// Whether the publication of metadata waits until the logs of the replicas that it closes are dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LogDrops {
+    /// It waits, so that the next update can open the same partitions at once.
+    Awaited,
+    /// It does not, so that a slow disk cannot delay a change of leader.
+    InBackground,
 }
 
 /// The storage configuration of each topic, so that its logs share one.
@@ -100,20 +41,54 @@ impl LogConfigs {
 }
 
 impl BrokerShard {
-    /// Applies new cluster metadata. The image, the roles and the coordinators change in one step, without an await. New
-    /// replicas are opened before that step, and serve nothing until then.
-    pub(crate) async fn apply_cluster_update(self: &Rc<Self>, update: &ClusterUpdate) {
+    /// Opens the replicas of the metadata that the broker starts with. Drops no log, because a cluster node starts with
+    /// empty metadata.
+    pub(crate) fn open_recovered_replicas(&self) -> Result<(), PartitionError> {
+        let mut configs = LogConfigs::default();
+        for topic in self.image().topics() {
+            for tp in self.own_partitions(topic) {
+                self.open_replica(topic, tp, &mut configs)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies committed metadata on every shard, and returns when all have. `changes` are the records since the
+    /// previous image, or `None` if anything may have changed. Must be called on shard 0, one call at a time.
+    pub(crate) async fn publish_metadata(
+        &self,
+        image: Arc<MetadataImage>,
+        changes: Option<Vec<MetadataRecord>>,
+        drops: LogDrops,
+    ) {
+        if let Some(changes) = &changes {
+            self.clamp_warning.log_for(&image, changes);
+        }
+        let update = Arc::new(MetadataUpdate::new(&self.image(), image, changes));
+        let apply = async move |broker: &Rc<BrokerShard>| {
+            broker.apply_metadata(&update).await;
+            if drops == LogDrops::Awaited {
+                broker.replica_manager.wait_for_drops().await;
+            }
+        };
+        // Ignore errors: a shard is unreachable only when the process is shutting down.
+        self.broadcast(apply).await;
+    }
+
+    /// Applies new metadata. The image, the roles and the coordinators change in one step, without an await. New
+    /// replicas are opened before that step. Never waits for the disk.
+    async fn apply_metadata(self: &Rc<Self>, update: &MetadataUpdate) {
         let (image, mut configs) = (&update.image, LogConfigs::default());
         let mut work = YieldBudget::default();
         let affected = self.affected_partitions(update).await;
         for tp in &affected {
             if let Some((topic, _)) = self.assignment(image, *tp) {
-                self.open_replica(topic, *tp, &mut configs);
+                self.ensure_replica(topic, *tp, &mut configs);
             }
             work.spend(1).await;
         }
         self.image.replace(Arc::clone(image));
-        self.replica_manager().context.set_image(Arc::clone(image));
+        self.replica_manager.context.set_image(Arc::clone(image));
         let mut partitions = affected;
         match &update.reconfigured_topics {
             Some(ids) => {
@@ -129,11 +104,11 @@ impl BrokerShard {
         for id in &update.deleted_topics {
             self.traffic.remove(*id);
         }
-        self.update_coordinators(update.deleted_topics.clone());
+        self.update_coordinators(&update.deleted_topics);
     }
 
     /// Returns this shard's partitions whose replica may have to be opened, dropped or given a new role.
-    async fn affected_partitions(&self, update: &ClusterUpdate) -> BTreeSet<TopicPartition> {
+    async fn affected_partitions(&self, update: &MetadataUpdate) -> BTreeSet<TopicPartition> {
         let mut affected = BTreeSet::new();
         let mut work = YieldBudget::default();
         let Some(changed) = &update.partitions else {
@@ -163,9 +138,15 @@ impl BrokerShard {
         &self,
         image: &'a MetadataImage,
         tp: TopicPartition,
-    ) -> Option<(&'a Arc<Topic>, &'a PartitionState)> {
+    ) -> Option<(&'a Arc<Topic>, Cow<'a, PartitionState>)> {
         let topic = image.topic_by_id(tp.topic)?;
-        let state = topic.state(tp.partition)?;
+        let state = if self.is_cluster_node {
+            Cow::Borrowed(topic.state(tp.partition)?)
+        } else if tp.partition < topic.partitions {
+            Cow::Owned(self.partition_state(topic, tp.partition))
+        } else {
+            return None;
+        };
         state
             .replicas
             .contains(&self.broker_id())
@@ -174,34 +155,36 @@ impl BrokerShard {
 
     /// Returns whether the replica is corrupt, and may now be dropped and fetched again.
     pub(super) fn is_replaceable(&self, tp: TopicPartition) -> bool {
-        let (image, lost) = (self.image.borrow(), self.replica_manager().lost.borrow());
-        let found = lost.get(&tp).zip(self.assignment(&image, tp));
-        found.is_some_and(|(lost, (_, state))| lost.is_replaceable(state, self.broker_id()))
+        let (image, lost) = (self.image.borrow(), self.replica_manager.lost.borrow());
+        lost.get(&tp).is_some_and(|lost| {
+            let assignment = self.assignment(&image, tp);
+            assignment.is_some_and(|(_, state)| lost.is_replaceable(&state, self.broker_id()))
+        })
     }
 
     /// Makes the given replicas match the current image. The caller then updates the coordinators.
     pub(super) fn reconcile_all(self: &Rc<Self>, tps: impl IntoIterator<Item = TopicPartition>) {
-        let (image, manager) = (self.image(), self.replica_manager());
+        let (image, manager) = (self.image(), &self.replica_manager);
         let (mut configs, mut dropped, mut closed) =
             (LogConfigs::default(), Vec::new(), Vec::new());
         for tp in tps {
             let assignment = self.assignment(&image, tp);
             if let Some((topic, state)) = assignment.filter(|_| !self.is_replaceable(tp)) {
                 if let Some(lost) = manager.lost.borrow_mut().get_mut(&tp)
-                    && lost.is_elected_again(state, self.broker_id())
+                    && lost.is_elected_again(&state, self.broker_id())
                 {
                     *lost = LostReplica::new(state.leader_epoch);
                     manager.context.offline.push(tp);
                 }
-                if let Some(partition) = self.open_replica(topic, tp, &mut configs) {
-                    update_replica(&partition, topic, state, &mut configs);
-                    manager.changed.push(tp);
+                if let Some(partition) = self.ensure_replica(topic, tp, &mut configs) {
+                    update_replica(&partition, topic, &state, &mut configs);
+                    self.notify_fetchers(tp);
                 }
                 continue;
             }
             closed.extend(self.close_replica(&image, tp));
             if self.storage.has_log(tp) && manager.dropping.borrow_mut().insert(tp) {
-                manager.changed.push(tp);
+                self.notify_fetchers(tp);
                 dropped.push(tp);
             }
         }
@@ -210,14 +193,21 @@ impl BrokerShard {
         }
     }
 
-    /// Returns the replica, which it opens without a role if necessary. Returns `None` if that is not possible now.
-    fn open_replica(
+    /// Tells the replica fetchers of a changed replica. A standalone broker has none, so its queue would only grow.
+    fn notify_fetchers(&self, tp: TopicPartition) {
+        if self.is_cluster_node {
+            self.replica_manager.changed.push(tp);
+        }
+    }
+
+    /// Returns the replica, which it opens if necessary. Returns `None` if that is not possible now.
+    fn ensure_replica(
         &self,
         topic: &Arc<Topic>,
         tp: TopicPartition,
         configs: &mut LogConfigs,
     ) -> Option<Rc<Partition>> {
-        let manager = self.replica_manager();
+        let manager = &self.replica_manager;
         if let Some(partition) = self.replica(tp) {
             return Some(partition);
         }
@@ -227,15 +217,9 @@ impl BrokerShard {
         {
             return None;
         }
-        // This fails only during shutdown.
-        let log = self.storage.open_log(tp, configs.get(topic), -1).ok()?;
-        let role = Role::Replica(Rc::clone(&manager.context));
-        match Partition::open(log, Arc::clone(topic), role, wall_clock_ms()) {
-            Ok(partition) => {
-                self.finish_disabling_tiering(&partition);
-                self.partitions.borrow_mut().insert(Rc::clone(&partition));
-                Some(partition)
-            }
+        match self.open_replica(topic, tp, configs) {
+            Ok(partition) => Some(partition),
+            Err(PartitionError::ShuttingDown) => None,
             Err(error) => {
                 tracing::error!(topic = %topic.name, partition = tp.partition, %error, "failed to open replica");
                 manager.lost.borrow_mut().insert(tp, LostReplica::new(-1));
@@ -245,14 +229,34 @@ impl BrokerShard {
         }
     }
 
+    /// Opens a replica that is neither open nor being dropped. In a cluster, it serves nothing until it gets its state.
+    fn open_replica(
+        &self,
+        topic: &Arc<Topic>,
+        tp: TopicPartition,
+        configs: &mut LogConfigs,
+    ) -> Result<Rc<Partition>, PartitionError> {
+        let role = match self.is_cluster_node {
+            true => Role::Replica(Rc::clone(&self.replica_manager.context)),
+            false => Role::unreplicated(topic),
+        };
+        let leader_epoch = match role {
+            Role::SoleLeader => self.partition_state(topic, tp.partition).leader_epoch,
+            // A shadow adopts the epochs of its source, and a replica begins one when it is elected.
+            Role::Shadow | Role::Replica(_) => -1,
+        };
+        let opened = self.storage.open_log(tp, configs.get(topic), leader_epoch);
+        // This fails only during shutdown.
+        let log = opened.map_err(|_| PartitionError::ShuttingDown)?;
+        let partition = Partition::open(log, Arc::clone(topic), role, wall_clock_ms())?;
+        self.finish_disabling_tiering(&partition);
+        self.partitions.borrow_mut().insert(Rc::clone(&partition));
+        Ok(partition)
+    }
+
     /// Closes a replica if it is open, and returns it.
     fn close_replica(&self, image: &MetadataImage, tp: TopicPartition) -> Option<Rc<Partition>> {
-        let was_lost = self
-            .replica_manager()
-            .lost
-            .borrow_mut()
-            .remove(&tp)
-            .is_some();
+        let was_lost = self.replica_manager.lost.borrow_mut().remove(&tp).is_some();
         let partition = self.partitions.borrow_mut().remove(tp)?;
         if image.topic_by_id(tp.topic).is_some() {
             tracing::info!(partition = %partition.name(), is_corrupt = was_lost, "deleting replica");
@@ -270,24 +274,18 @@ impl BrokerShard {
         drop(closed);
         let image = self.image();
         tps.retain(|tp| {
-            self.replica_manager().dropping.borrow_mut().remove(tp);
+            self.replica_manager.dropping.borrow_mut().remove(tp);
             self.assignment(&image, *tp).is_some()
         });
+        self.replica_manager.dropped.notify_all();
         self.reconcile_all(tps);
-        self.update_coordinators(Vec::new());
+        self.update_coordinators(&[]);
     }
 
     /// Opens and closes coordinators after role changes, and tells them of deleted topics.
-    pub(super) fn update_coordinators(self: &Rc<Self>, deleted_topics: Vec<Uuid>) {
-        let deleted = deleted_topics.into_iter();
-        let delta = MetadataDelta {
-            image: self.image(),
-            changes: deleted
-                .map(|id| MetadataRecord::DeleteTopic { id })
-                .collect(),
-        };
-        coordinator::apply_metadata::<GroupCoordinatorShard>(self, &delta);
-        coordinator::apply_metadata::<TransactionCoordinatorShard>(self, &delta);
+    pub(super) fn update_coordinators(self: &Rc<Self>, deleted_topics: &[Uuid]) {
+        coordinator::apply_metadata::<GroupCoordinatorShard>(self, deleted_topics);
+        coordinator::apply_metadata::<TransactionCoordinatorShard>(self, deleted_topics);
     }
 }
 
@@ -301,10 +299,14 @@ fn update_replica(
     let epoch_before = partition.followed_leader().map(|of| of.leader_epoch);
     let is_reconfigured = {
         let current = partition.topic();
-        current.config != topic.config || current.overrides != topic.overrides
+        // By address, because an origin has an entry for every partition.
+        let origin = |topic: &Topic| topic.origin.as_ref().map(Arc::as_ptr);
+        current.config != topic.config
+            || current.overrides != topic.overrides
+            || origin(&current) != origin(topic)
     };
     if is_reconfigured {
-        partition.configure_with_state(Arc::clone(topic), configs.get(topic), state);
+        partition.configure(Arc::clone(topic), configs.get(topic), state);
     } else {
         partition.apply_state(state);
     }

@@ -33,7 +33,7 @@ impl Broker {
             reachable_peers = Some(peers);
         }
         let is_degraded = async move |broker: &Rc<BrokerShard>| {
-            let context = &broker.replica_manager().context;
+            let context = &broker.replica_manager.context;
             if context.set_reachable_peers(reachable_peers) {
                 broker.refresh_leaders();
             }
@@ -48,11 +48,10 @@ impl Broker {
     /// Returns whether `state` names this broker as the leader, although it hears from neither the controller nor an
     /// in-sync follower. Another broker has then probably been elected.
     pub fn is_isolated_leader(&self, state: &PartitionState) -> bool {
-        self.is_cluster_node()
-            && state.leader == self.inner.broker_id()
+        state.leader == self.inner.broker_id()
             && self
                 .inner
-                .replica_manager()
+                .replica_manager
                 .context
                 .is_isolated_from(&state.isr)
     }
@@ -61,7 +60,7 @@ impl Broker {
     /// for their followers to catch up.
     pub async fn prepare_handover(&self) {
         let prepare = async |broker: &Rc<BrokerShard>| {
-            broker.replica_manager().context.begin_handover();
+            broker.replica_manager.context.begin_handover();
             let deadline = now() + HANDOVER_WAIT_MAX;
             let mut behind = broker.partitions.borrow().all();
             loop {
@@ -85,19 +84,18 @@ impl BrokerShard {
     /// Records that a follower's fetch request has arrived on this shard.
     pub(crate) fn note_peer_contact(&self, broker_id: i32) {
         let image = self.image.borrow();
-        if let Some(manager) = &self.replicas
-            && image
-                .cluster()
-                .is_some_and(|of| of.broker(broker_id).is_some())
+        if image
+            .cluster()
+            .is_some_and(|of| of.broker(broker_id).is_some())
         {
-            let mut contact = manager.peer_contact.borrow_mut();
+            let mut contact = self.replica_manager.peer_contact.borrow_mut();
             contact.insert(broker_id, poll_began());
         }
     }
 
     fn peers_in_contact(&self) -> BrokerIds {
         let silence_max = self.settings().replica_fetch.wait_max + FETCH_GAP_MAX;
-        let mut contact = self.replica_manager().peer_contact.borrow_mut();
+        let mut contact = self.replica_manager.peer_contact.borrow_mut();
         contact.retain(|_, at| at.elapsed() < silence_max);
         contact.keys().copied().collect()
     }

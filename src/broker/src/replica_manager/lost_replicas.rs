@@ -51,7 +51,7 @@ impl LostReplica {
 }
 
 pub(super) async fn run(broker: Rc<BrokerShard>) {
-    let manager = broker.replica_manager();
+    let manager = &broker.replica_manager;
     let queue = &manager.context.offline;
     let (limit, mut backoff) = (Semaphore::new(1), Backoff::default());
     loop {
@@ -87,7 +87,7 @@ pub(super) async fn run(broker: Rc<BrokerShard>) {
 
 /// Registers a replica as lost if it is offline. Returns whether the controller has yet to learn of that.
 fn needs_report(broker: &BrokerShard, tp: TopicPartition) -> bool {
-    let manager = broker.replica_manager();
+    let manager = &broker.replica_manager;
     let mut lost = manager.lost.borrow_mut();
     let offline = broker.replica(tp).filter(|of| of.check_online().is_err());
     if let Some(partition) = offline {

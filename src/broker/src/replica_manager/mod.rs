@@ -1,16 +1,20 @@
-//! Manages the replicas of one shard of a cluster node, like Kafka's `ReplicaManager`.
+//! Manages the replicas of one shard, like Kafka's `ReplicaManager`.
 //!
 //! | module | work |
 //! |---|---|
+//! | `update` | describes what a new metadata image changes |
 //! | `assignment` | opens and drops replicas, and applies their roles, as the metadata directs |
 //! | `alter_partition` | sends the leaders' ISR proposals to the controller |
 //! | `lost_replicas` | reports corrupt replicas, so that they can be replaced |
 //! | `health` | detects a degraded disk and the loss of contact, and prepares a controlled shutdown |
+//!
+//! A standalone broker has the only replica of every partition, so it needs only the first two.
 
 mod alter_partition;
 mod assignment;
 mod health;
 mod lost_replicas;
+mod update;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,13 +22,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use tailwater_partition::{Partition, PartitionQueue, ReplicaContext};
+use tailwater_shards::sync::Notify;
 use tailwater_shards::{Instant, Task, sleep, spawn};
 use tailwater_storage::TopicPartition;
 
 use crate::broker::BrokerShard;
 use lost_replicas::LostReplica;
 
-pub(crate) use assignment::ClusterUpdate;
+pub(crate) use assignment::LogDrops;
 
 /// The most partitions in one request to the controller.
 const REQUEST_PARTITIONS_MAX: usize = 2000;
@@ -39,6 +44,8 @@ pub(crate) struct ReplicaManager {
     pub(crate) changed: PartitionQueue,
     /// The replicas whose logs are being dropped. They cannot be opened again until that is durable.
     dropping: RefCell<BTreeSet<TopicPartition>>,
+    /// Notified when replicas leave `dropping`.
+    dropped: Notify,
     /// The corrupt replicas that await their replacement.
     lost: RefCell<BTreeMap<TopicPartition, LostReplica>>,
     /// When each registered broker last sent a fetch to this shard.
@@ -53,14 +60,15 @@ impl ReplicaManager {
             context,
             changed: PartitionQueue::default(),
             dropping: RefCell::default(),
+            dropped: Notify::new(),
             lost: RefCell::default(),
             peer_contact: RefCell::default(),
             tasks: RefCell::default(),
         }
     }
 
-    /// Starts the background tasks.
-    pub(crate) fn start(&self, broker: &Rc<BrokerShard>) {
+    /// Starts a cluster node's background tasks.
+    pub(crate) fn start_replication(&self, broker: &Rc<BrokerShard>) {
         let broker = || Rc::clone(broker);
         self.tasks.replace(vec![
             spawn("isr checks", run_isr_checks(broker())),
@@ -74,19 +82,16 @@ impl ReplicaManager {
     pub(crate) fn stop(&self) {
         self.tasks.take();
     }
+
+    /// Waits until no log is being dropped.
+    async fn wait_for_drops(&self) {
+        while !self.dropping.borrow().is_empty() {
+            self.dropped.notified().await;
+        }
+    }
 }
 
 impl BrokerShard {
-    /// Returns the replica manager.
-    ///
-    /// # Panics
-    /// Panics on a standalone broker.
-    pub(crate) fn replica_manager(&self) -> &ReplicaManager {
-        self.replicas
-            .as_deref()
-            .expect("the broker is a cluster node")
-    }
-
     fn replica(&self, tp: TopicPartition) -> Option<Rc<Partition>> {
         self.partitions.borrow().find(tp).ok()
     }
@@ -107,7 +112,7 @@ impl BrokerShard {
 
 async fn run_isr_checks(broker: Rc<BrokerShard>) {
     loop {
-        let due = broker.replica_manager().context.due_isr_checks().await;
+        let due = broker.replica_manager.context.due_isr_checks().await;
         for partition in due.into_iter().filter_map(|tp| broker.replica(tp)) {
             partition.check_isr();
         }
@@ -116,10 +121,10 @@ async fn run_isr_checks(broker: Rc<BrokerShard>) {
 
 /// Loads the coordinators of partitions that began to lead when their truncation ended.
 async fn run_deferred_leaders(broker: Rc<BrokerShard>) {
-    let queue = &broker.replica_manager().context.deferred_leaders;
+    let queue = &broker.replica_manager.context.deferred_leaders;
     loop {
         queue.take(usize::MAX).await;
-        broker.update_coordinators(Vec::new());
+        broker.update_coordinators(&[]);
     }
 }
 

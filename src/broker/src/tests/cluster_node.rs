@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
@@ -52,10 +51,6 @@ impl ControlPlane for FakeControlPlane {
             }
         }
         .boxed_local()
-    }
-
-    fn handle_peer_request(&self, request: Bytes) -> LocalBoxFuture<'_, Bytes> {
-        async { request }.boxed_local()
     }
 }
 

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture, pending};
 use tailwater_group::{GroupError, Reply, Request};
 use tailwater_metadata::config::BrokerSettings;
@@ -64,10 +63,6 @@ impl ControlPlane for FakeCluster {
             self.next_producer_id.set(first + PRODUCER_ID_BLOCK);
             Ok(ControllerResponse::AllocateProducerIds(Ok(first)))
         })
-    }
-
-    fn handle_peer_request(&self, _: Bytes) -> LocalBoxFuture<'_, Bytes> {
-        pending().boxed_local()
     }
 }
 

@@ -1,0 +1,92 @@
+//! The difference between two metadata images, as far as it concerns replicas.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tailwater_metadata::{MetadataImage, MetadataRecord};
+use tailwater_storage::TopicPartition;
+use uuid::Uuid;
+
+/// A new image, and what differs from the previous one. All shards share it.
+#[derive(Debug)]
+pub(super) struct MetadataUpdate {
+    pub(super) image: Arc<MetadataImage>,
+    /// The partitions that are new or have a new state, or `None` if any may have.
+    pub(super) partitions: Option<Vec<TopicPartition>>,
+    pub(super) deleted_topics: Vec<Uuid>,
+    /// The topics whose configuration or origin has changed, or `None` if that of any may have.
+    pub(super) reconfigured_topics: Option<BTreeSet<Uuid>>,
+    /// Whether a broker's registration or the settings may have changed.
+    pub(super) affects_all_leaders: bool,
+}
+
+impl MetadataUpdate {
+    /// Describes the step from `before` to `image`, which `changes` caused if they are known.
+    pub(super) fn new(
+        before: &MetadataImage,
+        image: Arc<MetadataImage>,
+        changes: Option<Vec<MetadataRecord>>,
+    ) -> Self {
+        let Some(changes) = changes else {
+            let ids = before.topics().map(|topic| topic.id);
+            return Self {
+                deleted_topics: ids.filter(|id| image.topic_by_id(*id).is_none()).collect(),
+                image,
+                partitions: None,
+                reconfigured_topics: None,
+                affects_all_leaders: true,
+            };
+        };
+        let (mut partitions, mut deleted_topics) = (Vec::new(), Vec::new());
+        let (mut reconfigured, mut have_brokers_changed) = (BTreeSet::new(), false);
+        for change in changes {
+            match change {
+                MetadataRecord::CreateTopic { id, .. }
+                | MetadataRecord::CreateShadow { id, .. }
+                | MetadataRecord::SetPartitions { id, .. } => {
+                    partitions.extend(added_partitions(before, &image, id));
+                }
+                MetadataRecord::SetOrigin { id, .. } => {
+                    partitions.extend(added_partitions(before, &image, id));
+                    reconfigured.insert(id);
+                }
+                MetadataRecord::SetPartitionStates { id, states } => {
+                    let indexes = states.into_iter().map(|(index, _)| index);
+                    partitions.extend(indexes.map(|index| TopicPartition::new(id, index)));
+                }
+                MetadataRecord::DeleteTopic { id } => deleted_topics.push(id),
+                MetadataRecord::SetTopicOverrides { id, .. } => {
+                    reconfigured.insert(id);
+                }
+                MetadataRecord::SetBroker(_) | MetadataRecord::RemoveBroker { .. } => {
+                    have_brokers_changed = true
+                }
+                // New settings are detected below.
+                MetadataRecord::SetBrokerValues { .. }
+                | MetadataRecord::SetBrokerConfigs { .. }
+                | MetadataRecord::GrantProducerIds { .. }
+                | MetadataRecord::Secure(_)
+                | MetadataRecord::SetRemoteDeletion { .. }
+                | MetadataRecord::SetFeatureLevel { .. } => {}
+            }
+        }
+        let has_same_settings = Arc::ptr_eq(before.settings(), image.settings());
+        Self {
+            image,
+            partitions: Some(partitions),
+            deleted_topics,
+            reconfigured_topics: has_same_settings.then_some(reconfigured),
+            affects_all_leaders: have_brokers_changed || !has_same_settings,
+        }
+    }
+}
+
+/// Returns the partitions that topic `id` has in `image`, but did not have `before`.
+fn added_partitions(
+    before: &MetadataImage,
+    image: &MetadataImage,
+    id: Uuid,
+) -> impl Iterator<Item = TopicPartition> {
+    let count = |image: &MetadataImage| image.topic_by_id(id).map_or(0, |topic| topic.partitions);
+    (count(before)..count(image)).map(move |index| TopicPartition::new(id, index))
+}
