@@ -266,7 +266,8 @@ impl Broker {
 
     /// Returns the shard that coordinates a group, or `None` until `__consumer_offsets` exists (see
     /// [`Broker::ensure_group_coordinators`]).
-    pub fn coordinator(&self, group: &str) -> Option<ShardId> {
+    #[cfg(test)]
+    pub(crate) fn coordinator(&self, group: &str) -> Option<ShardId> {
         let found = coordinator::coordinator_of::<GroupCoordinatorShard>(&self.inner, group).ok();
         found.map(|(_, shard)| shard)
     }

@@ -7,7 +7,7 @@ use tailwater_coordinator::{CoordinatorError, Topics};
 use tailwater_group::{
     GroupConfig, GroupCoordinatorShard, GroupError, ListGroups, Listed, Reply, Request,
 };
-use tailwater_metadata::{NO_LEADER, OFFSETS_TOPIC};
+use tailwater_metadata::OFFSETS_TOPIC;
 use tailwater_partition::{Partition, ProducerError, VerificationGuard};
 use tailwater_shards::mutant::{self, Mutant};
 
@@ -15,7 +15,7 @@ use crate::ResponseBudget;
 use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
     CoordinatorKind, Coordinators, InternalTopic, call_all, call_each, call_one, call_parked,
-    leader_of,
+    node_of,
 };
 
 /// A group coordinator's reply or error.
@@ -60,11 +60,9 @@ impl CoordinatorKind for GroupCoordinatorShard {
 }
 
 impl Broker {
-    /// Returns the ID of the broker that leads a group's `__consumer_offsets` partition in a cluster, or `None` if there
-    /// is none.
+    /// Returns the ID of the broker that leads a group's `__consumer_offsets` partition, or `None` if there is none.
     pub fn group_coordinator_node(&self, group: &str) -> Option<i32> {
-        let (leader, _) = leader_of::<GroupCoordinatorShard>(&self.inner, group)?;
-        (leader != NO_LEADER).then_some(leader)
+        node_of::<GroupCoordinatorShard>(&self.inner, group)
     }
 
     /// Sends each request to the coordinator of its group and returns the replies in order. Replies that do not

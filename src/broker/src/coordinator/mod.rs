@@ -33,7 +33,7 @@ pub(crate) use memory::CoordinatorMemory;
 #[cfg(test)]
 pub(crate) use partition_of::partition_of;
 pub(crate) use routing::{
-    call_all, call_each, call_local, call_one, call_parked, coordinator_of, leader_of,
+    call_all, call_each, call_local, call_one, call_parked, coordinator_of, leader_of, node_of,
 };
 pub(crate) use runtime::CoordinatorRuntime;
 

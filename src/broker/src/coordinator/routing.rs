@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use futures_util::future::{Either, join_all, select};
 use tailwater_coordinator::{CoordinatorError, CoordinatorShard};
+use tailwater_metadata::NO_LEADER;
 use tailwater_partition::Partition;
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{ShardId, YieldBudget, spawn, yield_now};
@@ -84,11 +85,18 @@ pub(crate) fn coordinator_of<M: CoordinatorKind>(
     Ok((partition, owner))
 }
 
+/// Returns the broker ID of the coordinator of `id`, or `None` if its partition does not exist or has no leader.
+pub(crate) fn node_of<M: CoordinatorKind>(broker: &BrokerShard, id: &str) -> Option<i32> {
+    let image = broker.image.borrow();
+    let topic = image.topic(M::TOPIC.name)?;
+    let state = broker.partition_state(topic, partition_of(id, topic.partitions));
+    (state.leader != NO_LEADER).then_some(state.leader)
+}
+
 /// Returns the broker ID and leader epoch of the coordinator of `id` in a cluster. The ID is `NO_LEADER` if its partition
 /// has no leader. Returns `None` on a standalone broker, and until the internal topic exists.
 pub(crate) fn leader_of<M: CoordinatorKind>(broker: &BrokerShard, id: &str) -> Option<(i32, i32)> {
     let image = broker.image.borrow();
-    image.cluster()?;
     let topic = image.topic(M::TOPIC.name)?;
     let state = topic.state(partition_of(id, topic.partitions))?;
     Some((state.leader, state.leader_epoch))

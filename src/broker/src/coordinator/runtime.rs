@@ -345,9 +345,8 @@ impl<M: CoordinatorKind> CoordinatorRuntime<M> {
     }
 
     fn is_replication_stalled(&self) -> bool {
-        self.is_in_cluster
-            && (self.partition.high_watermark().0 < self.overdue_end.get()
-                || self.partition.is_below_min_isr())
+        self.partition.high_watermark().0 < self.overdue_end.get()
+            || self.partition.is_below_min_isr()
     }
 
     /// Runs one state machine step. Returns false if its records could not be appended and it must be reloaded.

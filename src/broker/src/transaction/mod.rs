@@ -16,9 +16,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_coordinator::{CoordinatorError, Topics};
-use tailwater_metadata::{NO_LEADER, TRANSACTIONS_TOPIC};
+use tailwater_metadata::TRANSACTIONS_TOPIC;
 use tailwater_partition::{Partition, PartitionTable};
-use tailwater_shards::ShardId;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_storage::TopicPartition;
 use tailwater_transaction::{
@@ -28,7 +27,7 @@ use tailwater_transaction::{
 use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
     CoordinatorKind, CoordinatorRuntime, Coordinators, InternalTopic, call_all, call_each,
-    call_one, call_parked, coordinator_of, leader_of,
+    call_one, call_parked, node_of,
 };
 use crate::{BrokerError, ResponseBudget};
 
@@ -129,17 +128,10 @@ fn commits_after(partitions: &PartitionTable, coordinator: &Partition, tp: Topic
 
 /// Transaction requests.
 impl Broker {
-    /// Returns the shard that coordinates a transactional ID, or `None` until `__transaction_state` exists.
-    pub fn transaction_coordinator(&self, id: &str) -> Option<ShardId> {
-        let found = coordinator_of::<TransactionCoordinatorShard>(&self.inner, id).ok();
-        found.map(|(_, shard)| shard)
-    }
-
-    /// Returns the ID of the broker that leads a transactional ID's `__transaction_state` partition in a cluster, or
+    /// Returns the ID of the broker that leads a transactional ID's `__transaction_state` partition, or
     /// `None` if there is none.
     pub fn transaction_coordinator_node(&self, id: &str) -> Option<i32> {
-        let (leader, _) = leader_of::<TransactionCoordinatorShard>(&self.inner, id)?;
-        (leader != NO_LEADER).then_some(leader)
+        node_of::<TransactionCoordinatorShard>(&self.inner, id)
     }
 
     /// Handles InitProducerId with a transactional ID and returns the producer ID and epoch. `expected` is the current

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use tailwater_shards::ShardId;
 use tailwater_wire::StrBytes;
 use uuid::Uuid;
 
@@ -65,19 +64,7 @@ impl Identity {
 
     /// Returns the controller, which is shard 0's broker.
     pub(crate) fn controller(&self) -> &Node {
-        self.of_shard(ShardId(0))
-    }
-
-    /// Returns the broker that `shard` belongs to.
-    pub(crate) fn of_shard(&self, shard: ShardId) -> &Node {
-        let index = if self.nodes.len() == 1 {
-            0
-        } else {
-            usize::from(shard.0)
-        };
-        self.nodes
-            .get(index)
-            .expect("every shard belongs to a broker")
+        self.nodes.first().expect("there is a broker")
     }
 }
 

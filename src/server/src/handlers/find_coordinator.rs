@@ -81,13 +81,6 @@ fn found(shard: &Shard, rejection: i16, key_type: i8, key: StrBytes) -> Coordina
 /// Returns the broker that coordinates a key, with its address on the request's listener.
 fn coordinator_node(shard: &Shard, key_type: i8, key: &str) -> Option<Node> {
     let broker = &shard.broker;
-    if !broker.is_cluster_node() {
-        let owner = match key_type {
-            TRANSACTION => broker.transaction_coordinator(key),
-            _ => broker.coordinator(key),
-        };
-        return Some(shard.identity.of_shard(owner?).clone());
-    }
     let id = match key_type {
         TRANSACTION => broker.transaction_coordinator_node(key),
         _ => broker.group_coordinator_node(key),
