@@ -137,7 +137,7 @@ pub fn run_messages(input: &[u8]) {
         for part in parts {
             match part.first() {
                 Some(&REQUEST) => {
-                    let _ = timeout(PAUSE, Box::pin(node.handle(part.slice(1..)))).await;
+                    let _ = timeout(PAUSE, node.handle(part.slice(1..))).await;
                 }
                 Some(&RESPONSE) => network.responses.borrow_mut().push_back(part.slice(1..)),
                 _ => sleep(PAUSE).await,

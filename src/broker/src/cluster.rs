@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use tailwater_metadata::config::REMOTE_STORAGE_CONFIG;
 use tailwater_metadata::{MetadataImage, MetadataRecord};
 use tailwater_partition::{Partition, ReplicationStats};
@@ -50,35 +51,37 @@ impl Broker {
     /// Applies committed metadata on every shard, and returns when all have. Never waits for the disk. `changes` are the
     /// records since the previous image, or `None` if anything may have changed. Must be called on shard 0, one call at
     /// a time, and only with images that contain this process's own registration.
-    pub async fn publish_metadata(
+    pub fn publish_metadata(
         &self,
         image: Arc<MetadataImage>,
         changes: Option<Vec<MetadataRecord>>,
-    ) {
-        // The first image does not follow from the empty one that the node starts with.
-        let changes = changes.filter(|_| self.image().cluster().is_some());
-        if changes.is_none()
-            && let Some(warning) = image.clamped_limits_warning()
-        {
-            tracing::warn!("{warning}");
-        }
-        let sets_tiering = |change: &MetadataRecord| match change {
-            MetadataRecord::CreateTopic { overrides, .. }
-            | MetadataRecord::SetTopicOverrides { overrides, .. } => {
-                overrides.contains_key(REMOTE_STORAGE_CONFIG)
+    ) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            // The first image does not follow from the empty one that the node starts with.
+            let changes = changes.filter(|_| self.image().cluster().is_some());
+            if changes.is_none()
+                && let Some(warning) = image.clamped_limits_warning()
+            {
+                tracing::warn!("{warning}");
             }
-            _ => false,
-        };
-        if changes
-            .as_ref()
-            .is_none_or(|changes| changes.iter().any(sets_tiering))
-            && let Err(error) = image.check_remote_storage()
-        {
-            tracing::error!(%error, "this node cannot upload or read remote data");
-        }
-        self.inner
-            .publish_metadata(image, changes, LogDrops::InBackground)
-            .await;
+            let sets_tiering = |change: &MetadataRecord| match change {
+                MetadataRecord::CreateTopic { overrides, .. }
+                | MetadataRecord::SetTopicOverrides { overrides, .. } => {
+                    overrides.contains_key(REMOTE_STORAGE_CONFIG)
+                }
+                _ => false,
+            };
+            if changes
+                .as_ref()
+                .is_none_or(|changes| changes.iter().any(sets_tiering))
+                && let Err(error) = image.check_remote_storage()
+            {
+                tracing::error!(%error, "this node cannot upload or read remote data");
+            }
+            self.inner
+                .publish_metadata(image, changes, LogDrops::InBackground)
+                .await;
+        })
     }
 
     /// Returns this shard's replica of a partition.

@@ -89,69 +89,71 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the metadata log cannot be opened, or a standalone data directory cannot be converted.
-    pub async fn start(mut params: NodeParams) -> Result<Self, ClusterError> {
-        assert!(!params.config.voters.is_empty(), "a cluster has voters");
-        let failure = Rc::new(Failure::default());
-        let quorum = Rc::new(Box::pin(open_quorum(&mut params, &failure)).await?);
-        let client = Rc::new(ControllerClient::new(
-            Rc::clone(&quorum),
-            params.peers.clone(),
-        ));
-        let identity = identity(&params, &quorum);
-        let NodeParams {
-            config,
-            broker,
-            storage,
-            peers,
-            data_dir,
-            ..
-        } = params;
-        let cached_topics = CachedTopics::load(&data_dir.join(CLUSTER_DIR_NAME)).await?;
-        let publisher = Rc::new(MetadataPublisher::new(
-            Rc::clone(&quorum),
-            broker.clone(),
-            storage,
-            data_dir,
-            cached_topics,
-        ));
-        if config.restored_from_backup {
-            publisher.set_loss_mark(true).await?;
-        }
-        let lifecycle = BrokerLifecycle::new(
-            identity,
-            &config,
-            broker.clone(),
-            Rc::clone(&client),
-            Rc::clone(&publisher),
-        );
-        let services = Rc::new(Services {
-            broker: broker.clone(),
-            quorum,
-            client,
-            publisher,
-            admin_requests: Semaphore::new(ADMIN_REQUESTS_MAX),
-        });
-        broker.set_control_plane(Rc::new(BrokerLink(Rc::downgrade(&services))));
-        let mut node = Self {
-            services,
-            lifecycle: Rc::new(lifecycle),
-            failure,
-            tasks: Vec::new(),
-        };
-        node.spawn("controller", async |quorum, _| {
-            quorum.run().await;
-            Ok(())
-        });
-        node.spawn("metadata log", async |quorum, _| {
-            Err(quorum.raft.failed().await.into())
-        });
-        node.spawn("broker lifecycle", async |_, lifecycle| {
-            lifecycle.run().await
-        });
-        node.spawn("voter discovery", async move |quorum, lifecycle| {
-            discover(quorum, &peers, || lifecycle.is_registered()).await
-        });
-        Ok(node)
+    pub fn start(mut params: NodeParams) -> LocalBoxFuture<'static, Result<Self, ClusterError>> {
+        Box::pin(async move {
+            assert!(!params.config.voters.is_empty(), "a cluster has voters");
+            let failure = Rc::new(Failure::default());
+            let quorum = Rc::new(Box::pin(open_quorum(&mut params, &failure)).await?);
+            let client = Rc::new(ControllerClient::new(
+                Rc::clone(&quorum),
+                params.peers.clone(),
+            ));
+            let identity = identity(&params, &quorum);
+            let NodeParams {
+                config,
+                broker,
+                storage,
+                peers,
+                data_dir,
+                ..
+            } = params;
+            let cached_topics = CachedTopics::load(&data_dir.join(CLUSTER_DIR_NAME)).await?;
+            let publisher = Rc::new(MetadataPublisher::new(
+                Rc::clone(&quorum),
+                broker.clone(),
+                storage,
+                data_dir,
+                cached_topics,
+            ));
+            if config.restored_from_backup {
+                publisher.set_loss_mark(true).await?;
+            }
+            let lifecycle = BrokerLifecycle::new(
+                identity,
+                &config,
+                broker.clone(),
+                Rc::clone(&client),
+                Rc::clone(&publisher),
+            );
+            let services = Rc::new(Services {
+                broker: broker.clone(),
+                quorum,
+                client,
+                publisher,
+                admin_requests: Semaphore::new(ADMIN_REQUESTS_MAX),
+            });
+            broker.set_control_plane(Rc::new(BrokerLink(Rc::downgrade(&services))));
+            let mut node = Self {
+                services,
+                lifecycle: Rc::new(lifecycle),
+                failure,
+                tasks: Vec::new(),
+            };
+            node.spawn("controller", async |quorum, _| {
+                quorum.run().await;
+                Ok(())
+            });
+            node.spawn("metadata log", async |quorum, _| {
+                Err(quorum.raft.failed().await.into())
+            });
+            node.spawn("broker lifecycle", async |_, lifecycle| {
+                lifecycle.run().await
+            });
+            node.spawn("voter discovery", async move |quorum, lifecycle| {
+                discover(quorum, &peers, || lifecycle.is_registered()).await
+            });
+            Ok(node)
+        })
     }
 
     /// Spawns a task whose error stops the node.
@@ -199,42 +201,46 @@ impl Node {
 
     /// Hands this node's leaderships to other nodes. Takes a few seconds at most, even without a quorum. All shards must
     /// keep serving clients and peers until it returns.
-    pub async fn controlled_shutdown(&self) {
-        if self.failure.is_reported() {
-            return;
-        }
-        self.lifecycle.controlled_shutdown().await;
-        let quorum = &self.services.quorum;
-        let voters = quorum
-            .raft
-            .status()
-            .members
-            .into_iter()
-            .filter(|member| member.is_voter);
-        if quorum.is_active_controller() && voters.count() > 1 {
-            let resign = async {
-                quorum.raft.resign().await;
-                // The successor may need this node's vote.
-                while quorum
-                    .leader()
-                    .is_none_or(|leader| leader.id == quorum.raft.id())
-                {
-                    quorum.raft.changed().await;
-                }
-            };
-            let _ = timeout(RESIGNATION_TIMEOUT, Box::pin(resign)).await;
-        }
+    pub fn controlled_shutdown(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            if self.failure.is_reported() {
+                return;
+            }
+            self.lifecycle.controlled_shutdown().await;
+            let quorum = &self.services.quorum;
+            let voters = quorum
+                .raft
+                .status()
+                .members
+                .into_iter()
+                .filter(|member| member.is_voter);
+            if quorum.is_active_controller() && voters.count() > 1 {
+                let resign = async {
+                    quorum.raft.resign().await;
+                    // The successor may need this node's vote.
+                    while quorum
+                        .leader()
+                        .is_none_or(|leader| leader.id == quorum.raft.id())
+                    {
+                        quorum.raft.changed().await;
+                    }
+                };
+                let _ = timeout(RESIGNATION_TIMEOUT, Box::pin(resign)).await;
+            }
+        })
     }
 
     /// Stops the control plane. Call it after the brokers have stopped. `is_synced` says whether every shard has made
     /// all its records durable since then.
-    pub async fn stop(self, is_synced: bool) {
-        drop(self.tasks);
-        self.services.quorum.deactivate();
-        if is_synced {
-            self.services.publisher.record_synced_shutdown().await;
-        }
-        self.services.quorum.raft.shutdown().await;
+    pub fn stop(self, is_synced: bool) -> LocalBoxFuture<'static, ()> {
+        Box::pin(async move {
+            drop(self.tasks);
+            self.services.quorum.deactivate();
+            if is_synced {
+                self.services.publisher.record_synced_shutdown().await;
+            }
+            self.services.quorum.raft.shutdown().await;
+        })
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, LocalBoxFuture, select};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, RaftError as ApiError};
 use openraft::type_config::alias::WatchReceiverOf;
@@ -74,58 +74,60 @@ impl RaftNode {
     ///
     /// # Panics
     /// If the election timeout is not longer than the heartbeat interval.
-    pub async fn open(
+    pub fn open(
         dir: &Path,
         node_id: i32,
         config: RaftConfig,
         state_machine: Rc<dyn StateMachine>,
         transport: Rc<dyn Transport>,
-    ) -> Result<Self, RaftError> {
-        let opened = Box::pin(storage::open(dir, node_id)).await;
-        let (log, snapshots) = opened.map_err(|error| storage::to_raft_error(dir, &error))?;
-        let network = Network::new(transport, config, log.clone());
-        let started = Box::pin(async {
-            let machine = Machine::open(state_machine, snapshots).await?;
-            let settings = Arc::new(openraft_config(config));
-            let raft = Raft::new(
-                log.id(),
-                settings,
-                network.clone(),
-                log.clone(),
-                machine.clone(),
-            );
-            Ok::<_, String>((raft.await.map_err(|error| error.to_string())?, machine))
-        });
-        let (raft, machine) = match started.await {
-            Ok(started) => started,
-            Err(reason) => {
-                log.close().await;
-                // The checksums are valid, so the files may be those of a newer version, and must be kept.
-                return Err(RaftError::Storage(format!("{}: {reason}", dir.display())));
-            }
-        };
-        // The metrics describe the log only once openraft's task has run.
-        let running = raft.with_raft_state(|_| ()).await;
-        running.map_err(|fatal| stop_reason(&fatal))?;
-        network.set_metrics(raft.metrics());
-        let node = RaftNode(Rc::new(Shared {
-            config,
-            metrics: raft.metrics(),
-            inbound: Rc::new(Inbound::new(raft.clone(), log.clone(), machine.clone())),
-            raft,
-            log,
-            machine,
-            network,
-            leadership: Cell::default(),
-            membership: RefCell::default(),
-            resigned_term: Cell::new(None),
-            stopped: RefCell::new(None),
-            changed: Notify::new(),
-        }));
-        node.refresh();
-        spawn("raft status", node.clone().track_status()).detach();
-        spawn("raft maintenance", node.clone().maintain()).detach();
-        Ok(node)
+    ) -> LocalBoxFuture<'_, Result<Self, RaftError>> {
+        Box::pin(async move {
+            let opened = Box::pin(storage::open(dir, node_id)).await;
+            let (log, snapshots) = opened.map_err(|error| storage::to_raft_error(dir, &error))?;
+            let network = Network::new(transport, config, log.clone());
+            let started = Box::pin(async {
+                let machine = Machine::open(state_machine, snapshots).await?;
+                let settings = Arc::new(openraft_config(config));
+                let raft = Raft::new(
+                    log.id(),
+                    settings,
+                    network.clone(),
+                    log.clone(),
+                    machine.clone(),
+                );
+                Ok::<_, String>((raft.await.map_err(|error| error.to_string())?, machine))
+            });
+            let (raft, machine) = match started.await {
+                Ok(started) => started,
+                Err(reason) => {
+                    log.close().await;
+                    // The checksums are valid, so the files may be those of a newer version, and must be kept.
+                    return Err(RaftError::Storage(format!("{}: {reason}", dir.display())));
+                }
+            };
+            // The metrics describe the log only once openraft's task has run.
+            let running = raft.with_raft_state(|_| ()).await;
+            running.map_err(|fatal| stop_reason(&fatal))?;
+            network.set_metrics(raft.metrics());
+            let node = RaftNode(Rc::new(Shared {
+                config,
+                metrics: raft.metrics(),
+                inbound: Rc::new(Inbound::new(raft.clone(), log.clone(), machine.clone())),
+                raft,
+                log,
+                machine,
+                network,
+                leadership: Cell::default(),
+                membership: RefCell::default(),
+                resigned_term: Cell::new(None),
+                stopped: RefCell::new(None),
+                changed: Notify::new(),
+            }));
+            node.refresh();
+            spawn("raft status", node.clone().track_status()).detach();
+            spawn("raft maintenance", node.clone().maintain()).detach();
+            Ok(node)
+        })
     }
 
     /// Sets the corrupt log in `dir` aside, so that the next [`Self::open`] creates a new member. The directory gets the
@@ -152,19 +154,21 @@ impl RaftNode {
     ///
     /// # Errors
     /// [`RaftError::Membership`] if this member is not empty or not among `voters`.
-    pub async fn initialize(&self, voters: Vec<Member>) -> Result<(), RaftError> {
-        for voter in &voters {
-            check_limits(voter, voters.len())?;
-        }
-        let voters: BTreeMap<_, _> = voters.into_iter().map(|it| (it.id, it.address)).collect();
-        match self.0.raft.initialize(voters).await {
-            Ok(()) => {
-                self.refresh();
-                Ok(())
+    pub fn initialize(&self, voters: Vec<Member>) -> LocalBoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            for voter in &voters {
+                check_limits(voter, voters.len())?;
             }
-            Err(ApiError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
-            Err(ApiError::Fatal(fatal)) => Err(stop_reason(&fatal)),
-        }
+            let voters: BTreeMap<_, _> = voters.into_iter().map(|it| (it.id, it.address)).collect();
+            match self.0.raft.initialize(voters).await {
+                Ok(()) => {
+                    self.refresh();
+                    Ok(())
+                }
+                Err(ApiError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
+                Err(ApiError::Fatal(fatal)) => Err(stop_reason(&fatal)),
+            }
+        })
     }
 
     /// Handles a request from another member's [`Link`](crate::Link), and returns the response.
@@ -172,23 +176,25 @@ impl RaftNode {
     /// # Errors
     /// [`RaftError::InvalidRequest`] if the request is malformed, impossible or meant for another member, and
     /// [`RaftError::Storage`] while the disk is stalled.
-    pub async fn handle(&self, request: Bytes) -> Result<Bytes, RaftError> {
-        Box::pin(self.0.inbound.handle(request)).await
+    pub fn handle(&self, request: Bytes) -> LocalBoxFuture<'_, Result<Bytes, RaftError>> {
+        Box::pin(self.0.inbound.handle(request))
     }
 
     /// Appends an entry of any size up to [`ENTRY_BYTES_MAX`], and returns once it is committed and applied here.
     ///
     /// # Errors
     /// [`RaftError::NotLeader`] if this member is not a ready leader, or as soon as it ceases to be one.
-    pub async fn propose(&self, entry: Bytes) -> Result<(), RaftError> {
-        if entry.len() > ENTRY_BYTES_MAX {
-            let message = format!(
-                "an entry of {} bytes exceeds {ENTRY_BYTES_MAX}",
-                entry.len()
-            );
-            return Err(RaftError::InvalidRequest(message));
-        }
-        self.write(self.0.raft.client_write(Data(entry))).await
+    pub fn propose(&self, entry: Bytes) -> LocalBoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            if entry.len() > ENTRY_BYTES_MAX {
+                let message = format!(
+                    "an entry of {} bytes exceeds {ENTRY_BYTES_MAX}",
+                    entry.len()
+                );
+                return Err(RaftError::InvalidRequest(message));
+            }
+            self.write(self.0.raft.client_write(Data(entry))).await
+        })
     }
 
     /// Returns the current status.
@@ -276,44 +282,48 @@ impl RaftNode {
 
     /// If this member leads, asks the most up-to-date responsive voter to take over. Waits for the new leader for at most
     /// the longest election timeout.
-    pub async fn resign(&self) {
-        let status = self.status();
-        let candidates = status.members.iter().filter(|it| {
-            let is_responsive = it
-                .last_contact
-                .is_some_and(|at| at.elapsed() < self.lease());
-            it.is_voter && is_responsive && it.member.id != self.id()
-        });
-        let Some(successor) = candidates.max_by_key(|it| (it.matched, it.last_contact)) else {
-            return;
-        };
-        self.0.resigned_term.set(Some(status.term));
-        self.refresh();
-        let trigger = self.0.raft.trigger();
-        if trigger.transfer_leader(successor.member.id).await.is_ok() {
-            let replaced = async {
-                while self
-                    .0
-                    .leadership
-                    .get()
-                    .leader
-                    .is_none_or(|id| id == self.id())
-                {
-                    self.changed().await;
-                }
+    pub fn resign(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            let status = self.status();
+            let candidates = status.members.iter().filter(|it| {
+                let is_responsive = it
+                    .last_contact
+                    .is_some_and(|at| at.elapsed() < self.lease());
+                it.is_voter && is_responsive && it.member.id != self.id()
+            });
+            let Some(successor) = candidates.max_by_key(|it| (it.matched, it.last_contact)) else {
+                return;
             };
-            timeout(self.lease(), replaced).await.ok();
-        }
+            self.0.resigned_term.set(Some(status.term));
+            self.refresh();
+            let trigger = self.0.raft.trigger();
+            if trigger.transfer_leader(successor.member.id).await.is_ok() {
+                let replaced = async {
+                    while self
+                        .0
+                        .leadership
+                        .get()
+                        .leader
+                        .is_none_or(|id| id == self.id())
+                    {
+                        self.changed().await;
+                    }
+                };
+                timeout(self.lease(), replaced).await.ok();
+            }
+        })
     }
 
     /// Stops the member and closes its files.
-    pub async fn shutdown(&self) {
-        self.stop(RaftError::Stopped);
-        // An error means that openraft's task panicked, which has been logged.
-        self.0.raft.shutdown().await.ok();
-        self.0.network.retain_idle(|_| false);
-        self.0.machine.close().await;
-        self.0.log.close().await;
+    pub fn shutdown(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.stop(RaftError::Stopped);
+            // An error means that openraft's task panicked, which has been logged.
+            self.0.raft.shutdown().await.ok();
+            self.0.network.retain_idle(|_| false);
+            self.0.machine.close().await;
+            self.0.log.close().await;
+        })
     }
 
     /// Returns how long a leader accepts entries without a response from a majority.
@@ -335,12 +345,14 @@ impl RaftNode {
         self.0.changed.notify_all();
     }
 
-    async fn change_membership(
+    fn change_membership(
         &self,
         change: ChangeMembers<MemberId, String>,
-    ) -> Result<(), RaftError> {
-        let changed = Box::pin(self.0.raft.change_membership(change, true));
-        self.write(changed).await
+    ) -> LocalBoxFuture<'_, Result<(), RaftError>> {
+        Box::pin(async move {
+            let changed = Box::pin(self.0.raft.change_membership(change, true));
+            self.write(changed).await
+        })
     }
 
     /// Runs `write` for as long as this member is a ready leader.

@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use futures_util::future::LocalBoxFuture;
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Shutdown, spawn};
 
@@ -46,24 +47,26 @@ impl Storage {
     ///
     /// # Errors
     /// Fails on an I/O error or if the shard shuts down.
-    pub async fn convert_to_cluster_node(&self) -> Result<(), StorageError> {
-        let shared = self.shared();
-        if shared.is_cluster_node() {
-            return Ok(());
-        }
-        // Without the metadata, only a tombstone tells recovery that a log was deleted.
-        let timeline = shared.drops.new_log_timeline();
-        let discarded = self.root().discarded.iter().map(|tp| (*tp, timeline));
-        shared.checkpoints.dropped.borrow_mut().extend(discarded);
-        checkpoint_with_retry(shared).await?;
-        self.store_mode(Mode::ClusterNode {
-            has_loss_mark: shared.previous.handoff.found_loss,
+    pub fn convert_to_cluster_node(&self) -> LocalBoxFuture<'_, Result<(), StorageError>> {
+        Box::pin(async move {
+            let shared = self.shared();
+            if shared.is_cluster_node() {
+                return Ok(());
+            }
+            // Without the metadata, only a tombstone tells recovery that a log was deleted.
+            let timeline = shared.drops.new_log_timeline();
+            let discarded = self.root().discarded.iter().map(|tp| (*tp, timeline));
+            shared.checkpoints.dropped.borrow_mut().extend(discarded);
+            checkpoint_with_retry(shared).await?;
+            self.store_mode(Mode::ClusterNode {
+                has_loss_mark: shared.previous.handoff.found_loss,
+            })
+            .await?;
+            shared.checkpoints.metadata.borrow_mut().snapshot = None;
+            shared.previous.handoff.set_cluster_node();
+            shared.wal.signals.needs_segment_flush.notify_one();
+            Ok(())
         })
-        .await?;
-        shared.checkpoints.metadata.borrow_mut().snapshot = None;
-        shared.previous.handoff.set_cluster_node();
-        shared.wal.signals.needs_segment_flush.notify_one();
-        Ok(())
     }
 
     /// Returns whether the data directory is durably marked as possibly lacking acknowledged records. Recovery sets the

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use futures_util::future::LocalBoxFuture;
 use tailwater_record::{BatchHeader, HEADER_BYTES, crc_is_valid};
 use tailwater_shards::{BLOCK_BYTES, File, IoClass, OpenOptions, dir};
 use uuid::Uuid;
@@ -86,45 +87,47 @@ pub async fn verify_with_progress(
     verify_topics(config, Some(Box::new(known_topics)), &on_progress).await
 }
 
-async fn verify_topics(
-    config: &StorageConfig,
-    known_topics: Option<KnownTopics<'_>>,
-    on_progress: &dyn Fn(u64, u64),
-) -> VerifyReport {
-    let dir_path = config.data_dir.as_path();
-    let mut report = VerifyReport::default();
-    let found = match Box::pin(inspect(config, known_topics)).await {
-        Ok(found) => found,
-        Err(error) => {
-            report.problems.push(to_corruption(dir_path, error));
-            return report;
-        }
-    };
-    report.wal_files = found.wal_files as u64;
-    report.wal_batches = found.wal_batches;
-    report.checkpoints = found.checkpoints as u64;
-    report.problems.extend(found.corruption);
-    let segments = found.logs.iter().flat_map(|(_, log)| &log.segments);
-    let total_bytes = segments.fold(0, |sum: u64, next| sum.saturating_add(next.durable_len));
-    let mut done_bytes = 0_u64;
-    let mut on_segment = |bytes| {
-        on_progress(done_bytes, total_bytes);
-        done_bytes = done_bytes.saturating_add(bytes);
-    };
-    for (tp, log) in found.logs {
-        let topic = tp.directory(dir_path).parent().map(Path::to_path_buf);
-        let exists = match &topic {
-            Some(topic) => dir::exists(topic).await.unwrap_or(false),
-            None => false,
+fn verify_topics<'a>(
+    config: &'a StorageConfig,
+    known_topics: Option<KnownTopics<'a>>,
+    on_progress: &'a dyn Fn(u64, u64),
+) -> LocalBoxFuture<'a, VerifyReport> {
+    Box::pin(async move {
+        let dir_path = config.data_dir.as_path();
+        let mut report = VerifyReport::default();
+        let found = match Box::pin(inspect(config, known_topics)).await {
+            Ok(found) => found,
+            Err(error) => {
+                report.problems.push(to_corruption(dir_path, error));
+                return report;
+            }
         };
-        let in_segments = log.segments.iter().any(|segment| segment.durable_len > 0);
-        if in_segments && !exists && !found.topics_known {
-            continue;
+        report.wal_files = found.wal_files as u64;
+        report.wal_batches = found.wal_batches;
+        report.checkpoints = found.checkpoints as u64;
+        report.problems.extend(found.corruption);
+        let segments = found.logs.iter().flat_map(|(_, log)| &log.segments);
+        let total_bytes = segments.fold(0, |sum: u64, next| sum.saturating_add(next.durable_len));
+        let mut done_bytes = 0_u64;
+        let mut on_segment = |bytes| {
+            on_progress(done_bytes, total_bytes);
+            done_bytes = done_bytes.saturating_add(bytes);
+        };
+        for (tp, log) in found.logs {
+            let topic = tp.directory(dir_path).parent().map(Path::to_path_buf);
+            let exists = match &topic {
+                Some(topic) => dir::exists(topic).await.unwrap_or(false),
+                None => false,
+            };
+            let in_segments = log.segments.iter().any(|segment| segment.durable_len > 0);
+            if in_segments && !exists && !found.topics_known {
+                continue;
+            }
+            report.partitions += 1;
+            Box::pin(verify_log(dir_path, tp, log, &mut report, &mut on_segment)).await;
         }
-        report.partitions += 1;
-        Box::pin(verify_log(dir_path, tp, log, &mut report, &mut on_segment)).await;
-    }
-    report
+        report
+    })
 }
 
 fn to_corruption(path: &Path, error: StorageError) -> Corrupt {

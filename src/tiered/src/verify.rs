@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, stream};
 use tailwater_record::{NO_PRODUCER_ID, NO_TIMESTAMP, batches};
 use tailwater_storage::TopicPartition;
@@ -104,7 +105,7 @@ impl Bucket {
             }
         }
         for topic in self.topics().await? {
-            let mut found = Box::pin(verify_topic(self, topic)).await?;
+            let mut found = verify_topic(self, topic).await?;
             if found.problem_count > 0 && is_deleted(topic).await {
                 found = list_as_orphans(self, topic).await?;
             }
@@ -114,20 +115,25 @@ impl Bucket {
     }
 }
 
-async fn verify_topic(bucket: &Bucket, topic: Uuid) -> Result<BucketReport, RemoteError> {
-    let mut report = BucketReport::default();
-    for partition in bucket.partitions(topic).await? {
-        let mut check = PartitionCheck {
-            bucket,
-            tp: TopicPartition::new(topic, partition),
-            report: &mut report,
-        };
-        check
-            .run()
-            .await
-            .or_else(|error| report.add_problem(error))?;
-    }
-    Ok(report)
+fn verify_topic(
+    bucket: &Bucket,
+    topic: Uuid,
+) -> LocalBoxFuture<'_, Result<BucketReport, RemoteError>> {
+    Box::pin(async move {
+        let mut report = BucketReport::default();
+        for partition in bucket.partitions(topic).await? {
+            let mut check = PartitionCheck {
+                bucket,
+                tp: TopicPartition::new(topic, partition),
+                report: &mut report,
+            };
+            check
+                .run()
+                .await
+                .or_else(|error| report.add_problem(error))?;
+        }
+        Ok(report)
+    })
 }
 
 async fn list_as_orphans(bucket: &Bucket, topic: Uuid) -> Result<BucketReport, RemoteError> {

@@ -7,6 +7,7 @@ use crate::broker::Broker;
 use crate::control_plane::new_topic_id;
 use crate::routing::Routing;
 use crate::shadow;
+use futures_util::future::LocalBoxFuture;
 use internal_topics::{INTERNAL_TOPICS, internal_topic};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -100,24 +101,26 @@ impl Broker {
 
     /// Creates topics. Returns once they are durable and known to all shards. A name that is repeated in the request
     /// gets one result.
-    pub async fn create_topics(
+    pub fn create_topics(
         &self,
         topics: Vec<CreateTopic>,
         validate_only: bool,
         wait_max: Duration,
-    ) -> Vec<CreateTopicOutcome> {
-        let names = topics.iter().map(|topic| topic.name.clone());
-        let names: BTreeSet<String> = names.collect_yielding().await;
-        let topics = topics.into_iter().map(|topic| (topic, new_topic_id()));
-        let request = CreateTopicsRequest {
-            topics: topics.collect_yielding().await,
-            validate_only,
-        };
-        item_results(
-            names,
-            within(wait_max, self.inner.send_to_controller(request)).await,
-        )
-        .await
+    ) -> LocalBoxFuture<'_, Vec<CreateTopicOutcome>> {
+        Box::pin(async move {
+            let names = topics.iter().map(|topic| topic.name.clone());
+            let names: BTreeSet<String> = names.collect_yielding().await;
+            let topics = topics.into_iter().map(|topic| (topic, new_topic_id()));
+            let request = CreateTopicsRequest {
+                topics: topics.collect_yielding().await,
+                validate_only,
+            };
+            item_results(
+                names,
+                within(wait_max, self.inner.send_to_controller(request)).await,
+            )
+            .await
+        })
     }
 
     /// Auto-creates topics for a Metadata request if `auto.create.topics.enable` is set. Returns one result per name;
@@ -178,48 +181,52 @@ impl Broker {
 
     /// Deletes topics. Returns once the deletion is durable and every owning shard has stopped the partitions. A name
     /// or ID that is repeated in the request gets one result.
-    pub async fn delete_topics(
+    pub fn delete_topics(
         &self,
         keys: Vec<TopicKey>,
         wait_max: Duration,
-    ) -> Vec<DeletedTopic<BrokerError>> {
-        let broker = &self.inner;
-        let requested: BTreeSet<TopicKey> = keys.iter().cloned().collect_yielding().await;
-        let request = DeleteTopicsRequest { topics: keys };
-        match within(wait_max, broker.send_to_controller(request)).await {
-            Ok(deleted) => {
-                deleted
-                    .into_iter()
-                    .map(DeletedTopic::err_into)
-                    .collect_yielding()
-                    .await
+    ) -> LocalBoxFuture<'_, Vec<DeletedTopic<BrokerError>>> {
+        Box::pin(async move {
+            let broker = &self.inner;
+            let requested: BTreeSet<TopicKey> = keys.iter().cloned().collect_yielding().await;
+            let request = DeleteTopicsRequest { topics: keys };
+            match within(wait_max, broker.send_to_controller(request)).await {
+                Ok(deleted) => {
+                    deleted
+                        .into_iter()
+                        .map(DeletedTopic::err_into)
+                        .collect_yielding()
+                        .await
+                }
+                Err(error) => {
+                    let failed = |key| DeletedTopic::from_key(key, Err(error.clone()));
+                    requested.into_iter().map(failed).collect()
+                }
             }
-            Err(error) => {
-                let failed = |key| DeletedTopic::from_key(key, Err(error.clone()));
-                requested.into_iter().map(failed).collect()
-            }
-        }
+        })
     }
 
     /// Adds partitions to topics. A name that is repeated in the request gets one result.
-    pub async fn create_partitions(
+    pub fn create_partitions(
         &self,
         topics: Vec<CreatePartitions>,
         validate_only: bool,
         wait_max: Duration,
-    ) -> Vec<(String, Result<(), BrokerError>)> {
-        let broker = &self.inner;
-        let names = topics.iter().map(|topic| topic.name.clone());
-        let names: BTreeSet<String> = names.collect_yielding().await;
-        let request = CreatePartitionsRequest {
-            topics,
-            validate_only,
-        };
-        item_results(
-            names,
-            within(wait_max, broker.send_to_controller(request)).await,
-        )
-        .await
+    ) -> LocalBoxFuture<'_, Vec<(String, Result<(), BrokerError>)>> {
+        Box::pin(async move {
+            let broker = &self.inner;
+            let names = topics.iter().map(|topic| topic.name.clone());
+            let names: BTreeSet<String> = names.collect_yielding().await;
+            let request = CreatePartitionsRequest {
+                topics,
+                validate_only,
+            };
+            item_results(
+                names,
+                within(wait_max, broker.send_to_controller(request)).await,
+            )
+            .await
+        })
     }
 
     /// Returns all configuration entries of a topic that was just created or validated.
@@ -233,33 +240,36 @@ impl Broker {
     }
 
     /// Changes configuration overrides. A resource that is repeated in the request gets one result.
-    pub async fn alter_configs(
+    pub fn alter_configs(
         &self,
         changes: Vec<ConfigChange>,
         validate_only: bool,
-    ) -> Vec<ConfigOutcome> {
-        let image = self.inner.image();
-        let (mut outcomes, mut others) = (Vec::new(), Vec::new());
-        let mut work = YieldBudget::default();
-        for change in changes {
-            work.spend(1).await;
-            match shadow::to_promote(&image, &change) {
-                Some(_) if validate_only => outcomes.push((change.resource, Ok(()))),
-                Some(id) => {
-                    outcomes.push((change.resource, shadow::promote(&self.inner, id).await))
+    ) -> LocalBoxFuture<'_, Vec<ConfigOutcome>> {
+        Box::pin(async move {
+            let image = self.inner.image();
+            let (mut outcomes, mut others) = (Vec::new(), Vec::new());
+            let mut work = YieldBudget::default();
+            for change in changes {
+                work.spend(1).await;
+                match shadow::to_promote(&image, &change) {
+                    Some(_) if validate_only => outcomes.push((change.resource, Ok(()))),
+                    Some(id) => {
+                        outcomes.push((change.resource, shadow::promote(&self.inner, id).await))
+                    }
+                    None => others.push(change),
                 }
-                None => others.push(change),
             }
-        }
-        let resources = others.iter().map(|one| one.resource.clone());
-        let resources = resources.collect_yielding().await;
-        let request = AlterConfigsRequest {
-            changes: others,
-            validate_only,
-        };
-        outcomes
-            .extend(item_results(resources, self.inner.send_to_controller(request).await).await);
-        outcomes
+            let resources = others.iter().map(|one| one.resource.clone());
+            let resources = resources.collect_yielding().await;
+            let request = AlterConfigsRequest {
+                changes: others,
+                validate_only,
+            };
+            outcomes.extend(
+                item_results(resources, self.inner.send_to_controller(request).await).await,
+            );
+            outcomes
+        })
     }
 
     /// Handles DescribeConfigs. Returns one result per query, in order.

@@ -11,6 +11,7 @@ use crate::broker::{Broker, BrokerShard};
 use crate::cross_shard::{CallKind, ShardStopped, scatter_gather};
 use crate::routing::topic_with_partition;
 use crate::{BrokerError, ResponseBudget};
+use futures_util::future::LocalBoxFuture;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -72,93 +73,104 @@ impl Broker {
     }
 
     /// Durably advances log start offsets, on the leader and on all live followers. Returns one result per partition, in order.
-    pub async fn delete_records(
+    pub fn delete_records(
         &self,
         parts: Vec<DeleteRecords>,
         wait_max: Duration,
-    ) -> Vec<LowWatermark> {
-        let broker = &self.inner;
-        let route = |part: DeleteRecords| {
-            check_deletable(&broker.image(), part.topic)?;
-            self.route(part.topic, part.partition, part.offset)
-        };
-        scatter_gather(parts.into_iter().map(route), async |owner, parts| {
-            let deleted = async {
-                let delete = async move |broker: &Rc<BrokerShard>| {
-                    handle_delete_records(&broker.partitions, parts, wait_max).await
-                };
-                Ok(invoke_with_disk_io(broker, owner, delete).await?)
+    ) -> LocalBoxFuture<'_, Vec<LowWatermark>> {
+        Box::pin(async move {
+            let broker = &self.inner;
+            let route = |part: DeleteRecords| {
+                check_deletable(&broker.image(), part.topic)?;
+                self.route(part.topic, part.partition, part.offset)
             };
-            // The owner applies the timeout to each partition. This one covers the wait for the owner.
-            timeout(wait_max + OWNER_REPLY_DELAY_MAX, deleted)
-                .await
-                .unwrap_or(Err(BrokerError::RequestTimedOut))
+            scatter_gather(parts.into_iter().map(route), async |owner, parts| {
+                let deleted = async {
+                    let delete = async move |broker: &Rc<BrokerShard>| {
+                        handle_delete_records(&broker.partitions, parts, wait_max).await
+                    };
+                    Ok(invoke_with_disk_io(broker, owner, delete).await?)
+                };
+                // The owner applies the timeout to each partition. This one covers the wait for the owner.
+                timeout(wait_max + OWNER_REPLY_DELAY_MAX, deleted)
+                    .await
+                    .unwrap_or(Err(BrokerError::RequestTimedOut))
+            })
+            .await
         })
-        .await
     }
 
     /// Returns partition sizes; only this shard's on a [`Broker::direct`] handle. As in Kafka, unknown partitions are
     /// omitted.
-    pub async fn describe_log_dirs(&self, query: LogDirQuery) -> Result<LogDir, BrokerError> {
-        let (broker, routing) = (&self.inner, self.routing);
-        let image = broker.image();
-        let mut wanted = wanted_partitions(&image, query);
-        wanted.retain(|(_, tp)| routing.covers(broker.shard, broker.owner(*tp)));
-        let routed = wanted.iter().map(|(_, tp)| Ok((broker.owner(*tp), *tp)));
-        let sizes: Vec<Result<_, BrokerError>> = scatter_gather(routed, async |owner, tps| {
-            let measure = async move |broker: &Rc<BrokerShard>| {
-                handle_log_sizes(&broker.partitions.borrow(), &tps)
-            };
-            let sizes = broker.invoke_on(owner, CallKind::Client, measure).await?;
-            Ok(sizes.into_iter().map(Ok).collect())
-        })
-        .await;
-        let mut remote = BTreeMap::new();
-        let mut topics: Vec<TopicSizes> = Vec::new();
-        for ((name, tp), size) in wanted.into_iter().zip(sizes) {
-            let Some((size, stats)) = size? else {
-                continue;
-            };
-            remote.extend(stats.map(|stats| ((Arc::clone(&name), tp.partition), stats)));
-            match topics.last_mut() {
-                Some((last, partitions)) if *last == name => partitions.push((tp.partition, size)),
-                _ => topics.push((name, vec![(tp.partition, size)])),
+    pub fn describe_log_dirs(
+        &self,
+        query: LogDirQuery,
+    ) -> LocalBoxFuture<'_, Result<LogDir, BrokerError>> {
+        Box::pin(async move {
+            let (broker, routing) = (&self.inner, self.routing);
+            let image = broker.image();
+            let mut wanted = wanted_partitions(&image, query);
+            wanted.retain(|(_, tp)| routing.covers(broker.shard, broker.owner(*tp)));
+            let routed = wanted.iter().map(|(_, tp)| Ok((broker.owner(*tp), *tp)));
+            let sizes: Vec<Result<_, BrokerError>> = scatter_gather(routed, async |owner, tps| {
+                let measure = async move |broker: &Rc<BrokerShard>| {
+                    handle_log_sizes(&broker.partitions.borrow(), &tps)
+                };
+                let sizes = broker.invoke_on(owner, CallKind::Client, measure).await?;
+                Ok(sizes.into_iter().map(Ok).collect())
+            })
+            .await;
+            let mut remote = BTreeMap::new();
+            let mut topics: Vec<TopicSizes> = Vec::new();
+            for ((name, tp), size) in wanted.into_iter().zip(sizes) {
+                let Some((size, stats)) = size? else {
+                    continue;
+                };
+                remote.extend(stats.map(|stats| ((Arc::clone(&name), tp.partition), stats)));
+                match topics.last_mut() {
+                    Some((last, partitions)) if *last == name => {
+                        partitions.push((tp.partition, size))
+                    }
+                    _ => topics.push((name, vec![(tp.partition, size)])),
+                }
             }
-        }
-        let path = std::path::PathBuf::from(&broker.data_dir);
-        let space = tailwater_shards::dir::free_bytes(&path).await;
-        let (free, total) = space.map_err(|error| BrokerError::Storage {
-            detail: error.to_string(),
-        })?;
-        Ok(LogDir {
-            path: broker.data_dir.clone(),
-            total_bytes: i64::try_from(total).unwrap_or(i64::MAX),
-            usable_bytes: i64::try_from(free).unwrap_or(i64::MAX),
-            topics,
-            remote,
+            let path = std::path::PathBuf::from(&broker.data_dir);
+            let space = tailwater_shards::dir::free_bytes(&path).await;
+            let (free, total) = space.map_err(|error| BrokerError::Storage {
+                detail: error.to_string(),
+            })?;
+            Ok(LogDir {
+                path: broker.data_dir.clone(),
+                total_bytes: i64::try_from(total).unwrap_or(i64::MAX),
+                usable_bytes: i64::try_from(free).unwrap_or(i64::MAX),
+                topics,
+                remote,
+            })
         })
     }
 
     /// Returns the active producers of each partition, in order. Results that do not fit in `budget` are replaced by
     /// [`BrokerError::ResponseTooLarge`].
-    pub async fn producers(
-        &self,
+    pub fn producers<'a>(
+        &'a self,
         partitions: Vec<(TopicTarget, i32)>,
-        budget: &ResponseBudget,
-    ) -> Vec<Result<Vec<ActiveProducer>, BrokerError>> {
-        let route = |(topic, partition)| self.route(topic, partition, ());
-        scatter_gather(partitions.into_iter().map(route), async |owner, queries| {
-            let tps = queries.into_iter().map(|(tp, ())| tp).collect();
-            let budget = budget.clone();
-            let describe = async move |broker: &Rc<BrokerShard>| {
-                handle_describe_producers(&broker.partitions, tps, &budget).await
-            };
-            Ok(self
-                .inner
-                .invoke_on(owner, CallKind::Client, describe)
-                .await?)
+        budget: &'a ResponseBudget,
+    ) -> LocalBoxFuture<'a, Vec<Result<Vec<ActiveProducer>, BrokerError>>> {
+        Box::pin(async move {
+            let route = |(topic, partition)| self.route(topic, partition, ());
+            scatter_gather(partitions.into_iter().map(route), async |owner, queries| {
+                let tps = queries.into_iter().map(|(tp, ())| tp).collect();
+                let budget = budget.clone();
+                let describe = async move |broker: &Rc<BrokerShard>| {
+                    handle_describe_producers(&broker.partitions, tps, &budget).await
+                };
+                Ok(self
+                    .inner
+                    .invoke_on(owner, CallKind::Client, describe)
+                    .await?)
+            })
+            .await
         })
-        .await
     }
 
     /// Resolves a partition and pairs its query with the shard that owns it.

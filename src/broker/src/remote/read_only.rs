@@ -8,6 +8,7 @@ use std::cell::Cell;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt};
 use tailwater_metadata::config::ResourceKind;
 use tailwater_metadata::{
@@ -70,36 +71,38 @@ impl Broker {
     /// # Errors
     /// Fails if the metadata backup cannot be loaded or has ACLs that would not be enforced, or if the data directory has
     /// other topics. A partition that fails is only logged, and retried.
-    pub async fn follow_bucket(&self) -> Result<(), ReadOnlyError> {
-        let broker = &self.inner;
-        let Some(config) = broker.read_only_config() else {
-            return Ok(());
-        };
-        let cluster_id = choose_cluster(config, config.source_cluster_id).await?;
-        let (image, id_text) = (broker.image(), cluster_id.to_string());
-        let is_view = |topic: &Topic| {
-            topic.is_bucket_view()
-                && topic
-                    .followed()
-                    .is_some_and(|origin| *origin.cluster_id == id_text)
-        };
-        if let Some(topic) = image
-            .topics()
-            .find(|topic| !topic.is_internal() && !is_view(topic))
-        {
-            return Err(ReadOnlyError::ForeignTopic(topic.name.to_string()));
-        }
-        broker
-            .broadcast(async move |broker| broker.open_bucket_of(cluster_id))
-            .await;
-        let follower = BucketFollower {
-            bucket: broker.bucket().ok_or(BrokerError::ShuttingDown)?,
-            backup_number: Cell::new(0),
-            warned_at: Cell::new(None),
-        };
-        follower.refresh(broker).await?;
-        spawn("read-only refresh", follower.run(Rc::downgrade(broker))).detach();
-        Ok(())
+    pub fn follow_bucket(&self) -> LocalBoxFuture<'_, Result<(), ReadOnlyError>> {
+        Box::pin(async move {
+            let broker = &self.inner;
+            let Some(config) = broker.read_only_config() else {
+                return Ok(());
+            };
+            let cluster_id = choose_cluster(config, config.source_cluster_id).await?;
+            let (image, id_text) = (broker.image(), cluster_id.to_string());
+            let is_view = |topic: &Topic| {
+                topic.is_bucket_view()
+                    && topic
+                        .followed()
+                        .is_some_and(|origin| *origin.cluster_id == id_text)
+            };
+            if let Some(topic) = image
+                .topics()
+                .find(|topic| !topic.is_internal() && !is_view(topic))
+            {
+                return Err(ReadOnlyError::ForeignTopic(topic.name.to_string()));
+            }
+            broker
+                .broadcast(async move |broker| broker.open_bucket_of(cluster_id))
+                .await;
+            let follower = BucketFollower {
+                bucket: broker.bucket().ok_or(BrokerError::ShuttingDown)?,
+                backup_number: Cell::new(0),
+                warned_at: Cell::new(None),
+            };
+            follower.refresh(broker).await?;
+            spawn("read-only refresh", follower.run(Rc::downgrade(broker))).detach();
+            Ok(())
+        })
     }
 }
 

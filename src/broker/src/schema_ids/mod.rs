@@ -218,7 +218,7 @@ async fn run_pass(broker: &Rc<BrokerShard>) -> Result<bool, String> {
             topics: Vec::new(),
             validate_only: true,
         };
-        let response = Box::pin(broker.send_to_controller(request)).await;
+        let response = broker.send_to_controller(request).await;
         response.map_err(|error| error.log_message())?;
         is_metadata_current = true;
     }

@@ -46,13 +46,17 @@ const ATTACHES_MAX: u64 = 16;
 
 /// Replicates the partitions that the current shard follows, until the future is dropped. Fetched records that are not
 /// yet stored use at most `memory_bytes`, plus two larger responses.
-pub async fn run_replica_fetchers(broker: Broker, peers: PeerConnector, memory_bytes: u64) {
+pub fn run_replica_fetchers(
+    broker: Broker,
+    peers: PeerConnector,
+    memory_bytes: u64,
+) -> LocalBoxFuture<'static, ()> {
     let local = broker.clone();
     let connect = move |leader: BrokerRegistration, shard| {
         let (peers, cluster_id) = (peers.clone(), local.cluster_id());
         async move { peers.connect_to_broker(cluster_id, &leader, shard).await }.boxed_local()
     };
-    run(broker, Box::new(connect), memory_bytes).await;
+    Box::pin(run(broker, Box::new(connect), memory_bytes))
 }
 
 /// A function that opens a connection to a shard of a leader.

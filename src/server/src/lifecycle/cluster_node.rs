@@ -229,7 +229,7 @@ impl ShardMain {
                 .collect(),
             standalone_metadata: recovery.metadata_to_convert,
         };
-        let node = Node::start(params).boxed_local().await;
+        let node = Node::start(params).await;
         let node = node.map_err(|error| StartError::Cluster(error.to_string()))?;
         info.cluster_id = node.cluster_id().map(kafka_uuid);
         info.cluster = Some(self.cluster_info(addr));

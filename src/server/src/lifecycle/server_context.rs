@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 
+use futures_util::future::LocalBoxFuture;
 use tailwater_broker::{Broker, BrokerMeshEnds};
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_security::Buckets;
@@ -149,7 +150,7 @@ impl ServerContext {
     }
 
     /// Runs the main task of shard `me`.
-    pub async fn run(self: Arc<Self>, me: ShardId) {
-        ShardMain::run(self, me).await;
+    pub fn run(self: Arc<Self>, me: ShardId) -> LocalBoxFuture<'static, ()> {
+        Box::pin(ShardMain::run(self, me))
     }
 }

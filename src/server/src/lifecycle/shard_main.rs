@@ -486,7 +486,7 @@ impl ShardMain {
         }
         self.context.quiet.pass(DRAIN_BARRIER_MAX).await;
         if let Some(node) = node {
-            node.stop(self.context.synced.is_open()).boxed_local().await;
+            node.stop(self.context.synced.is_open()).await;
         }
         let Some(RunningShard { booted, .. }) = running else {
             return;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
@@ -58,17 +59,19 @@ pub enum BackupError {
 ///
 /// # Errors
 /// Fails if there is no such cluster or more than one, or if the bucket cannot be listed.
-pub async fn choose_cluster(
+pub fn choose_cluster(
     config: &RemoteConfig,
     wanted: Option<Uuid>,
-) -> Result<Uuid, BackupError> {
-    let mut ids = Bucket::cluster_ids(config).await?;
-    ids.retain(|id| wanted.is_none_or(|wanted| wanted == *id));
-    match ids[..] {
-        [] => Err(BackupError::NotFound(config.url.clone())),
-        [id] => Ok(id),
-        _ => Err(BackupError::SeveralClusters(ids)),
-    }
+) -> LocalBoxFuture<'_, Result<Uuid, BackupError>> {
+    Box::pin(async move {
+        let mut ids = Bucket::cluster_ids(config).await?;
+        ids.retain(|id| wanted.is_none_or(|wanted| wanted == *id));
+        match ids[..] {
+            [] => Err(BackupError::NotFound(config.url.clone())),
+            [id] => Ok(id),
+            _ => Err(BackupError::SeveralClusters(ids)),
+        }
+    })
 }
 
 /// The process that wrote a backup, and the position of its metadata in the cluster's history.
@@ -185,11 +188,13 @@ impl MetadataBackup {
     ///
     /// # Errors
     /// Fails if a request fails, the master key is wrong or the backup is corrupt.
-    pub async fn load_latest(bucket: &Bucket) -> Result<Option<Self>, BackupError> {
-        match Self::latest_number(bucket).await? {
-            Some(number) => Self::load(bucket, number).await.map(Some),
-            None => Ok(None),
-        }
+    pub fn load_latest(bucket: &Bucket) -> LocalBoxFuture<'_, Result<Option<Self>, BackupError>> {
+        Box::pin(async move {
+            match Self::latest_number(bucket).await? {
+                Some(number) => Self::load(bucket, number).await.map(Some),
+                None => Ok(None),
+            }
+        })
     }
 
     pub(crate) async fn load(bucket: &Bucket, number: u64) -> Result<Self, BackupError> {
