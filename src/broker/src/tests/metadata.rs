@@ -1,4 +1,5 @@
 use super::harness::*;
+use futures_util::FutureExt;
 use std::collections::BTreeSet;
 use tailwater_metadata::config::{
     Alteration, ConfigChange, ConfigQuery, ConfigResource, ConfigSource, ResourceKind,
@@ -24,6 +25,19 @@ fn created_topic_is_known_to_all_shards_on_response() {
             assert!(known);
         }
     }
+}
+
+#[test]
+fn deleted_topic_leaves_no_state_on_response() {
+    let mut machine = SimMachine::new(1, 1);
+    machine.create("t", 100, &[]);
+    machine.produce(0, "t", 0, -1, batch(&["x"])).unwrap();
+    machine.delete("t").unwrap();
+    machine.on(0, async |broker| {
+        assert_eq!(broker.partition_stats(), []);
+        assert_eq!(broker.inner.storage.recovered_logs(), []);
+        assert_eq!(broker.changed_replicas().now_or_never(), None);
+    });
 }
 
 #[test]

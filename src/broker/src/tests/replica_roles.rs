@@ -245,3 +245,17 @@ fn corrupt_replica_is_reported_and_replaced_in_a_later_epoch() {
     assert_eq!(node.log_end(), 0);
     assert!(node.with_replica(followed).is_some());
 }
+
+#[test]
+fn cluster_node_opens_no_partition_without_a_state() {
+    let mut node = ClusterNode::new(2, &[1, 2, 3]);
+    node.publish(MetadataRecord::SetPartitions {
+        id: TOPIC_ID,
+        partitions: 4,
+    });
+    let open_on = |shard| {
+        node.machine
+            .on(shard, async |broker| broker.partition_stats().len())
+    };
+    assert_eq!((0..2).map(open_on).sum::<usize>(), 1);
+}
