@@ -4,7 +4,8 @@ import json
 import subprocess
 import threading
 
-from tools import BROKER, run
+from brokers import binary
+from tools import run
 from waiting import wait_until
 
 
@@ -13,7 +14,7 @@ class Clients:
         self.options = ["-b", bootstrap, *(word for each in properties for word in ("-X", each))]
 
     def tailwater(self, *arguments):
-        return run(BROKER, *arguments, *self.options)
+        return run(binary(), *arguments, *self.options)
 
     def metadata(self):
         return json.loads(run("kcat", "-L", "-J", "-m", "60", *self.options))

@@ -1,5 +1,5 @@
 """Scenarios that start brokers from the chart and from the compose file."""
-import network
+from system.harness import network
 from chart import compose_services
 from clients import Clients, Producer
 from containers import Container, forward, publish

@@ -3,7 +3,7 @@
   tests/deploy/run [CASE...]    default: all
   tests/deploy/run ci           only the cases that start no broker
 
-The other cases use target/release/tailwater, or $BROKER_BIN. They need Linux 6.6, and root or unprivileged user
+The other cases use the binary of tests/broker-bin. They need Linux 6.6, and root or unprivileged user
 namespaces. Each has its own network, mount and PID namespaces, so it sends no traffic outside them and leaves nothing
 behind. The last line of output is 'N passed, N failed'.
 """
@@ -16,13 +16,14 @@ import time
 import traceback
 from pathlib import Path
 
-from tools import BROKER, ROOT, run, tool
+from tools import ROOT, run, tool
 
-sys.path += [str(ROOT / "tests/cluster"), str(ROOT / "tests/clients/python")]
+sys.path += [str(ROOT / "tests"), str(ROOT / "tests/clients/python")]
 import chart  # noqa: E402
 import deployments  # noqa: E402
 import monitoring  # noqa: E402
-import network  # noqa: E402
+from brokers import binary  # noqa: E402
+from system.harness import network  # noqa: E402
 
 CASES = {case.__name__: case for case in chart.CASES + deployments.CASES + monitoring.CASES}
 STATIC = [case.__name__ for case in chart.CASES]
@@ -42,9 +43,7 @@ def run_case(name, work):
 
 def run_isolated(name, work):
     """Runs this script as the init process of new namespaces, which end when either process does."""
-    user = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
-    isolate = ["setpriv", "--pdeathsig", "KILL", "unshare", *user, "--net", "--mount-proc", "--pid", "--kill-child"]
-    return subprocess.run([*isolate, sys.executable, "-B", __file__, name, "--inside", work], check=False).returncode == 0
+    return subprocess.run([*network.isolate(), sys.executable, "-B", __file__, name, "--inside", work], check=False).returncode == 0
 
 
 def main():
@@ -64,8 +63,7 @@ def main():
     for name in ("helm", "docker-compose", "prometheus", "promtool"):
         tool(name)
     if set(names) - set(STATIC):
-        if not BROKER.exists():
-            sys.exit(f"{BROKER} does not exist: run `cargo build --release`, or set BROKER_BIN")
+        binary()
         run(ROOT / "tests/tools", "ip", "unshare", "kcat", "openssl")
     failed = 0
     for name in names:

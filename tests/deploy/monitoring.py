@@ -10,7 +10,8 @@ from chart import ALERTS, DASHBOARD, rules_of
 from clients import Clients, Producer
 from deployments import PATIENT, install
 from release import DOMAIN, http_get
-from tools import BROKER, run, tool
+from brokers import binary
+from tools import run, tool
 from waiting import wait_until
 
 ADDRESS = "127.0.0.1:9090"
@@ -21,9 +22,9 @@ def start_tiered_broker(work):
     """Starts a broker with a tiered topic, because the pods share no bucket. Returns a job for that topic's series."""
     address, admin = "127.0.0.1:9192", "127.0.0.1:9744"
     flags = ["--listen", address, "--admin", admin, "--shards", "1", "--wal-size", "64MiB", "--remote-storage", f"file://{work}/bucket"]
-    subprocess.Popen([BROKER, "serve", "--data-dir", work / "tiered", *flags], stdout=subprocess.DEVNULL, stderr=(work / "tiered.log").open("w"))
+    subprocess.Popen([binary(), "serve", "--data-dir", work / "tiered", *flags], stdout=subprocess.DEVNULL, stderr=(work / "tiered.log").open("w"))
     wait_until("the tiered broker is ready", lambda: http_get(f"http://{admin}/readyz")[0] == 200)
-    run(BROKER, "topics", "create", "archive", "-c", "remote.storage.enable=true", "-b", address)
+    run(binary(), "topics", "create", "archive", "-c", "remote.storage.enable=true", "-b", address)
     return {
         "job_name": "tiered",
         "static_configs": [{"targets": [admin], "labels": {"job": "tailwater"}}],
@@ -108,7 +109,7 @@ def prometheus(work):
     clients = Clients(",".join(f"{pod.name}.tailwater-pods.{DOMAIN}:9092" for pod in release.pods))
     clients.create_topic("orders")
     Producer(clients, "orders", work / "producer.log")
-    subprocess.Popen([BROKER, "consume", "orders", "--group", "billing", "--follow", *clients.options], stdout=subprocess.DEVNULL)
+    subprocess.Popen([binary(), "consume", "orders", "--group", "billing", "--follow", *clients.options], stdout=subprocess.DEVNULL)
     # A client that keeps causing errors, by asking for a topic that does not exist.
     missing = "while :; do kcat -L -t missing -X allow.auto.create.topics=false \"$@\"; sleep 1; done"
     subprocess.Popen(["sh", "-c", missing, "sh", *clients.options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

@@ -5,7 +5,7 @@ import ssl
 import urllib.error
 import urllib.request
 
-import network
+from system.harness import network
 from chart import NAMESPACE, helm, render
 from containers import Container, forward, publish
 from waiting import wait_until

@@ -9,7 +9,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater"
-BROKER = Path(os.environ.get("BROKER_BIN") or ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "release/tailwater").resolve()
 CONDA_PACKAGES = {"helm": ("kubernetes-helm", "4.2.0"), "docker-compose": ("docker-compose", "5.5.1"), "weed": ("seaweedfs", "4.18")}
 
 

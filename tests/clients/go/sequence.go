@@ -13,7 +13,7 @@ import (
 )
 
 // sequence produces numbered records idempotently. Its behaviour and output are documented in
-// tests/cluster/workload.py.
+// tests/system/cluster/workload.py.
 func sequence(bootstrap, topic, partitionCount, name string) error {
 	count, err := strconv.Atoi(partitionCount)
 	if err != nil {

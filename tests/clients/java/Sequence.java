@@ -5,7 +5,7 @@ import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
  * An idempotent producer of numbered records: Sequence BOOTSTRAP TOPIC PARTITIONS NAME. Its behaviour and output are
- * documented in tests/cluster/workload.py.
+ * documented in tests/system/cluster/workload.py.
  */
 public final class Sequence {
     private static volatile boolean stopping;

@@ -5,6 +5,7 @@
                                   connections, and kills it when standard input is closed
 """
 import contextlib
+import functools
 import os
 import random
 import socket
@@ -26,7 +27,13 @@ JVM += ["-XX:TieredStopAtLevel=1"] if os.environ.get("CI") else []
 
 
 # Stay below the ephemeral port range, where an outgoing connection could take a port before the broker binds it.
-PORTS = iter(random.sample(range(10_000, 32_768), 2_000))
+PORTS = iter(random.sample(range(10_000, 32_768), 20_000))
+
+
+def partition_ports(index, count):
+    """Restricts `free_port` to one of `count` disjoint sets, so that concurrent processes never get the same port."""
+    global PORTS
+    PORTS = (port for port in PORTS if port % count == index)
 
 
 def free_port(count=1):
@@ -40,13 +47,20 @@ def free_port(count=1):
     raise SystemExit("no port is free")
 
 
+@functools.cache
+def binary(*cargo_flags):
+    """Returns the binary under test (see tests/broker-bin). The first call decides, also for child processes."""
+    os.environ["BROKER_BIN"] = subprocess.check_output([CLIENTS.parent / "broker-bin", *cargo_flags], text=True).strip()
+    return Path(os.environ["BROKER_BIN"])
+
+
 def jars():
     found = subprocess.run([CLIENTS / "jars"], check=True, stdout=subprocess.PIPE, text=True)
     return f"{found.stdout.strip()}/*"
 
 
-def start_kafka(work, configs=(), more=""):
-    """Starts Kafka with the extra KEY=VALUE lines in `configs`. Returns the process and its address."""
+def format_kafka(work, configs=(), more=""):
+    """Prepares Kafka with the extra KEY=VALUE lines in `configs`. Returns its command line and its address."""
     port, controller = free_port(), free_port()
     config = Path(work) / "server.properties"
     config.write_text(
@@ -69,13 +83,22 @@ def start_kafka(work, configs=(), more=""):
     java = ["java", *JVM, "-cp", jars()]
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     subprocess.run([*java, "kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", str(config)], check=True, **quiet)
-    return subprocess.Popen([*java, "kafka.Kafka", str(config)], **quiet), f"127.0.0.1:{port}"
+    return [*java, "kafka.Kafka", str(config)], f"127.0.0.1:{port}"
+
+
+def start_kafka(work, configs=(), more=""):
+    """Calls `format_kafka` and starts Kafka. Returns the process and its address."""
+    words, address = format_kafka(work, configs, more)
+    return subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL), address
 
 
 AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 # Clients of the plaintext listener are super users; the SASL listener requires a password.
 ACL_CONFIGS = [f"authorizer.class.name={AUTHORIZER}", "super.users=User:ANONYMOUS", "sasl.enabled.mechanisms=SCRAM-SHA-256,SCRAM-SHA-512"]
 ACL_CONFIGS.append(f"delegation.token.secret.key={os.urandom(16).hex()}")
+SCRAM_MODULE = "org.apache.kafka.common.security.scram.ScramLoginModule required;"
+KAFKA_SASL_CONFIGS = [f"listener.name.sasl_plaintext.scram-sha-{bits}.sasl.jaas.config={SCRAM_MODULE}" for bits in (256, 512)]
+KAFKA_SASL_CONFIGS.append("listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT")
 
 
 def start_with_acls(start, work):
@@ -87,20 +110,16 @@ def start_with_acls(start, work):
         own = [f"listeners=PLAINTEXT://127.0.0.1:{plain},SASL_PLAINTEXT://{sasl_address}"]
         flags = [word for line in ACL_CONFIGS + own for word in ("--set", line)]
         return *start(work, flags, port=plain), sasl_address
-    module = "org.apache.kafka.common.security.scram.ScramLoginModule required;"
-    jaas = [f"listener.name.sasl_plaintext.scram-sha-{bits}.sasl.jaas.config={module}" for bits in (256, 512)]
-    jaas.append("listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT")
-    return *start(work, [*ACL_CONFIGS, *jaas], more=f",SASL_PLAINTEXT://{sasl_address}"), sasl_address
+    return *start(work, [*ACL_CONFIGS, *KAFKA_SASL_CONFIGS], more=f",SASL_PLAINTEXT://{sasl_address}"), sasl_address
 
 
 def start_ours(work, flags=(), port=None, log=subprocess.DEVNULL):
     """Starts Tailwater with the data directory `work`/ours. Returns the process and its address."""
-    binary = os.environ.get("BROKER_BIN") or CLIENTS.parents[1] / "target" / "release" / "tailwater"
     address = f"127.0.0.1:{port or free_port()}"
     shards = [] if "--shards" in flags else ["--shards", "2"]
     listen = [] if any("listeners=" in flag for flag in flags) else ["--listen", address]
     words = [*listen, "--data-dir", f"{work}/ours", "--disk-reserve", "64MiB", *shards, *flags]
-    return subprocess.Popen([str(binary), "serve", *words], stdout=subprocess.DEVNULL, stderr=log), address
+    return subprocess.Popen([str(binary()), "serve", *words], stdout=subprocess.DEVNULL, stderr=log), address
 
 
 def wait_port(process, address, seconds=60):

@@ -1,11 +1,12 @@
-"""Runs commands of the built binary: target/release/tailwater, or $BROKER_BIN."""
+"""Runs commands of the binary under test."""
 import json
 import os
 import re
 import subprocess
-from pathlib import Path
 
-BINARY = os.environ.get("BROKER_BIN") or Path(__file__).resolve().parents[3] / "target" / "release" / "tailwater"
+import brokers
+
+BINARY = str(brokers.binary())
 
 
 class Cli:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""An idempotent confluent-kafka producer of numbered records. See tests/cluster/workload.py."""
+"""An idempotent confluent-kafka producer of numbered records. See tests/system/cluster/workload.py."""
 import itertools
 import signal
 import sys
