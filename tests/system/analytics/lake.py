@@ -1,23 +1,18 @@
-"""The base class of the sink tests, and each table format with its usual reader."""
-import atexit
-import functools
-import tempfile
+"""The fixture `lake`, and each table format with its usual reader."""
 import urllib.parse
-from pathlib import Path
 
 import duckdb
-import harness
 from deltalake import DeltaTable
-from seaweedfs import Lakehouse
-from stack import unique
+
+from system.harness.deployment import unique
 
 
 class Table:
     """A table, and the name of the sink that writes it."""
 
-    def __init__(self, case, in_bucket=False):
-        self.name, self.server, self.in_bucket = unique(type(self).__name__.lower()).replace("-", "_"), case.server, in_bucket
-        self.directory = case.work / self.name
+    def __init__(self, lake, in_bucket=False):
+        self.name, self.server, self.in_bucket = unique(type(self).__name__.lower()).replace("-", "_"), lake.server, in_bucket
+        self.directory = lake.broker.work / self.name
         self.location = self.server.url(self.name) if in_bucket else str(self.directory)
 
     def rows(self):
@@ -43,7 +38,7 @@ class Delta(Table):
         return {"delta": self.location}
 
     def load(self):
-        return DeltaTable(self.location, storage_options=self.server.environment() if self.in_bucket else None)
+        return DeltaTable(self.location, storage_options=self.server.client_environment() if self.in_bucket else None)
 
     def read(self):
         return self.load().to_pyarrow_table()
@@ -63,22 +58,11 @@ class Parquet(Table):
         return duckdb.sql(f"FROM read_parquet('{self.directory}/**/*.parquet', union_by_name = true)").to_arrow_table()
 
 
-@functools.cache
-def shared_server():
-    """Starts one SeaweedFS for all tests, because it delays writes during its first 15 seconds."""
-    work = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
-    atexit.register(work.cleanup)
-    server = Lakehouse(Path(work.name))
-    atexit.register(server.close)
-    return server
+class Lake:
+    """The sinks of one test. The service needs the `client_environment` of `server`."""
 
-
-class LakeCase(harness.Case):
-    @classmethod
-    def setUpClass(cls):
-        cls.server = shared_server()
-        cls.service_environment = cls.server.environment()
-        super().setUpClass()
+    def __init__(self, service, server, cleanup):
+        self.service, self.broker, self.server, self.cleanup = service, service.broker, server, cleanup
 
     def formats(self):
         return [Iceberg(self), Delta(self), Parquet(self)]
@@ -88,7 +72,7 @@ class LakeCase(harness.Case):
         for table in tables:
             sink = {"commit_interval_ms": 100, **table.settings(), **settings}
             self.service.request("POST", "/v1/sinks", {"name": table.name, "topic": topic, "on_error": on_error, "sink": sink}).ok(201)
-            self.addCleanup(self.service.request, "DELETE", f"/v1/sinks/{table.name}")
+            self.cleanup.callback(self.service.request, "DELETE", f"/v1/sinks/{table.name}")
         return tables
 
     def delete(self, tables):

@@ -3,10 +3,11 @@ import contextlib
 import json
 
 import requests
-import stores
 from brokers import free_port
 from pyiceberg.catalog.rest import RestCatalog
 from waiting import wait_until
+
+from system.harness import stores
 
 # The table bucket that the catalog uses for requests without a prefix.
 WAREHOUSE = "warehouse"

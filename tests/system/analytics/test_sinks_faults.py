@@ -6,9 +6,12 @@ import socket
 import socketserver
 import threading
 
-import harness
-from lake import Delta, Iceberg, LakeCase, Parquet
+import pytest
 from waiting import wait_until
+
+from system.analytics.lake import Delta, Iceberg, Lake, Parquet
+
+pytestmark = pytest.mark.brokers("standalone", "kafka")
 
 
 class Proxy(socketserver.ThreadingTCPServer):
@@ -37,14 +40,16 @@ class Proxy(socketserver.ThreadingTCPServer):
         self.server_close()
 
 
-class Faults(LakeCase):
-    def setUp(self):
-        """Creates sinks of all kinds, which reach the catalog and the bucket through proxies."""
-        self.on_data, self.count, self.source = lambda _: False, 0, self.topic(3)
+class ProxiedSinks(Lake):
+    """Sinks of all kinds, which reach the catalog and the bucket through proxies."""
+
+    def __init__(self, service, server, cleanup):
+        super().__init__(service, server, cleanup)
+        self.on_data, self.count, self.source = lambda _: False, 0, self.broker.topic(3)
         ports = self.server.catalog_port, self.server.port
-        catalog, bucket = (self.enterContext(contextlib.closing(Proxy(port, lambda data: self.on_data(data)))) for port in ports)
-        variables = {**self.server.environment(), "AWS_ENDPOINT_URL": bucket.url}
-        (self.secrets / "proxy").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
+        catalog, bucket = (self.cleanup.enter_context(contextlib.closing(Proxy(port, lambda data: self.on_data(data)))) for port in ports)
+        variables = {**self.server.client_environment(), "AWS_ENDPOINT_URL": bucket.url}
+        (self.service.secrets / "proxy").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
         settings = {"storage_secret": "proxy", "partition_by": "odd"}
         self.remote = self.create(self.source, [Iceberg(self)], iceberg=catalog.url, **settings)
         self.remote += self.create(self.source, [Delta(self, in_bucket=True), Parquet(self, in_bucket=True)], **settings)
@@ -53,7 +58,7 @@ class Faults(LakeCase):
         self.caught_up(self.tables)
 
     def append(self):
-        self.produce(self.source, [(str(n), {"n": n, "odd": n % 2, f"new{n // 200}": n}) for n in range(self.count, self.count + 30)])
+        self.broker.produce(self.source, [(str(n), {"n": n, "odd": n % 2, f"new{n // 200}": n}) for n in range(self.count, self.count + 30)])
         self.count += 30
 
     def interrupt(self, action, *markers):
@@ -67,12 +72,12 @@ class Faults(LakeCase):
 
         self.on_data = on_data
         self.append()
-        self.assertTrue(done.wait(120), markers)
+        assert done.wait(120), markers
 
     def assert_exactly_once(self):
         self.append()
         for table in self.caught_up(self.tables):
-            self.assertEqual(sorted(table.column("n")), list(range(self.count)), table.location)
+            assert sorted(table.column("n")) == list(range(self.count)), table.location
 
     def kill_during_commits(self, kills):
         steps = [("add-snapshot",), ("PUT ", "_delta_log"), ("PUT ", "/commits/"), ("x-amz-copy-source",), ("PUT ", "/snap-"), ("PUT ", "/staging/"), ("PUT ", ".parquet")]
@@ -80,45 +85,57 @@ class Faults(LakeCase):
             self.interrupt(self.service.kill, *markers)
             self.service.start()
 
-    def test_kills(self):
-        self.kill_during_commits(4)
-        self.assert_exactly_once()
 
-    def test_catalog_and_bucket_outage(self):
-        self.on_data = lambda _: True
-        self.append()
-        for table in self.remote:
-            self.service.wait_for_state("sinks", table.name, "retrying", "Iceberg catalog" if isinstance(table, Iceberg) else table.location)
-        self.on_data = lambda _: False
-        self.assert_exactly_once()
+@pytest.fixture(scope="module")
+def broker(unstarted_broker, lakehouse):
+    unstarted_broker.environment.update(lakehouse.client_environment())
+    return unstarted_broker.start()
 
-    @harness.slow
-    def test_twenty_kills_and_a_stale_writer(self):
-        self.kill_during_commits(20)
-        self.caught_up(self.tables)
 
-        # The requests that would commit are held back until another instance has written the same records.
-        held, release = set(), threading.Event()
-        self.addCleanup(release.set)
+@pytest.fixture
+def sinks(service, lakehouse, cleanup):
+    return ProxiedSinks(service, lakehouse, cleanup)
 
-        def hold(data):
-            for marker in (b"add-snapshot", b"/_delta_log/", b"/commits/"):
-                if marker in data and not data.startswith((b"GET", b"HEAD", b"HTTP")) and marker not in held:
-                    held.add(marker)
-                    release.wait()
 
-        self.on_data = hold
-        self.append()
-        wait_until("three commits are in flight", lambda: len(held) == 3)
-        self.service.suspend()
-        self.addCleanup(self.service.wake)
-        other = self.start_service()
-        self.append()
-        for table in self.tables:
+def test_kills(sinks):
+    sinks.kill_during_commits(4)
+    sinks.assert_exactly_once()
+
+
+def test_catalog_and_bucket_outage(service, sinks):
+    sinks.on_data = lambda _: True
+    sinks.append()
+    for table in sinks.remote:
+        service.wait_for_state("sinks", table.name, "retrying", "Iceberg catalog" if isinstance(table, Iceberg) else table.location)
+    sinks.on_data = lambda _: False
+    sinks.assert_exactly_once()
+
+
+@pytest.mark.slow
+def test_twenty_kills_and_a_stale_writer(service, sinks, start_service, cleanup):
+    sinks.kill_during_commits(20)
+    sinks.caught_up(sinks.tables)
+
+    # The requests that would commit are held back until another instance has written the same records.
+    held, release = set(), threading.Event()
+    cleanup.callback(release.set)
+
+    def hold(data):
+        for marker in (b"add-snapshot", b"/_delta_log/", b"/commits/"):
+            if marker in data and not data.startswith((b"GET", b"HEAD", b"HTTP")) and marker not in held:
+                held.add(marker)
+                release.wait()
+
+    sinks.on_data = hold
+    sinks.append()
+    wait_until("three commits are in flight", lambda: len(held) == 3)
+    with service.paused():
+        other = start_service()
+        sinks.append()
+        for table in sinks.tables:
             other.wait_until_caught_up("sinks", table.name)
         release.set()
-        self.service.wake()
-        self.assert_exactly_once()
-        # The stale instance gets its jobs back.
-        other.kill()
-        self.assert_exactly_once()
+    sinks.assert_exactly_once()
+    # The stale instance gets its jobs back.
+    other.kill()
+    sinks.assert_exactly_once()

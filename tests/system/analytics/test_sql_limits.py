@@ -8,9 +8,13 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import harness
-from sql_case import ENDLESS, SqlCase
+import pytest
 from waiting import wait_until
+
+from system.analytics.queries import ENDLESS
+
+pytestmark = pytest.mark.brokers("standalone", "kafka")
+
 
 READ_ONLY = 40011
 TOO_COMPLEX, MEMORY_LIMIT, TIME_LIMIT = 40012, 42212, 50401
@@ -37,120 +41,130 @@ def chained(first, step, levels):
     return f"WITH t0 AS ({first})" + "".join(f", t{n + 1} AS ({step.format(f't{n}')})" for n in range(levels)) + f" SELECT * FROM t{levels}"
 
 
-class Limits(SqlCase):
-    service_flags = ("--analytics-query-memory", "16MiB")
+@pytest.fixture(scope="module")
+def service(new_service):
+    return new_service("--analytics-query-memory", "16MiB").start()
 
-    @classmethod
-    def setUpClass(cls):
-        super().setUpClass()
-        cls.produce(cls.topic(name="orders"), [{"item": "apple"}])
-        cls.produce(cls.topic(name="wide"), [(str(n), "x" * 200_000) for n in range(100)])
 
-    def tearDown(self):
-        self.wait_for_metric("queries_running", 0)
-        self.assertEqual(self.column("SELECT item FROM orders"), ["apple"])
+@pytest.fixture(scope="module", autouse=True)
+def topics(broker):
+    broker.produce(broker.topic(name="orders"), [{"item": "apple"}])
+    broker.produce(broker.topic(name="wide"), [(str(n), "x" * 200_000) for n in range(100)])
 
-    def workers(self):
-        """Returns the IDs of the service's child processes."""
-        found = []
-        for status in Path("/proc").glob("[0-9]*/status"):
-            with contextlib.suppress(OSError):
-                if f"PPid:\t{self.service.process.pid}\n" in status.read_text():
-                    found.append(int(status.parent.name))
-        return found
 
-    def assert_rejected(self, code, *queries, **options):
-        for sql in queries:
-            with self.subTest(sql[:120]):
-                self.query(sql, **options).rejected(code)
+@pytest.fixture(autouse=True)
+def service_recovers(queries):
+    yield
+    queries.wait_for_metric("queries_running", 0)
+    assert queries.column("SELECT item FROM orders") == ["apple"]
 
-    def test_cannot_write_or_reach_files_or_the_network(self):
-        secret, output = self.work / "secret.csv", self.work / "output.csv"
-        secret.write_text("a\n1\n")
-        self.assert_rejected(
-            READ_ONLY,
-            f"COPY (SELECT 1) TO '{output}'",
-            f"EXPLAIN ANALYZE COPY (SELECT 1) TO '{output}'",
-            f"CREATE EXTERNAL TABLE t (a int) STORED AS TEXTFILE LOCATION '{secret}'",
-            "SELECT 1 INTO t",
-            "EXPLAIN ANALYZE SELECT 1 INTO t",
-            "INSERT INTO orders (item) VALUES ('x')",
-            "WITH t AS (SELECT 1) DELETE FROM orders",
-            "DROP TABLE orders",
-            "SET datafusion.runtime.memory_limit = '1000G'",
-        )
-        self.assert_rejected(40401, f"SELECT * FROM '{secret}'", f'SELECT * FROM "{self.service.url}/health"')
-        self.assert_rejected(40010, f"SELECT * FROM read_csv('{secret}')")
-        self.assertFalse(output.exists())
 
-    def test_operators_stay_within_the_memory_limit(self):
-        self.assert_rejected(
-            MEMORY_LIMIT,
-            "SELECT _value FROM wide ORDER BY _key",
-            "SELECT count(*) FROM latest('wide')",
-            "SELECT array_agg(_value) FROM wide",
-        )
+def workers(service):
+    """Returns the IDs of the service's child processes."""
+    found = []
+    for status in Path("/proc").glob("[0-9]*/status"):
+        with contextlib.suppress(OSError):
+            if f"PPid:\t{service.process.pid}\n" in status.read_text():
+                found.append(int(status.parent.name))
+    return found
 
-    def test_allocations_outside_the_memory_pool_fail_only_their_query(self):
-        other = self.events(ENDLESS)
-        self.assert_rejected(
-            MEMORY_LIMIT,
-            "SELECT length(repeat('x', 2000000000))",
-            "SELECT unnest(a), unnest(unnest(a)) FROM (SELECT ARRAY[range(100000 + _offset)] a FROM orders)",
-            f"SELECT CASE WHEN _offset = 0 THEN array_repeat(NULL, 2000000 + _offset) ELSE ARRAY[({listed('{}', 100)})] END FROM orders",
-            "SELECT repeat(item, 10000000) FROM orders",
-        )
-        self.wait_for_metric("queries_running", 1)
-        os.kill(self.workers()[0], signal.SIGKILL)
-        self.assertIn("ended unexpectedly", list(other)[-1]["error"]["message"])
 
-    @harness.slow
-    def test_limits_the_memory_of_all_queries_together(self):
-        sql = "SELECT sum(octet_length(repeat(repeat('x', 1000), 250 + value % 2))) FROM range(1000000000000)"
-        with ThreadPoolExecutor(8) as pool:
-            errors = pool.map(lambda _: self.query(sql, timeout_ms=10_000).json["message"], range(8))
-        self.assertIn("the running queries together are at the memory limit; retry later", list(errors))
+def test_cannot_write_or_reach_files_or_the_network(broker, service, queries):
+    secret, output = broker.work / "secret.csv", broker.work / "output.csv"
+    secret.write_text("a\n1\n")
+    queries.assert_rejected(
+        READ_ONLY,
+        f"COPY (SELECT 1) TO '{output}'",
+        f"EXPLAIN ANALYZE COPY (SELECT 1) TO '{output}'",
+        f"CREATE EXTERNAL TABLE t (a int) STORED AS TEXTFILE LOCATION '{secret}'",
+        "SELECT 1 INTO t",
+        "EXPLAIN ANALYZE SELECT 1 INTO t",
+        "INSERT INTO orders (item) VALUES ('x')",
+        "WITH t AS (SELECT 1) DELETE FROM orders",
+        "DROP TABLE orders",
+        "SET datafusion.runtime.memory_limit = '1000G'",
+    )
+    queries.assert_rejected(40401, f"SELECT * FROM '{secret}'", f'SELECT * FROM "{service.url}/health"')
+    queries.assert_rejected(40010, f"SELECT * FROM read_csv('{secret}')")
+    assert not output.exists()
 
-    def test_rejects_long_and_deep_queries(self):
-        self.assert_rejected(TOO_COMPLEX, "SELECT 1" + "+1" * 11000, "SELECT " + nested("({})", "1", 5000), "SELECT " + "INTERVAL " * 19000 + "1")
-        self.assertEqual(self.column("SELECT _offset" + "+1" * 200 + " FROM orders"), [200])
 
-    def test_ends_work_that_never_yields(self):
-        for sql in [
-            "SELECT " + nested("CAST({})", "1", 40),
-            chained("SELECT 1 a", "SELECT * FROM {0} UNION ALL SELECT * FROM {0}", 40),
-            "SELECT regexp_count(repeat(_value, 20), '.*y|x') FROM (SELECT _value FROM wide LIMIT 1)",
-            "SELECT levenshtein(repeat('x', 1000000), repeat('y', 1000000))",
-            "SELECT median(value) OVER (ROWS BETWEEN 100000 PRECEDING AND UNBOUNDED FOLLOWING) FROM range(300000)",
-        ]:
-            with self.subTest(sql[:120]):
-                self.assertIn(self.query(sql, timeout_ms=700).json["error_code"], (TIME_LIMIT, MEMORY_LIMIT))
-                self.assertEqual(self.workers(), [])
+def test_operators_stay_within_the_memory_limit(queries):
+    queries.assert_rejected(
+        MEMORY_LIMIT,
+        "SELECT _value FROM wide ORDER BY _key",
+        "SELECT count(*) FROM latest('wide')",
+        "SELECT array_agg(_value) FROM wide",
+    )
 
-    def test_query_does_not_outlive_a_killed_service(self):
-        self.open_query(ENDLESS, events=True)
-        worker = os.pidfd_open(self.workers()[0])
-        self.addCleanup(os.close, worker)
-        self.service.restart()
-        self.assertTrue(select.select([worker], [], [], 60)[0])
 
-    def test_stops_at_the_time_limit(self):
-        self.assert_rejected(TIME_LIMIT, *ENDLESS_QUERIES, timeout_ms=400)
+def test_allocations_outside_the_memory_pool_fail_only_their_query(service, queries):
+    other = queries.events(ENDLESS)
+    queries.assert_rejected(
+        MEMORY_LIMIT,
+        "SELECT length(repeat('x', 2000000000))",
+        "SELECT unnest(a), unnest(unnest(a)) FROM (SELECT ARRAY[range(100000 + _offset)] a FROM orders)",
+        f"SELECT CASE WHEN _offset = 0 THEN array_repeat(NULL, 2000000 + _offset) ELSE ARRAY[({listed('{}', 100)})] END FROM orders",
+        "SELECT repeat(item, 10000000) FROM orders",
+    )
+    queries.wait_for_metric("queries_running", 1)
+    os.kill(workers(service)[0], signal.SIGKILL)
+    assert "ended unexpectedly" in list(other)[-1]["error"]["message"]
 
-    def test_time_limit_ends_a_query_whose_client_does_not_read(self):
-        with self.open_query("SELECT repeat('x', 1000) FROM range(100000000000)", timeout_ms=1000):
-            wait_until("the query's process is gone", lambda: not self.workers())
 
-    def test_does_not_stream_over_http_1_0(self):
-        connection = self.enterContext(socket.create_connection(self.service.url.removeprefix("http://").split(":"), timeout=60))
-        sql = b"SELECT * FROM range(100000)"
-        connection.sendall(b"POST /v1/query HTTP/1.0\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(sql), sql))
-        self.assertIn(b"use HTTP/1.1", connection.makefile("rb").read()[:1000])
+@pytest.mark.slow
+def test_limits_the_memory_of_all_queries_together(queries):
+    sql = "SELECT sum(octet_length(repeat(repeat('x', 1000), 250 + value % 2))) FROM range(1000000000000)"
+    with ThreadPoolExecutor(8) as pool:
+        errors = pool.map(lambda _: queries.query(sql, timeout_ms=10_000).json["message"], range(8))
+    assert "the running queries together are at the memory limit; retry later" in list(errors)
 
-    def test_cancels_when_the_client_leaves(self):
-        for body in (ENDLESS, f'{{"sql": "{ENDLESS}", "events": true}}'):
-            connection = http.client.HTTPConnection(self.service.url.removeprefix("http://"))
-            connection.request("POST", "/v1/query", body)
-            self.wait_for_metric("queries_running", 1)
-            connection.close()
-            self.wait_for_metric("queries_running", 0)
+
+def test_rejects_long_and_deep_queries(queries):
+    queries.assert_rejected(TOO_COMPLEX, "SELECT 1" + "+1" * 11000, "SELECT " + nested("({})", "1", 5000), "SELECT " + "INTERVAL " * 19000 + "1")
+    assert queries.column("SELECT _offset" + "+1" * 200 + " FROM orders") == [200]
+
+
+def test_ends_work_that_never_yields(service, queries):
+    for sql in [
+        "SELECT " + nested("CAST({})", "1", 40),
+        chained("SELECT 1 a", "SELECT * FROM {0} UNION ALL SELECT * FROM {0}", 40),
+        "SELECT regexp_count(repeat(_value, 20), '.*y|x') FROM (SELECT _value FROM wide LIMIT 1)",
+        "SELECT levenshtein(repeat('x', 1000000), repeat('y', 1000000))",
+        "SELECT median(value) OVER (ROWS BETWEEN 100000 PRECEDING AND UNBOUNDED FOLLOWING) FROM range(300000)",
+    ]:
+        assert queries.query(sql, timeout_ms=700).json["error_code"] in (TIME_LIMIT, MEMORY_LIMIT)
+        assert workers(service) == []
+
+
+def test_query_does_not_outlive_a_killed_service(service, queries, cleanup):
+    queries.open(ENDLESS, events=True)
+    worker = os.pidfd_open(workers(service)[0])
+    cleanup.callback(os.close, worker)
+    service.restart()
+    assert select.select([worker], [], [], 60)[0]
+
+
+def test_stops_at_the_time_limit(queries):
+    queries.assert_rejected(TIME_LIMIT, *ENDLESS_QUERIES, timeout_ms=400)
+
+
+def test_time_limit_ends_a_query_whose_client_does_not_read(service, queries):
+    with queries.open("SELECT repeat('x', 1000) FROM range(100000000000)", timeout_ms=1000):
+        wait_until("the query's process is gone", lambda: not workers(service))
+
+
+def test_does_not_stream_over_http_1_0(service, cleanup):
+    connection = cleanup.enter_context(socket.create_connection(service.url.removeprefix("http://").split(":"), timeout=60))
+    sql = b"SELECT * FROM range(100000)"
+    connection.sendall(b"POST /v1/query HTTP/1.0\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(sql), sql))
+    assert b"use HTTP/1.1" in connection.makefile("rb").read()[:1000]
+
+
+def test_cancels_when_the_client_leaves(service, queries):
+    for body in (ENDLESS, f'{{"sql": "{ENDLESS}", "events": true}}'):
+        connection = http.client.HTTPConnection(service.url.removeprefix("http://"))
+        connection.request("POST", "/v1/query", body)
+        queries.wait_for_metric("queries_running", 1)
+        connection.close()
+        queries.wait_for_metric("queries_running", 0)

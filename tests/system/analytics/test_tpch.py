@@ -9,10 +9,14 @@ from pathlib import Path
 
 import duckdb
 import fastavro
-import harness
-import installation
 import pyarrow.parquet
-from stack import request
+import pytest
+
+from system.harness import installation
+from system.harness.web import request
+
+pytestmark = pytest.mark.brokers("standalone", "kafka")
+
 
 AVRO_TYPES = {
     "INTEGER": "int",
@@ -32,57 +36,53 @@ def query_text(number):
     return re.sub(r"date\(('.*?')\)", r"DATE \1", text)
 
 
-class Tpch(harness.Case):
-    @classmethod
-    def setUpClass(cls):
-        super().setUpClass()
-        subprocess.run([Path(sys.prefix) / "bin/tpchgen-cli", "parquet", "-q", "-s", "0.01", "-o", cls.work / "tpch"], check=True)
-        cls.duckdb = cls.enterClassContext(duckdb.connect())
-        for file in (cls.work / "tpch").glob("*.parquet"):
-            table = cls.duckdb.read_parquet(str(file))
+@pytest.fixture(scope="module")
+def oracle(broker, service):
+    """DuckDB, with the same tables as the broker."""
+    subprocess.run([Path(sys.prefix) / "bin/tpchgen-cli", "parquet", "-q", "-s", "0.01", "-o", broker.work / "tpch"], check=True)
+    with duckdb.connect() as oracle:
+        for file in (broker.work / "tpch").glob("*.parquet"):
+            table = oracle.read_parquet(str(file))
             table.create(file.stem)
-            cls.load(cls.topic(partitions=2, name=file.stem), table)
-
-    @classmethod
-    def load(cls, topic, table):
-        names = table.columns
-        schema = {"type": "record", "name": topic, "fields": [{"name": name, "type": AVRO_TYPES[str(kind)]} for name, kind in zip(names, table.types)]}
-        schema_id = request("POST", f"{cls.service.registry}/subjects/{topic}-value/versions", {"schema": json.dumps(schema)}).ok()["id"]
-        parsed = fastavro.parse_schema(schema)
-
-        def record(row):
-            payload = io.BytesIO()
-            fastavro.schemaless_writer(payload, parsed, dict(zip(names, row)))
-            return str(row[0]), schema_id.to_bytes(5) + payload.getvalue()
-
-        cls.produce(topic, map(record, table.fetchall()))
-
-    def compare(self, sql):
-        response = self.service.request("POST", "/v1/query", {"sql": sql, "format": "parquet"})
-        self.assertEqual(response.status, 200, response.body[:2000])
-        rows = pyarrow.parquet.ParquetFile(io.BytesIO(response.body)).read().to_pylist()
-        expected = self.duckdb.sql(sql).fetchall()
-        self.assertTrue(expected)
-        for row, reference in zip(rows, expected, strict=True):
-            for (column, ours), theirs in zip(row.items(), reference, strict=True):
-                if isinstance(theirs, float):
-                    # DuckDB divides decimals as doubles, and DataFusion to at least six decimal places.
-                    self.assertAlmostEqual(float(ours), theirs, delta=1e-6, msg=column)
-                else:
-                    self.assertEqual(ours, theirs, column)
-        return expected
-
-    def test_q17_with_matching_parts(self):
-        """At this scale, no part has the standard brand and container."""
-        self.assertNotEqual(self.compare(query_text(17).replace("p_brand =", "p_brand <>")), [(None,)])
+            load(broker, service, broker.topic(partitions=2, name=file.stem), table)
+        yield oracle
 
 
-def query_test(number):
-    def test(self):
-        self.compare(query_text(number))
+def load(broker, service, topic, table):
+    names = table.columns
+    schema = {"type": "record", "name": topic, "fields": [{"name": name, "type": AVRO_TYPES[str(kind)]} for name, kind in zip(names, table.types)]}
+    schema_id = request("POST", f"{service.registry}/subjects/{topic}-value/versions", {"schema": json.dumps(schema)}).ok()["id"]
+    parsed = fastavro.parse_schema(schema)
 
-    return test
+    def record(row):
+        payload = io.BytesIO()
+        fastavro.schemaless_writer(payload, parsed, dict(zip(names, row)))
+        return str(row[0]), schema_id.to_bytes(5) + payload.getvalue()
+
+    broker.produce(topic, map(record, table.fetchall()))
 
 
-for number in range(1, 23):
-    setattr(Tpch, f"test_q{number:02}", query_test(number))
+def compare(service, oracle, sql):
+    response = service.request("POST", "/v1/query", {"sql": sql, "format": "parquet"})
+    assert response.status == 200, response.body[:2000]
+    rows = pyarrow.parquet.ParquetFile(io.BytesIO(response.body)).read().to_pylist()
+    expected = oracle.sql(sql).fetchall()
+    assert expected
+    for row, reference in zip(rows, expected, strict=True):
+        for (column, ours), theirs in zip(row.items(), reference, strict=True):
+            if isinstance(theirs, float):
+                # DuckDB divides decimals as doubles, and DataFusion to at least six decimal places.
+                assert float(ours) == pytest.approx(theirs, abs=1e-6), column
+            else:
+                assert ours == theirs, column
+    return expected
+
+
+def test_q17_with_matching_parts(service, oracle):
+    """At this scale, no part has the standard brand and container."""
+    assert compare(service, oracle, query_text(17).replace("p_brand =", "p_brand <>")) != [(None,)]
+
+
+@pytest.mark.parametrize("number", range(1, 23))
+def test_query(service, oracle, number):
+    compare(service, oracle, query_text(number))

@@ -1,6 +1,7 @@
 """Compares the replicas of every partition, including internal ones, by fetching from each of them."""
-from batches import HEAD
-from workload import assert_equal
+from clients.diff.batches import HEAD
+
+from system.cluster.workload import assert_equal
 
 FOLLOWER_FETCHING = "org.apache.kafka.common.replica.RackAwareReplicaSelector"
 FETCH_BYTES = 8 << 20

@@ -2,9 +2,14 @@
 import os
 import random
 
-import replicas
+import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
-from nodes import TIMEOUT_S
+
+from system.cluster import replicas
+from system.harness.process import TIMEOUT_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
 
 TOPIC = "huge"
 BATCH_BYTES_MAX = 100_000_000
@@ -28,11 +33,11 @@ def consume(cluster, count):
     return [message.value() for message in messages]
 
 
-def huge_batches(cluster):
+def test_huge_batches(cluster):
     """Replicates one batch to an in-sync follower and by reassignment, and another to a follower that was down."""
     cluster.memory = "2GiB"
     cluster.configure({"message.max.bytes": BATCH_BYTES_MAX})
-    cluster.form()
+    cluster.start()
     cluster.create_topic(TOPIC, 1, factor=2)
     values = [b"before", os.urandom(BATCH_BYTES_MAX - 1000), b"between", os.urandom(BATCH_BYTES_MAX - 1000), b"after"]
     produce(cluster, values[:3])
@@ -50,9 +55,9 @@ def huge_batches(cluster):
     replicas.compare(cluster)
 
 
-def mixed_batches(cluster):
+def test_mixed_batches(cluster):
     """Kills the leader, a follower and then all nodes while small and large batches are in flight."""
-    cluster.form()
+    cluster.start()
     cluster.create_topic(TOPIC, 1)
     config = {"enable.idempotence": True, "batch.num.messages": 1, "reconnect.backoff.max.ms": 500, "log_level": 0}
     producer, values, errors = Producer({"bootstrap.servers": cluster.bootstrap, **config}), [], []

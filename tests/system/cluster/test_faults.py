@@ -2,77 +2,25 @@
 import contextlib
 import json
 import re
-import shutil
 import subprocess
 
-import network
-import replicas
-from workload import EVENTS, PARTITIONS, Workload
+import pytest
 
-
-def wait_for_failover(cluster, workload, node):
-    """Waits until the other nodes have moved all leaderships off `node`, and acknowledge records without it."""
-
-    def has_no_leadership(observer):
-        return all(state["leader_id"] not in (node.id, -1) for state in observer.partitions().values())
-
-    cluster.wait(f"{node} leads nothing", lambda: all(map(has_no_leadership, cluster.others(node))))
-    workload.wait_for_acknowledgements()
-
-
-def recover(cluster, workload):
-    cluster.wait_until_replicated()
-    workload.wait_for_progress()
-
-
-@contextlib.contextmanager
-def killed(_cluster, node):
-    node.kill()
-    yield
-    node.start()
-
-
-@contextlib.contextmanager
-def stopped(_cluster, node):
-    node.stop()
-    yield
-    node.start()
-
-
-@contextlib.contextmanager
-def replaced(_cluster, node):
-    node.kill()
-    shutil.rmtree(node.data)
-    yield
-    node.start()
-
-
-def paused(_cluster, node):
-    return node.paused()
-
-
-def partitioned(cluster, node):
-    return network.partition(node.host, [other.host for other in cluster.others(node)])
-
-
-def cut_off(_cluster, node):
-    return network.cut_off(node.host)
-
-
-def unable_to_connect(cluster, node):
-    return network.block_connections([node.host], [other.host for other in cluster.others(node)])
-
-
-def unreachable(cluster, node):
-    return network.block_connections([other.host for other in cluster.others(node)], [node.host])
-
-
-def inject(cluster, workload, fault, role, node):
-    """Applies a fault until the cluster has failed over, then ends it and waits for full recovery."""
-    cluster.say(f"{role} ({node}) is {fault.__name__.replace('_', ' ')}")
-    with fault(cluster, node):
-        wait_for_failover(cluster, workload, node)
-    recover(cluster, workload)
+from system.cluster import replicas
+from system.cluster.faults import (
+    cut_off,
+    inject,
+    killed,
+    out_of_space,
+    partitioned,
+    paused,
+    recover,
+    replaced,
+    stopped,
+    unable_to_connect,
+    unreachable,
+)
+from system.cluster.workload import EVENTS, PARTITIONS, Workload
 
 
 def a_leader(cluster):
@@ -124,11 +72,11 @@ def replace(cluster, workload, node):
     inject(cluster, workload, killed, "another voter", cluster.others(node)[0])
 
 
-def ci(cluster):
+def test_failover(cluster):
     # Timeouts that suit an unoptimized build on a busy machine, and fewer internal partitions.
     cluster.configure({"broker.session.timeout.ms": 3000, "controller.quorum.election.timeout.ms": 500, "replica.stall.time.max.ms": 3000})
     cluster.configure({"offsets.topic.num.partitions": 6, "transaction.state.log.num.partitions": 6})
-    cluster.form()
+    cluster.start()
     workload = Workload(cluster)
     inject(cluster, workload, killed, "the controller", cluster.controller())
     inject(cluster, workload, cut_off, "a leader", a_leader(cluster))
@@ -136,8 +84,10 @@ def ci(cluster):
     replicas.finish(cluster, workload)
 
 
-def faults(cluster):
-    cluster.form()
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_all_faults(cluster):
+    cluster.start()
     workload = Workload(cluster)
     describe_quorum(cluster)
     for fault in (killed, paused, cut_off, partitioned, unable_to_connect, unreachable):
@@ -155,23 +105,14 @@ def faults(cluster):
     replicas.finish(cluster, workload)
 
 
-@contextlib.contextmanager
-def out_of_space(_cluster, node):
-    ballast = node.data / "ballast"
-    with ballast.open("wb", buffering=0) as file, contextlib.suppress(OSError):
-        # The last write is short, and takes whatever is left.
-        while True:
-            file.write(bytes(1 << 20))
-    yield
-    ballast.unlink()
-
-
-def full_disk(cluster):
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_full_disk(cluster):
     """Fills each node's disk in turn, to the last block. The disks are tmpfs, which has O_DIRECT since Linux 6.6."""
     for node in cluster.add_voters():
         node.data.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512m", "tmpfs", node.data], check=True)
-    cluster.form()
+    cluster.start()
     workload = Workload(cluster)
     for node in cluster.running():
         inject(cluster, workload, out_of_space, "a node", node)

@@ -1,18 +1,21 @@
 """Scenarios that follow docs/cluster.md to convert a standalone broker, and to add and remove nodes."""
 import json
 
-import faults
-import replicas
+import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
-from nodes import VOTERS, Node
-from workload import Workload
+
+from system.cluster import faults, replicas
+from system.cluster.workload import Workload
+from system.harness.cluster import AUTHORIZER, VOTERS
+from system.harness.node import NamespaceNode
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
 
 TOPIC, GROUP, RECORDS = "orders", "billing", 3000
 PARTITIONS = 3
 FIRST_VOTER = "1@h1:9093"
 LISTEN = ["--listen", "0.0.0.0:9092"]
-# ACLs are enforced, but the test's clients have no credentials.
-AUTHORIZER = {"authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer", "super.users": "User:ANONYMOUS"}
 
 
 def write_history(cluster, node):
@@ -92,38 +95,37 @@ def grow(cluster, first, consumed):
     replicas.finish(cluster, workload)
 
 
-def start_standalone(cluster, node, *flags, command="serve"):
-    node.start(*LISTEN, "--advertise", node.address, *flags, command=command)
-    cluster.wait(f"h{node.host} has started", node.metadata)
+def start_standalone(node, *flags, command="serve"):
+    node.start_and_wait(*LISTEN, "--advertise", node.address, *flags, command=command)
 
 
-def convert(cluster):
+def test_convert(cluster):
     cluster.configure(AUTHORIZER)
     first = cluster.add(1)
-    start_standalone(cluster, first)
+    start_standalone(first)
     grow(cluster, first, write_history(cluster, first))
 
 
-def convert_shadow(cluster):
+def test_convert_shadow(cluster):
     cluster.configure(AUTHORIZER)
-    source = cluster.nodes[1] = Node(cluster, 1, [], host=6)
-    start_standalone(cluster, source)
+    source = cluster.nodes[1] = NamespaceNode(cluster, 1, [], host=6)
+    start_standalone(source)
     consumed = write_history(cluster, source)
     first = cluster.add(1)
-    start_standalone(cluster, first, "--from", source.address, "--topics", TOPIC, "--groups", GROUP, command="shadow")
+    start_standalone(first, "--from", source.address, "--topics", TOPIC, "--groups", GROUP, command="shadow")
     cluster.wait("the shadow has the topic", lambda: first.partitions(TOPIC))
     first.stop()
     first.start("--convert-to-cluster", "--voters", FIRST_VOTER, "--cluster-secret-file", cluster.secret_file())
     first.expect_error("promote")
-    start_standalone(cluster, first, "--from", source.address, "--topics", TOPIC, "--groups", GROUP, command="shadow")
+    start_standalone(first, "--from", source.address, "--topics", TOPIC, "--groups", GROUP, command="shadow")
     cluster.command("shadow", "promote", TOPIC, "--until-caught-up")
     source.kill()
     grow(cluster, first, consumed)
 
 
-def resize(cluster):
+def test_resize(cluster):
     """Adds a fourth node, moves the vote and replicas of node 1 to it, and puts a node into maintenance."""
-    cluster.form()
+    cluster.start()
     workload = Workload(cluster)
     first, fourth = cluster.nodes[1], cluster.add(4, "--rack", "a", "--voters", VOTERS, "--cluster-advertise", "h4:9093")
     fourth.start()

@@ -2,24 +2,26 @@
 import contextlib
 import random
 import socket
-import struct
 import uuid
 
-import network
-import protocol
-import replicas
-from nodes import APIS, VOTERS, Node
-from workload import EVENTS, Workload
+import pytest
+from clients.diff import protocol
 
-PREAMBLE = b"TWCL\0\x01\0\0"
-CLUSTER_RPC = 30_000
+from system.cluster import replicas
+from system.cluster.rpc import CLUSTER_RPC, IDENTIFY, PREAMBLE, cbor, frame, payload, rpc_frame, send_to_cluster_listener
+from system.cluster.workload import EVENTS, Workload
+from system.harness import network
+from system.harness.cluster import VOTERS
+from system.harness.node import APIS, NamespaceNode
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
-def duplicate_id(cluster):
-    cluster.form()
+def test_duplicate_id(cluster):
+    cluster.start()
     workload = Workload(cluster, producers_only=True)
     for host, node in enumerate((cluster.controller(), cluster.others(cluster.controller())[0]), 4):
-        duplicate = Node(cluster, node.id, ["--voters", VOTERS, "--cluster-advertise", f"h{host}:9093"], host)
+        duplicate = NamespaceNode(cluster, node.id, ["--voters", VOTERS, "--cluster-advertise", f"h{host}:9093"], host)
         duplicate.start()
         duplicate.expect_error(f"Node ID {node.id} is in use by the broker at h{node.host}")
         cluster.wait_until_replicated()
@@ -27,14 +29,14 @@ def duplicate_id(cluster):
     replicas.finish(cluster, workload)
 
 
-def other_cluster(cluster):
+def test_other_cluster(cluster):
     """Starts a node of another cluster as a new broker, and then in place of a voter, at its address."""
-    stranger = Node(cluster, 3, ["--voters", "3@h4:9093"], host=4)
+    stranger = NamespaceNode(cluster, 3, ["--voters", "3@h4:9093"], host=4)
     stranger.start()
     cluster.wait("the other cluster has formed", lambda: stranger.metadata()["brokers"])
     cluster.command("produce", "theirs", "a record", at=stranger)
     stranger.stop()
-    cluster.form()
+    cluster.start()
     workload = Workload(cluster, producers_only=True)
     stranger.flags = ["--voters", VOTERS]
     stranger.start("--cluster-advertise", "h4:9093")
@@ -51,48 +53,6 @@ def other_cluster(cluster):
     cluster.wait("the other cluster has restarted", lambda: stranger.metadata()["brokers"])
     assert cluster.command("consume", "theirs", at=stranger) == "a record\n", "the other cluster's data has changed"
     replicas.finish(cluster, workload)
-
-
-def cbor(value):
-    """Encodes the subset of CBOR that ClusterRpc headers need."""
-
-    def head(major, number):
-        return bytes([major << 5 | number]) if number < 24 else struct.pack(">BQ", major << 5 | 27, number)
-
-    if value is None or isinstance(value, bool):
-        return {None: b"\xf6", False: b"\xf4", True: b"\xf5"}[value]
-    if isinstance(value, int):
-        return head(0, value)
-    if isinstance(value, dict):
-        return head(5, len(value)) + b"".join(cbor(key) + cbor(inner) for key, inner in value.items())
-    return head(2, len(value)) + value if isinstance(value, bytes) else head(3, len(value)) + value.encode()
-
-
-def payload(cluster_id, body, attachment=b""):
-    header = cbor({"cluster_id": cluster_id, "body": body})
-    return struct.pack("<BI", 1, len(header)) + header + attachment
-
-
-def frame(key, version, body):
-    return struct.pack(">ihhih", 10 + len(body), key, version, 1, -1) + body
-
-
-def rpc_frame(data):
-    return frame(CLUSTER_RPC, 0, struct.pack(">i", len(data)) + data)
-
-
-IDENTIFY = payload(None, "Identify")
-
-
-def send_to_cluster_listener(node, data, preamble=PREAMBLE, timeout_s=60):
-    """Sends bytes on a new connection. Returns the first response frame, or nothing if there is none in time."""
-    with contextlib.closing(protocol.Connection(f"h{node.host}:{network.CLUSTER_PORT}", APIS)) as connection:
-        try:
-            connection.send(preamble + data)
-            connection.socket.settimeout(timeout_s)
-            return connection.receive()
-        except protocol.Closed:
-            return b""
 
 
 def send_garbage(node, cluster_id, generator):
@@ -127,16 +87,16 @@ def send_forgeries(cluster, node, cluster_id):
     ]
     for replica, epoch in ((cluster.others(node)[0].id, 0), (99, 1)):
         request = {"replica_state": {"replica_id": replica, "replica_epoch": epoch}, "max_bytes": 1000, "session_epoch": 0}
-        with contextlib.closing(protocol.Connection(f"h{node.host}:{network.CLUSTER_PORT}", APIS)) as connection:
+        with contextlib.closing(protocol.Connection(node.cluster_address, APIS)) as connection:
             connection.send(PREAMBLE)
             response = connection.call(1, 17, {**request, "topics": [{"topic_id": topic["topic_id"], "partitions": wanted}]})
         served = [each for topic in response["responses"] for each in topic["partitions"] if each["error_code"] == 0]
         assert not served, f"{node} served a forged fetch of replica {replica}: {served}"
 
 
-def hostile_peer(cluster):
+def test_hostile_peer(cluster):
     """Attacks the cluster listeners of a cluster without a secret, where the attacker's bytes reach every parser."""
-    cluster.form()
+    cluster.start()
     workload = Workload(cluster, producers_only=True)
     seed = random.randrange(1 << 32)
     cluster.say(f"the seed is {seed}")

@@ -5,9 +5,15 @@ import re
 import shutil
 import time
 
-from batches import batch
-from intruders import IDENTIFY, rpc_frame, send_to_cluster_listener
-from nodes import VOTERS, AuthenticationFailed, Login, Node
+import pytest
+from clients.diff.batches import batch
+
+from system.cluster.rpc import IDENTIFY, rpc_frame, send_to_cluster_listener
+from system.harness.cluster import VOTERS
+from system.harness.node import AuthenticationFailed, Login, NamespaceNode
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
 
 ALICE = Login("alice", "wonderland")
 TOPIC_AUTHORIZATION_FAILED = 29
@@ -52,7 +58,7 @@ def check_outsiders(cluster):
     """Checks that neither a plain connection nor a node with other credentials gets into the cluster."""
     for node in cluster.running():
         assert b"Identity" not in send_to_cluster_listener(node, rpc_frame(IDENTIFY)), f"{node} responded without authentication"
-    outsider = Node(cluster, 4, ["--secure", "--voters", VOTERS, "--cluster-advertise", "h4:9093"])
+    outsider = NamespaceNode(cluster, 4, ["--secure", "--voters", VOTERS, "--cluster-advertise", "h4:9093"])
     shutil.copytree(cluster.secure, outsider.data / "secure")
     (outsider.data / "secure" / "cluster.secret").write_text(os.urandom(24).hex())
     outsider.start()
@@ -62,7 +68,7 @@ def check_outsiders(cluster):
     cluster.say("a node with another secret cannot join")
 
 
-def secure(cluster):
+def test_secure(cluster):
     cluster.configure({"delegation.token.secret.key": os.urandom(16).hex()})
     first, second, third = cluster.add_voters("--secure")
     first.start()

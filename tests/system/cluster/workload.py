@@ -10,16 +10,18 @@ import sys
 import threading
 from collections import Counter
 
-from clients import HERE as CLIENTS
-from clients import JAVA, SCRATCH, clients
+from clients.groups.clients import JAVA, SCRATCH, clients
+from clients.groups.lane import PARTITIONS, TestGroup
 from confluent_kafka import Consumer, TopicPartition
-from lane import PARTITIONS, TestGroup
-from nodes import CLASSPATH, TIMEOUT_S
+
+from system import TESTS
+from system.harness.cluster import CLASSPATH
+from system.harness.process import TIMEOUT_S
 
 EVENTS, COPIED, COUNTS = "events", "copied", "counts"
 PRODUCERS = {
     "java": [*JAVA, "-cp", CLASSPATH, "Sequence"],
-    "librdkafka": [sys.executable, CLIENTS / "python" / "sequence.py"],
+    "librdkafka": [sys.executable, TESTS / "clients/python/sequence.py"],
     "franz": [SCRATCH / "go" / "matrix", "sequence"],
 }
 SESSION_MS = 30_000
@@ -67,6 +69,11 @@ class TopicReader:
         self.positions = [0] * PARTITIONS
         self.is_reading = True
         self.thread = start_thread(self._read)
+        cluster.cleanup.callback(self.stop)
+
+    def stop(self):
+        self.is_reading = False
+        self.thread.join()
 
     def _read(self):
         while self.is_reading:
@@ -92,8 +99,7 @@ class TopicReader:
             return end["error_code"] == 0 and self.positions[partition] >= end["offset"]
 
         cluster.wait(f"{self.topic} is read to its end", lambda: all(map(is_at_end, range(PARTITIONS))))
-        self.is_reading = False
-        self.thread.join()
+        self.stop()
         self.check()
 
 

@@ -1,14 +1,21 @@
-"""Installs the clients that these tests use, into a cache directory that is kept between runs."""
+"""Installs what the system tests need into a cache that is kept between runs, and prints the virtual environment."""
 import hashlib
-import os
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-CACHE = Path(os.environ.get("CLIENTS_DIR") or Path.home() / ".cache/tailwater-clients") / "services"
-PYTHON = CACHE / "python/bin/python"
+from clients.groups.clients import SCRATCH
+
+from system import TESTS
+from system.harness.stores import Azurite, SeaweedFs
+
+CACHE = SCRATCH / "system"
+VENV = CACHE / "python"
+REQUIREMENTS, SERVICES = TESTS / "system/requirements.txt", TESTS / "system/services"
+
+
+def run(*words, cwd=None):
+    subprocess.run(words, cwd=cwd, stdout=sys.stderr, check=True)
 
 
 def once(name, files, install):
@@ -22,22 +29,36 @@ def once(name, files, install):
 
 
 def python(directory):
-    subprocess.run([sys.executable, "-m", "venv", directory], check=True)
-    subprocess.run([PYTHON, "-m", "pip", "install", "-q", "--disable-pip-version-check", "-r", HERE / "requirements.txt"], check=True)
+    run(sys.executable, "-m", "venv", directory)
+    run(directory / "bin/pip", "install", "-q", "--disable-pip-version-check", "--no-compile", "-r", REQUIREMENTS)
 
 
 def node(directory):
-    for file in (HERE / "node").glob("package*.json"):
+    for file in (SERVICES / "node").glob("package*.json"):
         shutil.copy(file, directory)
-    subprocess.run(["npm", "ci", "--silent"], cwd=directory, check=True)
+    run("npm", "ci", "--silent", cwd=directory)
 
 
 def go(directory):
-    subprocess.run(["go", "build", "-buildvcs=false", "-o", directory / "client", "."], cwd=HERE / "go", check=True)
+    run("go", "build", "-buildvcs=false", "-o", directory / "client", ".", cwd=SERVICES / "go")
+
+
+def jar(artifact):
+    return lambda directory: run("mvn", "-q", "-B", "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={directory}")
 
 
 def install():
-    subprocess.run([HERE.parent / "tools", "venv", "node", "npm", "go", "chromium"], check=True)
-    once("python", [HERE / "requirements.txt"], python)
-    once("node", [HERE / "node/package-lock.json"], node)
-    once("go", (HERE / "go").iterdir(), go)
+    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "chromium", "psql", "openssl", "ip", "unshare")
+    run(TESTS / "clients/run", "install")
+    once(VENV.name, [REQUIREMENTS], python)
+    once("node", [SERVICES / "node/package-lock.json"], node)
+    once("go", (SERVICES / "go").iterdir(), go)
+    once("tpch-1.2", [], jar("io.trino.tpch:tpch:1.2"))
+    once("jdbc-42.7.15", [], jar("org.postgresql:postgresql:42.7.15"))
+    SeaweedFs.install()
+    Azurite.install()
+
+
+if __name__ == "__main__":
+    install()
+    print(VENV)

@@ -1,15 +1,24 @@
 """The test network: hosts h1 to h6, each a network namespace, on a bridge in the namespace of the test and its clients.
 
-Call `create` only in private network and mount namespaces.
+Call `create` only in a process that was started with `isolate`.
 """
 import contextlib
+import os
 import subprocess
+
+from system.harness.process import CHILD
 
 HOSTS = range(1, 7)
 BRIDGE = 254  # the host number of the test and its clients
 CLIENT_PORT, CLUSTER_PORT = 9092, 9093
 # Packets routed by this table go to a gateway that does not exist. Unlike with a blackhole route, the sender gets no error.
 DROP_TABLE = 100
+
+
+def isolate():
+    """Returns the prefix that runs a command as the init process of new namespaces, which end when it or the caller does."""
+    user = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
+    return [*CHILD, "unshare", *user, "--net", "--mount-proc", "--pid", "--kill-child"]
 
 
 def address(host):

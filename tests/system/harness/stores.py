@@ -1,7 +1,7 @@
-#!/usr/bin/env python3
 """The object stores under test: SeaweedFS for S3, Azurite for Azure, and a directory. The servers listen on loopback.
 
-  stores.py DIR    starts SeaweedFS, prints its S3 address, and runs until standard input closes (for tailwater-perf)
+With tests/ in PYTHONPATH, `python3 -m system.harness.stores DIR` starts SeaweedFS for tailwater-perf, prints its S3
+address, and runs until standard input closes.
 
 Writing needs credentials. Reading does not, so that a bucket can be inspected without the broker's client.
 """
@@ -10,8 +10,6 @@ import contextlib
 import email.utils
 import hmac
 import json
-import signal
-import subprocess
 import sys
 import tempfile
 import urllib.error
@@ -20,16 +18,14 @@ import urllib.request
 from pathlib import Path
 from xml.etree import ElementTree
 
-TESTS = Path(__file__).resolve().parents[1]
-sys.path += [str(TESTS / each) for each in ("deploy", "clients/python")]
-import tools  # noqa: E402
-from brokers import free_port  # noqa: E402
-from waiting import wait_until  # noqa: E402
+from brokers import free_port
+from deploy import tools
+from waiting import wait_until
+
+from system.harness.process import TIMEOUT_S, Process
 
 AZURITE_VERSION = "3.37.0"
 BUCKET, USER, SECRET = "tiered", "tailwater", "dGFpbHdhdGVy"
-# A command prefix that kills the process when this one exits.
-CHILD = ["setpriv", "--pdeathsig", "KILL"]
 
 
 def http(url, method="GET", headers=None):
@@ -46,7 +42,7 @@ class Directory:
         (self.root / prefix).mkdir(exist_ok=True)
         return f"file://{self.root / prefix}"
 
-    def environment(self):
+    def client_environment(self):
         return {}
 
     def names(self, prefix):
@@ -59,23 +55,20 @@ class Directory:
         pass
 
 
-class Server:
+class Server(Process):
     """A server process. Subclasses set `words` and `bucket_url`, and define `create_bucket` and `list_page`."""
 
-    variables = ()
-
-    def __init__(self, work, name):
-        self.data, self.log, self.process = work / name, work / f"{name}.log", None
+    def __init__(self, work, name, environment=()):
+        super().__init__(work / f"{name}.log", environment)
+        self.data = work / name
         self.data.mkdir()
         self.port = free_port()
 
     def start(self):
-        with self.log.open("a") as log:
-            words = [*CHILD, "env", *self.variables, *self.words]
-            self.process = subprocess.Popen(list(map(str, words)), cwd=self.data, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.spawn(*self.words, cwd=self.data)
 
         def is_ready():
-            assert self.process.poll() is None, f"the server exited: {self.log.read_text()[-2000:]}"
+            self.check_alive()
             with contextlib.suppress(OSError):
                 # The bucket exists after a restart.
                 with contextlib.suppress(urllib.error.HTTPError):
@@ -83,18 +76,19 @@ class Server:
                 return self.names("none") == []
             return False
 
-        wait_until(f"{self.data.name} is ready", is_ready, 240)
+        wait_until(f"{self.data.name} is ready", is_ready, TIMEOUT_S)
 
     @contextlib.contextmanager
     def stopped(self):
-        self.process.send_signal(signal.SIGTERM)
-        self.process.wait(240)
-        yield
-        self.start()
+        self.process.terminate()
+        self.wait_for_exit()
+        try:
+            yield
+        finally:
+            self.start()
 
     def close(self):
-        self.process.kill()
-        self.process.wait()
+        self.kill()
 
     def query(self, parameters):
         query = urllib.parse.urlencode({key: value for key, value in parameters.items() if value})
@@ -142,7 +136,7 @@ class SeaweedFs(Server):
     def url(self, prefix):
         return f"s3://{BUCKET}/{prefix}"
 
-    def environment(self, secret=SECRET):
+    def client_environment(self, secret=SECRET):
         endpoint = {"AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}", "AWS_ALLOW_HTTP": "true", "AWS_REGION": "us-east-1"}
         return {**endpoint, "AWS_ACCESS_KEY_ID": USER, "AWS_SECRET_ACCESS_KEY": secret}
 
@@ -152,10 +146,8 @@ class SeaweedFs(Server):
 
 
 class Azurite(Server):
-    variables = (f"AZURITE_ACCOUNTS={USER}:{SECRET}",)
-
     def __init__(self, work):
-        super().__init__(work, "azurite")
+        super().__init__(work, "azurite", {"AZURITE_ACCOUNTS": f"{USER}:{SECRET}"})
         self.endpoint = f"http://127.0.0.1:{self.port}/{USER}"
         self.bucket_url = f"{self.endpoint}/{BUCKET}"
         self.words = [self.install(), "--disableTelemetry", "--skipApiVersionCheck", "--silent", "--location", self.data]
@@ -180,7 +172,7 @@ class Azurite(Server):
     def url(self, prefix):
         return f"az://{BUCKET}/{prefix}"
 
-    def environment(self, secret=SECRET):
+    def client_environment(self, secret=SECRET):
         endpoint = {"AZURE_STORAGE_ENDPOINT": self.endpoint, "AZURE_ALLOW_HTTP": "true"}
         return {**endpoint, "AZURE_STORAGE_ACCOUNT_NAME": USER, "AZURE_STORAGE_ACCOUNT_KEY": secret}
 

@@ -1,4 +1,4 @@
-"""Round trips of all three formats between the Python, JavaScript and Go registry clients.
+"""The Python, JavaScript and Go registry clients, and schemas of all three formats for them.
 
 Each client gets {"url", "jobs"} and returns a result for each job. A job with "bytes" is decoded to {"value"}. Any other
 registers "reference" and "schema" and encodes "value" to {"bytes"}, or fails with {"status", "error"}.
@@ -9,7 +9,6 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-import confluent_kafka
 import grpc_tools
 import grpc_tools.protoc
 from confluent_kafka import schema_registry as sr
@@ -19,9 +18,7 @@ from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, Proto
 from confluent_kafka.serialization import MessageField, SerializationContext
 from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
 
-from installation import CACHE, HERE
-from served import run
-from stack import unique
+from system.harness.installation import CACHE
 
 
 def avro(*more, id_type="int"):
@@ -116,55 +113,6 @@ def external_client(*words):
 
 CLIENTS = {
     "python": python_client,
-    "javascript": external_client("env", f"NODE_PATH={CACHE}/node/node_modules", "node", HERE / "node/client.js"),
+    "javascript": external_client("env", f"NODE_PATH={CACHE}/node/node_modules", "node", Path(__file__).parent / "node/client.js"),
     "go": external_client(CACHE / "go/client"),
 }
-
-
-def through_kafka(stack, topic, values):
-    """Produces the values, and returns them as a consumer gets them."""
-    producer, errors = confluent_kafka.Producer({"bootstrap.servers": stack.bootstrap, "enable.idempotence": True}), []
-    for value in values:
-        producer.produce(topic, value, partition=0, on_delivery=lambda error, _: errors.append(error))
-    assert producer.flush(60) == 0 and not any(errors), errors
-    consumer = confluent_kafka.Consumer({"bootstrap.servers": stack.bootstrap, "group.id": topic, "enable.auto.commit": False})
-    consumer.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
-    try:
-        return [message.value() for message in consumer.consume(len(values), 60)]
-    finally:
-        consumer.close()
-
-
-def clients_round_trip_every_format(stack):
-    validation = {"confluent.value.schema.validation": "true"} if stack.is_tailwater else {}
-    jobs = []
-    for kind, schemas in ORDERS.items():
-        topic, (name, address) = stack.topic(configs=validation), ADDRESSES[kind]
-        # Protobuf serializers register an import under its path.
-        reference = {"name": name, "subject": name if kind == "PROTOBUF" else unique("address"), "schema": address}
-        for schema, value in zip(schemas, VALUES):
-            compiled = descriptors(schema) if kind == "PROTOBUF" else None
-            jobs.append({"type": kind, "topic": topic, "reference": reference, "schema": schema, "value": value, "descriptors": compiled})
-    written = {name: client(stack.registry, jobs) for name, client in CLIENTS.items()}
-    reads = {}
-    for index, job in enumerate(jobs):
-        results = [each[index] for each in written.values()]
-        if job["value"] is VALUES[2]:
-            assert [each.get("status") for each in results] == [409] * 3, (job["type"], results)
-            continue
-        assert all("bytes" in each for each in results), (job["type"], results)
-        reads.setdefault(job["topic"], []).extend({**job, **each} for each in results)
-        ids = {base64.b64decode(each["bytes"])[:5] for each in results}
-        assert len(ids) == 1, f"the clients got different ids for one {job['type']} schema: {ids}"
-    for topic, of_topic in reads.items():
-        values = [base64.b64decode(job["bytes"]) for job in of_topic]
-        assert through_kafka(stack, topic, values) == values
-        printed = run("consume", topic, "-b", stack.bootstrap, "--registry-url", stack.registry)
-        assert [json.loads(line) for line in printed.splitlines()] == [job["value"] for job in of_topic], printed
-    all_reads = sum(reads.values(), [])
-    for name, client in CLIENTS.items():
-        decoded = client(stack.registry, all_reads)
-        assert decoded == [{"value": job["value"]} for job in all_reads], (name, decoded)
-
-
-CASES = [clients_round_trip_every_format]

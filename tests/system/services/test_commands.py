@@ -2,24 +2,27 @@
 import json
 import re
 
-from registry_cases import record
-from stack import local_url, request, unique
+import pytest
+
+from system.harness.deployment import unique
+from system.harness.web import local_url, request
+from system.services.schemas import record
 
 
-def cli_of(stack):
-    cli = stack.cli
-    cli.environment["TAILWATER_REGISTRY_URL"] = stack.registry
-    return cli
+@pytest.fixture
+def cli(stack):
+    stack.cli.environment["TAILWATER_REGISTRY_URL"] = stack.registry
+    return stack.cli
 
 
 def schema_file(stack, *fields, name="Order"):
-    path = stack.work / f"{unique('schema')}.avsc"
+    path = stack.broker.work / f"{unique('schema')}.avsc"
     path.write_text(record(*fields, name=name)["schema"])
     return path
 
 
-def commands_manage_and_use_schemas(stack):
-    cli, topic = cli_of(stack), stack.topic()
+def test_commands_manage_and_use_schemas(stack, cli):
+    topic = stack.topic()
     subject = f"{topic}-value"
     cli.run("produce", topic, "{}", "--schema", status=1, says="schemas list")
     [first] = cli.rows("schemas", "register", subject, schema_file(stack, "a"))
@@ -50,8 +53,9 @@ def commands_manage_and_use_schemas(stack):
     assert subject not in cli.text("schemas", "list")
 
 
-def apply_registers_schemas_after_their_references(stack):
-    cli, user, target, file = cli_of(stack), unique("a"), unique("z"), stack.work / "schemas.yaml"
+def test_apply_registers_schemas_after_their_references(stack, cli):
+    cli.run("schemas", "register", unique("to-prune"), schema_file(stack, "a"))
+    user, target, file = unique("a"), unique("z"), stack.broker.work / "schemas.yaml"
 
     def write(*fields):
         referring = {"type": "avro", "schema": '["null","Target"]', "references": [{"name": "Target", "subject": target}]}
@@ -74,6 +78,3 @@ def apply_registers_schemas_after_their_references(stack):
     exported = cli.run("apply", "export")
     assert target.encode() in exported
     cli.run("apply", "-f", "-", stdin=exported, says="nothing was changed")
-
-
-CASES = [commands_manage_and_use_schemas, apply_registers_schemas_after_their_references]

@@ -1,14 +1,18 @@
 """Writes through two instances at once, while services and brokers are killed."""
 import contextlib
+import functools
 import itertools
 import json
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 
-from registry_cases import unique_record
-from stack import DISCONNECTED, events, open_request, request, unique
+import pytest
 from waiting import wait_until
+
+from system.harness.deployment import unique
+from system.harness.web import DISCONNECTED, events, open_request, request
+from system.services.schemas import unique_record
 
 
 def retried(urls, method, path, body=None, headers=None):
@@ -20,6 +24,11 @@ def retried(urls, method, path, body=None, headers=None):
             return response.status < 500 and response.status != 429 and response
 
     return wait_until(f"{method} {path} succeeds", attempt, 240).ok()
+
+
+def restart(node):
+    node.restart()
+    node.cluster.wait("all nodes see each other", lambda: all(len(each.metadata()["brokers"]) == 3 for each in node.cluster.running()))
 
 
 def follow(stack, path, received, is_done):
@@ -35,7 +44,8 @@ def follow(stack, path, received, is_done):
                     return
 
 
-def nothing_is_lost_or_repeated_through_kills(stack):
+@pytest.mark.brokers("cluster", "kafka")
+def test_nothing_is_lost_or_repeated_through_kills(stack):
     path, stop = f"/v1/topics/{stack.topic(3)}", threading.Event()
     schemas, written, received, numbers = [], {}, [], itertools.count()
 
@@ -57,8 +67,8 @@ def nothing_is_lost_or_repeated_through_kills(stack):
         try:
             # A single Kafka node that is killed during a commit can complete it without writing all markers, which
             # leaves a hanging transaction.
-            broker_kills = [stack.restart_broker] * 3 if stack.is_tailwater else []
-            for fault in [lambda: None, lambda: stack.relaunch(0), *broker_kills, lambda: stack.relaunch(1)]:
+            broker_kills = [functools.partial(restart, node) for node in stack.broker.running()] if stack.broker.is_tailwater else []
+            for fault in [lambda: None, stack.instances[0].restart, *broker_kills, stack.instances[1].restart]:
                 fault()
                 goals = len(schemas) + 10, len(written) + 10
                 has_advanced = lambda: len(schemas) >= goals[0] and len(written) >= goals[1]  # noqa: E731
@@ -78,12 +88,9 @@ def nothing_is_lost_or_repeated_through_kills(stack):
         (number, at["partition"], at["offset"]) for number, at in {**written, -1: last}.items()
     )
     assert len({schema_id for schema_id, _, _ in schemas}) == len(schemas), "an ID was assigned twice"
-    stack.relaunch(0)
+    stack.instances[0].restart()
     for url in stack.registries:
         for schema_id, subject, body in schemas:
             found = retried([url], "GET", f"/subjects/{subject}/versions/latest")
             assert (found["id"], found["version"], json.loads(found["schema"])) == (schema_id, 1, json.loads(body["schema"]))
-    print(f"     {len(schemas)} schemas and {len(written)} records")
-
-
-CASES = [nothing_is_lost_or_repeated_through_kills]
+    print(f"{len(schemas)} schemas and {len(written)} records")

@@ -1,30 +1,29 @@
-"""The stateless HTTP API, live streams, and the REST Proxy."""
+"""The stateless HTTP API and live streams."""
 import contextlib
 import functools
 import http.server
 import itertools
 import json
 import socket
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
-from confluent_kafka import TopicPartition
-from confluent_kafka.admin import AdminClient
+import pytest
+from browser import Browser
+from waiting import wait_until
 from websockets.exceptions import InvalidStatus
 from websockets.sync.client import connect
 
-import rest_proxy
-from browser import Browser
-from installation import HERE
-from registry_cases import record
-from stack import authority, events, open_request, request, unique
-from waiting import wait_until
+from system import TESTS
+from system.harness.deployment import unique
+from system.harness.web import authority, events, open_request, request
+from system.services.schemas import record
+
+any_broker = pytest.mark.brokers("standalone", "cluster", "kafka")
 
 
-def records_are_read_by_offset_and_time(stack):
+@any_broker
+def test_records_are_read_by_offset_and_time(stack):
     url = f"{stack.api}/v1/topics/{stack.topic()}/records"
     now = 4_000_000_000_000
     assert request("POST", f"{url}?key=k", b'{"a":1}', {"Kafka-Header-Trace": "x"}).ok() == {"partition": 0, "offset": 0}
@@ -44,7 +43,8 @@ def records_are_read_by_offset_and_time(stack):
     assert request("GET", url).ok()["end_offset"] == 4
 
 
-def records_are_encoded_and_decoded_with_schemas(stack):
+@any_broker
+def test_records_are_encoded_and_decoded_with_schemas(stack):
     topic = stack.topic()
     url = f"{stack.api}/v1/topics/{topic}/records"
     schema_id = request("POST", f"{stack.registry}/subjects/{topic}-value/versions", record("a")).ok()["id"]
@@ -54,7 +54,8 @@ def records_are_encoded_and_decoded_with_schemas(stack):
     assert (read["value"], read["value_schema_id"]) == ({"a": 1}, schema_id)
 
 
-def topics_and_groups_are_managed(stack):
+@any_broker
+def test_topics_and_groups_are_managed(stack):
     topic, group = stack.topic(), f"{stack.api}/v1/groups/{unique('g')}"
     url = f"{stack.api}/v1/topics/{topic}"
     request("POST", f"{stack.api}/v1/topics", {"name": topic}).rejected(40901)
@@ -69,7 +70,8 @@ def topics_and_groups_are_managed(stack):
     wait_until("the topic is gone", lambda: request("GET", url).status == 404)
 
 
-def racing_retries_write_once(stack):
+@any_broker
+def test_racing_retries_write_once(stack):
     path, key = f"/v1/topics/{stack.topic()}/records", {"Idempotency-Key": unique("key")}
     with ThreadPoolExecutor(6) as pool:
         responses = list(pool.map(lambda api: request("POST", api + path, b"once", key), stack.apis * 3))
@@ -79,7 +81,8 @@ def racing_retries_write_once(stack):
     assert [(each["offset"], each["value"]) for each in read] == [(responses[0].json["offset"], "once")]
 
 
-def streams_resume_on_any_instance(stack):
+@any_broker
+def test_streams_resume_on_any_instance(stack):
     path = f"/v1/topics/{stack.topic(3)}"
     with open_request("GET", f"{stack.api}{path}/events") as stream:
         _, position, _ = next(events(stream))
@@ -95,13 +98,7 @@ def streams_resume_on_any_instance(stack):
     assert sorted(values) == list(range(31))
 
 
-def rest_proxy_v2(stack):
-    for name, case in vars(rest_proxy).items():
-        if name.startswith("test_"):
-            case(stack.api, stack.registry)
-
-
-def subscriber_that_stops_reading_misses_nothing(stack):
+def test_subscriber_that_stops_reading_misses_nothing(stack):
     url, count = f"{stack.api}/v1/topics/{stack.topic()}", 60
     with open_request("GET", f"{url}/events") as slow, open_request("GET", f"{url}/events") as fast:
         slow, fast = events(slow), events(fast)
@@ -114,7 +111,8 @@ def subscriber_that_stops_reading_misses_nothing(stack):
         assert list(itertools.islice(slow, count)) == list(range(count))
 
 
-def rejected_record_fails_no_other_request(stack):
+@any_broker
+def test_rejected_record_fails_no_other_request(stack):
     url = f"{stack.api}/v1/topics/{stack.topic(configs={'max.message.bytes': '2000'})}/records"
     values = ["x" * 3000 if n % 8 == 0 else n for n in range(96)]
     with ThreadPoolExecutor(16) as pool:
@@ -126,15 +124,14 @@ def rejected_record_fails_no_other_request(stack):
     assert [each.get("error_code") for each in results] == [None, 41301, None]
 
 
-def stream_ends_when_retention_has_passed_its_position(stack):
+@any_broker
+def test_stream_ends_when_retention_has_passed_its_position(stack):
     topic = stack.topic()
     url = f"{stack.api}/v1/topics/{topic}"
     with open_request("GET", f"{url}/events") as stream:
         _, position, _ = next(events(stream))
     request("POST", f"{url}/records/batch", [{"value": n} for n in range(3)]).ok()
-    admin = AdminClient({"bootstrap.servers": stack.bootstrap})
-    for deleted in admin.delete_records([TopicPartition(topic, 0, 2)]).values():
-        deleted.result()
+    stack.broker.delete_records(topic, 2)
     # With another encoding, it does not join the shared fetch that may still have the records.
     with open_request("GET", f"{url}/events?position={position}&value_encoding=text") as stream:
         assert [(kind, data.get("error_code")) for kind, _, data in events(stream)] == [("position", None), ("error", 41002)]
@@ -145,7 +142,7 @@ def metric(stack, name):
     return next(int(line.split()[1]) for line in lines if line.startswith(f"tailwater_http_{name} "))
 
 
-def shared_fetches_are_limited(stack):
+def test_shared_fetches_are_limited(stack):
     topics, encodings = [stack.topic() for _ in range(8)], ["auto", "text", "base64"]
     urls = [f"{stack.api}/v1/topics/{t}/events?key_encoding={k}&value_encoding={v}" for t in topics for k in encodings for v in encodings]
     wait_until("earlier fetches have ended", lambda: metric(stack, "shared_fetches") == 0)
@@ -155,7 +152,7 @@ def shared_fetches_are_limited(stack):
     wait_until("all is released", lambda: metric(stack, "shared_fetches") == metric(stack, "subscribers") == 0)
 
 
-def unread_responses_count_as_reads(stack):
+def test_unread_responses_count_as_reads(stack):
     url = f"{stack.api}/v1/topics/{stack.topic()}/records"
     # JSON takes six bytes for each of these, so that the response exceeds the sockets' buffers.
     request("POST", url, b"\1" * 1_000_000).ok()
@@ -169,16 +166,14 @@ def unread_responses_count_as_reads(stack):
     assert request("GET", f"{url}?offset=1").status == 200
 
 
-def other_origins_and_large_bodies_are_rejected(stack):
+def test_other_origins_and_large_bodies_are_rejected(stack):
     path, other = f"/v1/topics/{stack.topic()}", {"Origin": "http://other.example"}
     assert request("POST", f"{stack.api}{path}/records", b"x", other).status == 403
     assert request("GET", f"{stack.registry}/subjects", headers={"Origin": stack.origin}).status == 403
     assert request("GET", f"{stack.api}/v1/topics", headers={"Host": "rebound.example"}).status == 403
-    try:
+    with pytest.raises(InvalidStatus) as raised:
         connect(f"ws://{authority(stack.api)}{path}/websocket", origin=other["Origin"], subprotocols=["tailwater.v1"], proxy=None)
-        raise AssertionError("the WebSocket was accepted")
-    except InvalidStatus as error:
-        assert error.response.status_code == 403
+    assert raised.value.response.status_code == 403
     allowed = request("GET", f"{stack.api}{path}/records", headers={"Origin": stack.origin})
     assert allowed.ok()["records"] == [] and allowed.headers["Access-Control-Allow-Origin"] == stack.origin
     for url in (stack.api, stack.registry):
@@ -187,52 +182,26 @@ def other_origins_and_large_bodies_are_rejected(stack):
             assert raw.recv(12) == b"HTTP/1.1 413"
 
 
-def browser_resumes_after_restarts(stack):
+def test_browser_resumes_after_restarts(stack):
     class Examples(http.server.SimpleHTTPRequestHandler):
         def log_message(self, *_):
             pass
 
     host, port = authority(stack.origin).split(":")
-    handler, topic = functools.partial(Examples, directory=HERE.parents[1] / "examples"), stack.topic()
+    handler, topic = functools.partial(Examples, directory=TESTS.parent / "examples"), stack.topic()
     with http.server.ThreadingHTTPServer((host, int(port)), handler) as pages, Browser() as browser:
         threading.Thread(target=pages.serve_forever, daemon=True).start()
         browser.open(f"{stack.origin}/browser.html?api={stack.api}&topic={topic}")
         browser.wait_for("live", "#status")
         browser.submit("#form", text="first")
         browser.wait_for("first", "#records")
-        stack.kill_services()
+        stack.instances[0].kill()
         stack.cli.run("produce", topic, "second")
         browser.wait_for("second", "#records")
-        stack.relaunch("broker")
-        stack.wait_until_ready()
+        stack.broker.restart()
+        stack.instances[0].wait_until_ready()
         browser.submit("#form", text="third")
         browser.wait_for("third", "#records")
         shown = [line.split()[1] for line in browser.text("#records").splitlines()]
         assert shown == ['{"text":"third"}', '"second"', '{"text":"first"}'] and not browser.problems, (shown, browser.problems)
         pages.shutdown()
-
-
-def responses_match_the_openapi_document(stack):
-    words = [Path(sys.executable).with_name("schemathesis"), "--config-file", HERE / "schemathesis.toml", "run", f"{stack.api}/v1/openapi.json"]
-    done = subprocess.run(words, cwd=stack.work, capture_output=True, text=True, timeout=1200, check=False)
-    assert done.returncode == 0, done.stdout[-12000:] + done.stderr
-
-
-CASES = [
-    records_are_read_by_offset_and_time,
-    records_are_encoded_and_decoded_with_schemas,
-    topics_and_groups_are_managed,
-    racing_retries_write_once,
-    streams_resume_on_any_instance,
-    rejected_record_fails_no_other_request,
-    stream_ends_when_retention_has_passed_its_position,
-    rest_proxy_v2,
-]
-SINGLE = [
-    subscriber_that_stops_reading_misses_nothing,
-    shared_fetches_are_limited,
-    unread_responses_count_as_reads,
-    other_origins_and_large_bodies_are_rejected,
-    browser_resumes_after_restarts,
-]
-OPENAPI = [responses_match_the_openapi_document]

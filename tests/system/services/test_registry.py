@@ -1,30 +1,69 @@
-"""The registry's REST API, and the broker's validation of schema IDs."""
-import contextlib
+"""The registry's REST API and its clients, and the broker's validation of schema IDs."""
+import base64
 import json
 
 import confluent_kafka
-
-import served
-from cli import BINARY
-from stack import Stack, authority, local_url, request, unique
+import pytest
 from waiting import wait_until
 
+from system.harness.deployment import unique
+from system.harness.services import Endpoints
+from system.harness.web import request
+from system.services.registry_clients import ADDRESSES, CLIENTS, ORDERS, VALUES, descriptors
+from system.services.schemas import caller, record, unique_record
 
-def record(*fields, name="Order"):
-    """Returns a request with an Avro record of `int` fields. Those that end in `?` have a default."""
-    fields = [{"name": each.rstrip("?"), "type": "int", **({"default": 0} if each.endswith("?") else {})} for each in fields]
-    return {"schema": json.dumps({"type": "record", "name": name, "fields": fields})}
-
-
-def unique_record():
-    return record("a", name=unique("R").replace("-", "_"))
+any_broker = pytest.mark.brokers("standalone", "cluster", "kafka")
 
 
-def caller(url, **options):
-    return lambda method, path, body=None: request(method, url + path, body, **options)
+def through_kafka(stack, topic, values):
+    """Produces the values, and returns them as a consumer gets them."""
+    producer, errors = confluent_kafka.Producer({"bootstrap.servers": stack.broker.bootstrap, "enable.idempotence": True}), []
+    for value in values:
+        producer.produce(topic, value, partition=0, on_delivery=lambda error, _: errors.append(error))
+    assert producer.flush(60) == 0 and not any(errors), errors
+    consumer = confluent_kafka.Consumer({"bootstrap.servers": stack.broker.bootstrap, "group.id": topic, "enable.auto.commit": False})
+    consumer.assign([confluent_kafka.TopicPartition(topic, 0, 0)])
+    try:
+        return [message.value() for message in consumer.consume(len(values), 60)]
+    finally:
+        consumer.close()
 
 
-def versions_are_deleted_in_two_steps(stack):
+@any_broker
+def test_clients_round_trip_every_format(stack):
+    validation = {"confluent.value.schema.validation": "true"} if stack.broker.is_tailwater else {}
+    jobs = []
+    for kind, schemas in ORDERS.items():
+        topic, (name, address) = stack.topic(configs=validation), ADDRESSES[kind]
+        # Protobuf serializers register an import under its path.
+        reference = {"name": name, "subject": name if kind == "PROTOBUF" else unique("address"), "schema": address}
+        for schema, value in zip(schemas, VALUES):
+            compiled = descriptors(schema) if kind == "PROTOBUF" else None
+            jobs.append({"type": kind, "topic": topic, "reference": reference, "schema": schema, "value": value, "descriptors": compiled})
+    written = {name: client(stack.registry, jobs) for name, client in CLIENTS.items()}
+    reads = {}
+    for index, job in enumerate(jobs):
+        results = [each[index] for each in written.values()]
+        if job["value"] is VALUES[2]:
+            assert [each.get("status") for each in results] == [409] * 3, (job["type"], results)
+            continue
+        assert all("bytes" in each for each in results), (job["type"], results)
+        reads.setdefault(job["topic"], []).extend({**job, **each} for each in results)
+        ids = {base64.b64decode(each["bytes"])[:5] for each in results}
+        assert len(ids) == 1, f"the clients got different ids for one {job['type']} schema: {ids}"
+    for topic, of_topic in reads.items():
+        values = [base64.b64decode(job["bytes"]) for job in of_topic]
+        assert through_kafka(stack, topic, values) == values
+        printed = stack.cli.text("consume", topic, "--registry-url", stack.registry)
+        assert [json.loads(line) for line in printed.splitlines()] == [job["value"] for job in of_topic], printed
+    all_reads = sum(reads.values(), [])
+    for name, client in CLIENTS.items():
+        decoded = client(stack.registry, all_reads)
+        assert decoded == [{"value": job["value"]} for job in all_reads], (name, decoded)
+
+
+@any_broker
+def test_versions_are_deleted_in_two_steps(stack):
     call, subject = caller(stack.registry), f"/subjects/{unique('s')}"
     call("GET", f"{subject}/versions").rejected(40401)
     first = unique_record()
@@ -46,7 +85,8 @@ def versions_are_deleted_in_two_steps(stack):
     assert call("POST", f"{subject}/versions", unique_record()).ok()["id"] > first_id
 
 
-def each_level_checks_its_directions_and_versions(stack):
+@any_broker
+def test_each_level_checks_its_directions_and_versions(stack):
     call = caller(stack.registry)
     # The earlier versions, a new one, and the levels that accept it.
     for history, candidate, accepted_by in [
@@ -65,7 +105,8 @@ def each_level_checks_its_directions_and_versions(stack):
     call("PUT", f"/config/{subject}", {"compatibility": "SIDEWAYS"}).rejected(42203)
 
 
-def references_protect_their_targets(stack):
+@any_broker
+def test_references_protect_their_targets(stack):
     call, target, user = caller(stack.registry), unique("target"), unique("user")
     call("POST", f"/subjects/{target}/versions", record("a", name="Target")).ok()
     referring = {"schema": '["null","Target"]', "references": [{"name": "Target", "subject": target, "version": 1}]}
@@ -77,7 +118,8 @@ def references_protect_their_targets(stack):
     call("POST", f"/subjects/{unique('user')}/versions", referring).rejected(42201)
 
 
-def modes_allow_imports_and_stop_writes(stack):
+@any_broker
+def test_modes_allow_imports_and_stop_writes(stack):
     call, subject = caller(stack.registry), unique("s")
     wanted = call("POST", f"/subjects/{unique('s')}/versions", unique_record()).ok()["id"] + 1000
     imported = {**unique_record(), "id": wanted, "version": 5}
@@ -91,7 +133,8 @@ def modes_allow_imports_and_stop_writes(stack):
     assert call("POST", f"/subjects/{unique('s')}/versions", unique_record()).ok()["id"] > wanted
 
 
-def records_of_another_registry_keep_their_ids(stack):
+@any_broker
+def test_records_of_another_registry_keep_their_ids(stack):
     call, subject = caller(stack.registry), unique("s")
     wanted = call("POST", f"/subjects/{unique('s')}/versions", unique_record()).ok()["id"] + 1000
     text = 'syntax = "proto3";\npackage taken;\n\nmessage Over {\n\n  .taken.Over next = 1;\n}\n'
@@ -106,7 +149,8 @@ def records_of_another_registry_keep_their_ids(stack):
     assert call("POST", f"/subjects/{unique('s')}/versions", unique_record()).ok()["id"] > wanted
 
 
-def bad_schemas_are_rejected(stack):
+@any_broker
+def test_bad_schemas_are_rejected(stack):
     call, path = caller(stack.registry), f"/subjects/{unique('s')}/versions"
     deep = 50_000
     for kind, schema in [
@@ -130,9 +174,10 @@ def bad_schemas_are_rejected(stack):
     call("GET", path).rejected(40401)
 
 
-def broker_rejects_unregistered_ids(stack):
+@pytest.mark.brokers("standalone", "cluster")
+def test_broker_rejects_unregistered_ids(stack):
     call, topic = caller(stack.registry), stack.topic(3, {"confluent.value.schema.validation": "true"})
-    producer = confluent_kafka.Producer({"bootstrap.servers": stack.bootstrap, "compression.type": "zstd", "linger.ms": 0})
+    producer = confluent_kafka.Producer({"bootstrap.servers": stack.broker.bootstrap, "compression.type": "zstd", "linger.ms": 0})
 
     def is_accepted(value, partition=0):
         errors = []
@@ -152,14 +197,14 @@ def broker_rejects_unregistered_ids(stack):
     wait_until("the deletion takes effect", lambda: not is_accepted(value))
 
 
-def shadow_takes_over_with_the_same_ids(stack):
+def test_shadow_takes_over_with_the_same_ids(stack, cluster):
     source, subject = caller(stack.registry), f"/subjects/{unique('s')}"
     kept = source("POST", f"{subject}/versions", record("a")).ok()["id"]
     # The highest id is deleted, and the topic ends with an aborted transaction.
     deleted = source("POST", f"{subject}/versions", record("a", unique("f").replace("-", "_") + "?")).ok()["id"]
     for query in ("", "?permanent=true"):
         source("DELETE", f"{subject}/versions/2{query}").ok()
-    producer = confluent_kafka.Producer({"bootstrap.servers": stack.bootstrap, "transactional.id": unique("t")})
+    producer = confluent_kafka.Producer({"bootstrap.servers": stack.broker.bootstrap, "transactional.id": unique("t")})
     producer.init_transactions(60)
     producer.begin_transaction()
     key = {"keytype": "SCHEMA", "subject": "aborted", "version": 1, "magic": 1}
@@ -167,33 +212,17 @@ def shadow_takes_over_with_the_same_ids(stack):
     assert producer.flush(60) == 0
     producer.abort_transaction(60)
 
-    work = stack.work / "shadow"
-    work.mkdir()
-    with contextlib.closing(Stack(work)) as shadow:
-        shadow.bootstrap, shadow.apis = authority(local_url()), []
-        flags = ["--listen", shadow.bootstrap, "--services", "registry", "--registry", authority(shadow.registry)]
-        shadow.launch("broker", [BINARY, "shadow", *served.serve(work, *flags)[1:], "--from", stack.bootstrap, "--topics", "_schemas"])
-        shadow.wait_until_ready()
-        copy, everything = caller(shadow.registry), "/schemas?deleted=true"
-        wait_until("the schemas are copied", lambda: copy("GET", everything).json == source("GET", everything).ok())
-        copy("POST", f"{subject}/versions", record("a", "b?")).rejected(42205, "promote")
-        # The rejected write has not disturbed the mirroring.
-        last = source("POST", f"/subjects/{unique('s')}/versions", unique_record()).ok()["id"]
-        wait_until("the new schema is copied", lambda: copy("GET", f"/schemas/ids/{last}").status == 200)
-        shadow.cli.run("shadow", "promote", "_schemas")
-        assert copy("POST", f"{subject}/versions", record("a")).ok()["id"] == kept
-        copy("GET", f"/schemas/ids/{deleted}").rejected(40403)
-        copy("GET", "/subjects/aborted/versions").rejected(40401)
-        assert copy("POST", f"/subjects/{unique('s')}/versions", unique_record()).ok()["id"] == last + 1
-
-
-CASES = [
-    versions_are_deleted_in_two_steps,
-    each_level_checks_its_directions_and_versions,
-    references_protect_their_targets,
-    modes_allow_imports_and_stop_writes,
-    records_of_another_registry_keep_their_ids,
-    bad_schemas_are_rejected,
-]
-VALIDATION = [broker_rejects_unregistered_ids]
-SHADOW = [shadow_takes_over_with_the_same_ids]
+    shadow = Endpoints(cluster, ["registry"])
+    cluster.add(1, *shadow.flags, "--from", stack.broker.bootstrap, "--topics", "_schemas").start(command="shadow")
+    shadow.wait_until_ready()
+    copy, everything = caller(shadow.urls["registry"]), "/schemas?deleted=true"
+    wait_until("the schemas are copied", lambda: copy("GET", everything).json == source("GET", everything).ok())
+    copy("POST", f"{subject}/versions", record("a", "b?")).rejected(42205, "promote")
+    # The rejected write has not disturbed the mirroring.
+    last = source("POST", f"/subjects/{unique('s')}/versions", unique_record()).ok()["id"]
+    wait_until("the new schema is copied", lambda: copy("GET", f"/schemas/ids/{last}").status == 200)
+    cluster.cli.run("shadow", "promote", "_schemas")
+    assert copy("POST", f"{subject}/versions", record("a")).ok()["id"] == kept
+    copy("GET", f"/schemas/ids/{deleted}").rejected(40403)
+    copy("GET", "/subjects/aborted/versions").rejected(40401)
+    assert copy("POST", f"/subjects/{unique('s')}/versions", unique_record()).ok()["id"] == last + 1

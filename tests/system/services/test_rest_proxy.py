@@ -1,24 +1,31 @@
-"""Tests of the REST Proxy v2 API, through HTTP only.
-
-Usage: python3 rest_proxy.py HTTP_URL REGISTRY_URL [NAME_PART]
-
-Every `test_*` function takes the two URLs, creates its own topics and groups, and expects a cluster without
-authentication. `check_authorization` is for a cluster with SASL and ACLs.
-"""
-
+"""The REST Proxy v2 API, through HTTP only."""
 import base64
 import concurrent.futures
 import contextlib
-import http.client
 import json
-import sys
-import time
-import traceback
-import urllib.parse
-import uuid
 
-V2 = "application/vnd.kafka.v2+json"
-WAIT_SECONDS = 60
+import pytest
+from waiting import wait_until
+
+from system.harness.deployment import unique
+from system.services.rest_proxy import (
+    V2,
+    Consumer,
+    b64,
+    call,
+    create_topic,
+    end_offset,
+    fails,
+    media_type,
+    offset_of,
+    partitions_of,
+    produce,
+    produce_values,
+    send,
+)
+
+pytestmark = pytest.mark.brokers("standalone", "cluster", "kafka")
+
 INSTANCES_PER_LOGIN_MAX = 128
 
 AVRO = json.dumps(
@@ -38,130 +45,17 @@ SCHEMAS = {
 }
 
 
-def media_type(format):
-    return f"application/vnd.kafka.{format}.v2+json"
+@pytest.fixture
+def http_url(stack):
+    return stack.api
 
 
-def send(method, url, body=None, content_type=V2, accept=None, login=None):
-    """Sends a request and returns its connection. A body of bytes is sent as it is, any other as JSON."""
-    parts = urllib.parse.urlsplit(url)
-    kind = http.client.HTTPSConnection if parts.scheme == "https" else http.client.HTTPConnection
-    connection = kind(parts.netloc, timeout=WAIT_SECONDS)
-    headers = {"Accept": accept} if accept else {}
-    if login:
-        headers["Authorization"] = f"Basic {b64(login.encode())}"
-    if body is not None:
-        headers["Content-Type"] = content_type
-        body = body if isinstance(body, bytes) else json.dumps(body).encode()
-    connection.request(method, parts.path + ("?" + parts.query if parts.query else ""), body, headers)
-    return connection
+@pytest.fixture
+def registry_url(stack):
+    return stack.registry
 
 
-def call(method, url, body=None, status=200, **headers):
-    """Checks the status of a request, and returns its parsed body."""
-    with contextlib.closing(send(method, url, body, **headers)) as connection:
-        response = connection.getresponse()
-        text = response.read()
-    assert response.status == status, f"{method} {url}: {response.status} {text[:500]!r}, expected {status}"
-    assert not text or "json" in response.getheader("Content-Type"), response.getheaders()
-    return json.loads(text) if text else None
-
-
-def fails(code, method, url, body=None, **headers):
-    """Checks the error code of a request, and returns its message."""
-    error = call(method, url, body, status=code if code < 1000 else code // 100, **headers)
-    assert error["error_code"] == code and error["message"], f"{method} {url}: {error}, expected {code}"
-    return error["message"]
-
-
-def until(what, attempt, seconds=WAIT_SECONDS):
-    """Repeats `attempt`, which must wait on the server, until it returns a true value."""
-    deadline = time.monotonic() + seconds
-    while not (result := attempt()):
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-    return result
-
-
-def unique(prefix):
-    return f"{prefix}-{uuid.uuid4().hex[:12]}"
-
-
-def create_topic(http_url, partitions=1, name=None, configs=None):
-    name = name or unique("rest")
-    body = {"name": name, "partitions": partitions, "configs": configs or {}}
-    call("POST", f"{http_url}/v1/topics", body, status=201, content_type="application/json")
-    return name
-
-
-def produce(http_url, topic, records, format="json", **schemas):
-    response = call("POST", f"{http_url}/topics/{topic}", {"records": records, **schemas}, content_type=media_type(format))
-    assert [it["error"] for it in response["offsets"]] == [None] * len(records), response
-    return response
-
-
-def produce_values(http_url, topic, values, partition=0):
-    produce(http_url, topic, [{"value": value, "partition": partition} for value in values])
-
-
-def end_offset(http_url, topic):
-    return call("GET", f"{http_url}/topics/{topic}/partitions/0/offsets")["end_offset"]
-
-
-def b64(data):
-    return base64.b64encode(data).decode()
-
-
-def partitions_of(topic, *indexes):
-    return {"partitions": [{"topic": topic, "partition": index} for index in indexes or [0]]}
-
-
-def offset_of(topic, offset):
-    return {"offsets": [{"topic": topic, "partition": 0, "offset": offset}]}
-
-
-class Consumer:
-    """A consumer instance, which is deleted at the end of a `with` block."""
-
-    def __init__(self, http_url, format="json", group=None, config=None):
-        self.format, self.group = format, group or unique("group")
-        defaults = {"format": format, "auto.offset.reset": "earliest", "auto.commit.enable": "false"}
-        self.url = call("POST", f"{http_url}/consumers/{self.group}", {**defaults, **(config or {})})["base_uri"]
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        call("DELETE", self.url, status=204)
-
-    def post(self, path, body):
-        call("POST", f"{self.url}/{path}", body, status=204)
-
-    def assign(self, topic, *indexes):
-        self.post("assignments", partitions_of(topic, *indexes))
-
-    def assigned(self):
-        return [it["partition"] for it in call("GET", f"{self.url}/assignments")["partitions"]]
-
-    def poll(self, query="timeout=300"):
-        return call("GET", f"{self.url}/records?{query}", accept=media_type(self.format))
-
-    def read(self, count):
-        records = []
-        until(f"{count} records", lambda: records.extend(self.poll()) or len(records) >= count)
-        return records
-
-    def values(self, count):
-        return [record["value"] for record in self.read(count)]
-
-    def commit(self, body=None):
-        assert call("POST", f"{self.url}/offsets", body) == []
-
-    def committed(self, topic):
-        offsets = call("GET", f"{self.url}/offsets", partitions_of(topic))["offsets"]
-        return offsets[0]["offset"] if offsets else None
-
-
-def test_metadata(http_url, registry_url):
+def test_metadata(http_url):
     topic = create_topic(http_url, 2, configs={"retention.ms": "86400001"})
     url = f"{http_url}/topics/{topic}"
     produce_values(http_url, topic, [1, 2, 3], partition=1)
@@ -184,7 +78,7 @@ def test_metadata(http_url, registry_url):
     fails(405, "PUT", url)
 
 
-def test_binary_and_json_round_trip(http_url, registry_url):
+def test_binary_and_json_round_trip(http_url):
     cases = {
         "binary": [(b64(b"k"), b64(bytes(range(256)))), (None, ""), (b64(b"k"), None)],
         "json": [({"id": 1}, {"a": [1.5, "é \" "]}), (None, 2**70), ("k", None)],
@@ -205,7 +99,7 @@ def test_binary_and_json_round_trip(http_url, registry_url):
             ]
 
 
-def test_partition_selection(http_url, registry_url):
+def test_partition_selection(http_url):
     topic = create_topic(http_url, 8)
     url, json_type = f"{http_url}/topics/{topic}", media_type("json")
     spellings = b'{"records": [{"key": {"a": 1}}, {"key": {"a":1}}, {"key": { "a" : 1 }}, {"partition": 5}]}'
@@ -217,7 +111,7 @@ def test_partition_selection(http_url, registry_url):
     fails(40401, "POST", f"{url}-missing/partitions/0", one, content_type=json_type)
 
 
-def test_invalid_produce_request_writes_nothing(http_url, registry_url):
+def test_invalid_produce_request_writes_nothing(http_url):
     topic = create_topic(http_url)
     url, good = f"{http_url}/topics/{topic}", {"value": b64(b"a")}
     assert "records[1].value" in fails(422, "POST", url, {"records": [good, {"value": "?"}]})
@@ -231,7 +125,7 @@ def test_invalid_produce_request_writes_nothing(http_url, registry_url):
     assert end_offset(http_url, topic) == 0
 
 
-def test_rejected_record_has_its_own_error(http_url, registry_url):
+def test_rejected_record_has_its_own_error(http_url):
     topic = create_topic(http_url, 2, configs={"max.message.bytes": "1000"})
     records = [{"value": b64(bytes(5000)), "partition": 0}, {"value": "", "partition": 1}]
     rejected, written = call("POST", f"{http_url}/topics/{topic}", {"records": records})["offsets"]
@@ -282,7 +176,7 @@ def test_schema_errors(http_url, registry_url):
     fails(42205, "POST", url, other_type, content_type=media_type("protobuf"))
 
 
-def test_instance_lifecycle(http_url, registry_url):
+def test_instance_lifecycle(http_url):
     url = f"{http_url}/consumers/{unique('a%20group')}"
     created = call("POST", url, {"name": "a/b c"})
     instance = f"{url}/instances/a%2Fb%20c"
@@ -307,7 +201,7 @@ def test_instance_lifecycle(http_url, registry_url):
         fails(42204, "POST", url, config)
 
 
-def test_instances_are_limited(http_url, registry_url):
+def test_instances_are_limited(http_url):
     with contextlib.ExitStack() as instances:
         for _ in range(INSTANCES_PER_LOGIN_MAX - 1):
             instances.enter_context(Consumer(http_url))
@@ -316,7 +210,7 @@ def test_instances_are_limited(http_url, registry_url):
                 fails(429, "POST", f"{http_url}/consumers/full", {})
 
 
-def test_accept_must_match_the_format(http_url, registry_url):
+def test_accept_must_match_the_format(http_url):
     topic = create_topic(http_url)
     with Consumer(http_url) as consumer:
         consumer.assign(topic)
@@ -329,7 +223,7 @@ def test_accept_must_match_the_format(http_url, registry_url):
         call("HEAD", url, status=405)
 
 
-def test_subscription_and_commits(http_url, registry_url):
+def test_subscription_and_commits(http_url):
     topic, group = create_topic(http_url), unique("group")
     produce_values(http_url, topic, range(5))
     with Consumer(http_url, group=group) as consumer:
@@ -353,7 +247,7 @@ def test_subscription_and_commits(http_url, registry_url):
         fails(40903, "POST", f"{consumer.url}/subscription", {"topics": [topic]})
 
 
-def test_pattern_finds_new_topics(http_url, registry_url):
+def test_pattern_finds_new_topics(http_url):
     prefix = unique("rest")
     for name, value in [(f"{prefix}-1", "first"), (f"{prefix}-1x", "other")]:
         produce_values(http_url, create_topic(http_url, name=name), [value])
@@ -369,21 +263,21 @@ def test_pattern_finds_new_topics(http_url, registry_url):
         assert call("GET", url) == {"topics": [f"{prefix}-1", f"{prefix}-2"]}
 
 
-def test_one_thread_can_rebalance_two_instances(http_url, registry_url):
+def test_one_thread_can_rebalance_two_instances(http_url):
     topic, group = create_topic(http_url, 2), unique("group")
     with Consumer(http_url, group=group) as first:
         first.post("subscription", {"topics": [topic]})
-        until("the first assignment", lambda: first.poll() or first.assigned() == [0, 1])
+        wait_until("both partitions are assigned", lambda: first.poll() or first.assigned() == [0, 1])
         with Consumer(http_url, group=group) as second:
             second.post("subscription", {"topics": [topic]})
-            until("the rebalance", lambda: second.poll() or first.poll() or len(first.assigned()) == 1)
+            wait_until("the group has rebalanced", lambda: second.poll() or first.poll() or len(first.assigned()) == 1)
             for partition in [0, 1]:
                 produce_values(http_url, topic, [partition], partition)
             assert sorted(first.values(1) + second.values(1)) == [0, 1]
-        until("the partition to return", lambda: (first.poll(), first.assigned())[1] == [0, 1])
+        wait_until("the partition returns", lambda: (first.poll(), first.assigned())[1] == [0, 1])
 
 
-def test_positions(http_url, registry_url):
+def test_positions(http_url):
     topic = create_topic(http_url, 2)
     produce_values(http_url, topic, range(3))
     with Consumer(http_url, config={"auto.offset.reset": "latest"}) as consumer:
@@ -405,23 +299,23 @@ def test_positions(http_url, registry_url):
         fails(422, "POST", f"{consumer.url}/positions", offset_of(topic, -1))
 
 
-def test_auto_commit_covers_only_returned_records(http_url, registry_url):
+def test_auto_commit_covers_only_returned_records(http_url):
     topic = create_topic(http_url)
     produce_values(http_url, topic, range(10, 15))
     for path, body in [("subscription", {"topics": [topic]}), ("assignments", partitions_of(topic))]:
         group = unique("group")
         with Consumer(http_url, group=group, config={"auto.commit.enable": "true"}) as consumer:
             consumer.post(path, body)
-            assert [it["value"] for it in until("records", lambda: consumer.poll("max_bytes=5"))] == [10, 11]
-            assert [it["value"] for it in until("records", lambda: consumer.poll("max_bytes=1"))] == [12]
+            assert [it["value"] for it in wait_until("records arrive", lambda: consumer.poll("max_bytes=5"))] == [10, 11]
+            assert [it["value"] for it in wait_until("records arrive", lambda: consumer.poll("max_bytes=1"))] == [12]
         with Consumer(http_url, group=group, config={"auto.commit.enable": "true"}) as consumer:
             assert consumer.committed(topic) == 3
             consumer.post(path, body)
             assert consumer.values(2) == [13, 14]
-            until("the automatic commit", lambda: consumer.poll() or consumer.committed(topic) == 5)
+            wait_until("the offset is committed", lambda: consumer.poll() or consumer.committed(topic) == 5)
 
 
-def test_undecodable_record_is_not_skipped(http_url, registry_url):
+def test_undecodable_record_is_not_skipped(http_url):
     topic = create_topic(http_url)
     produce(http_url, topic, [{"value": b64(value)} for value in [b"1", b"not JSON", b"3"]], "binary")
     with Consumer(http_url) as consumer:
@@ -435,7 +329,7 @@ def test_undecodable_record_is_not_skipped(http_url, registry_url):
         assert consumer.values(1) == [3]
 
 
-def test_min_bytes_and_request_timeout(http_url, registry_url):
+def test_min_bytes_and_request_timeout(http_url):
     topic = create_topic(http_url)
     produce_values(http_url, topic, [1])
     with Consumer(http_url, config={"fetch.min.bytes": 2}) as consumer:
@@ -448,7 +342,7 @@ def test_min_bytes_and_request_timeout(http_url, registry_url):
         assert consumer.values(2) == [1, 2]
 
 
-def test_cancelled_read_loses_nothing(http_url, registry_url):
+def test_cancelled_read_loses_nothing(http_url):
     topic = create_topic(http_url)
     produce_values(http_url, topic, [1, 2])
     with Consumer(http_url, config={"fetch.min.bytes": 1000}) as consumer:
@@ -460,53 +354,10 @@ def test_cancelled_read_loses_nothing(http_url, registry_url):
         assert consumer.values(3) == [1, 2, 3]
 
 
-def test_delete_ends_a_waiting_read(http_url, registry_url):
+def test_delete_ends_a_waiting_read(http_url):
     with concurrent.futures.ThreadPoolExecutor() as pool:
         with Consumer(http_url) as consumer:
             consumer.assign(create_topic(http_url))
             read = pool.submit(fails, 40403, "GET", f"{consumer.url}/records?timeout=30000")
             call("GET", f"{http_url}/brokers")
         read.result()
-
-
-def check_authorization(http_url, owner, stranger, remove_owner):
-    """`owner` may do anything, and `stranger` nothing. Both are "user:password". `remove_owner()` deletes the user."""
-    topic, group_url = unique("rest"), f"{http_url}/consumers/{unique('group')}"
-    call("POST", f"{http_url}/v1/topics", {"name": topic}, status=201, content_type="application/json", login=owner)
-    instance = call("POST", group_url, {"name": "a"}, login=owner)["base_uri"]
-    call("POST", f"{instance}/subscription", {"topics": [topic]}, status=204, login=owner)
-    for method, path in [("DELETE", ""), ("GET", "/records"), ("GET", "/subscription"), ("POST", "/offsets")]:
-        fails(40403, method, instance + path, login=stranger)
-        fails(40101, method, instance + path)
-    assert call("GET", f"{http_url}/topics", login=stranger) == []
-    fails(40301, "GET", f"{http_url}/topics/{topic}", login=stranger)
-    fails(40301, "POST", f"{http_url}/topics/{topic}", {"records": [{}]}, login=stranger)
-    assert call("POST", group_url, {"name": "a"}, login=stranger)["base_uri"] == instance
-    fails(40301, "POST", f"{instance}/subscription", {"topics": [topic]}, login=stranger)
-    fails(40301, "POST", f"{instance}/assignments", partitions_of(topic), login=stranger)
-    call("DELETE", instance, status=204, login=stranger)
-    assert call("GET", f"{instance}/subscription", login=owner) == {"topics": [topic]}
-    remove_owner()
-
-    def is_rejected():
-        with contextlib.closing(send("GET", f"{instance}/records?timeout=5000", login=owner)) as connection:
-            return connection.getresponse().status == 401
-
-    until("the revocation", is_rejected, seconds=2 * WAIT_SECONDS)
-
-
-def main(http_url, registry_url, name_part=""):
-    failures = 0
-    for name, test in list(globals().items()):
-        if name.startswith("test_") and name_part in name:
-            try:
-                test(http_url.rstrip("/"), registry_url.rstrip("/"))
-                print(f"ok    {name}", flush=True)
-            except Exception:
-                failures += 1
-                print(f"FAIL  {name}\n{traceback.format_exc()}", flush=True)
-    return 1 if failures else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]) if len(sys.argv) in (3, 4) else __doc__)

@@ -1,24 +1,33 @@
 """Authentication, ACLs, TLS and the audit log of the services."""
+import contextlib
 import json
-import os
-from unittest import mock
+import re
 
-import rest_proxy
-import served
-from registry_cases import caller, record
+import pytest
 from waiting import wait_until
 
+from system.harness.deployment import unique
+from system.services.rest_proxy import call, fails, partitions_of, send
+from system.services.schemas import caller, record
+from system.services.stack import Stack
 
-def callers_have_only_their_own_permissions(stack):
+
+@pytest.fixture(scope="module")
+def stack(unstarted_broker):
+    unstarted_broker.node.flags += ["--audit-log", unstarted_broker.work / "audit.log"]
+    return Stack(unstarted_broker.enable_secure_mode())
+
+
+def test_callers_have_only_their_own_permissions(stack):
     users = {
-        "owner": stack.user("owner", "topic:orders=all", "topic:_http_idempotency.owner=all", "transactional-id:_http_idempotency.owner.*=write"),
-        "reader": stack.user("reader", "topic:orders=read"),
-        "other": stack.user("other", "topic:other=all"),
+        "owner": stack.broker.user("owner", "topic:orders=all", "topic:_http_idempotency.owner=all", "transactional-id:_http_idempotency.owner.*=write"),
+        "reader": stack.broker.user("reader", "topic:orders=read"),
+        "other": stack.broker.user("other", "topic:other=all"),
         "wrong": "owner:wrong",
         "anonymous": None,
     }
-    registry = {name: caller(stack.registry, user=user, ca=stack.ca) for name, user in users.items()}
-    api = {name: caller(stack.api, user=user, ca=stack.ca) for name, user in users.items()}
+    registry = {name: caller(stack.registry, user=user, ca=stack.broker.ca) for name, user in users.items()}
+    api = {name: caller(stack.api, user=user, ca=stack.broker.ca) for name, user in users.items()}
     for name in ("wrong", "anonymous"):
         registry[name]("GET", "/subjects").rejected(40101)
         api[name]("GET", "/v1/topics").rejected(40101)
@@ -42,73 +51,97 @@ def callers_have_only_their_own_permissions(stack):
         assert response.status == 403 and b"secret" not in response.body, (name, method, path, response)
     api["owner"]("POST", "/v1/topics", {"name": "orders"}).ok(201)
     api["owner"]("POST", "/v1/topics/orders/records?schema=latest", {"secret": 1}).ok()
-    caller(stack.api, user=users["owner"], ca=stack.ca, headers={"Idempotency-Key": "k"})("POST", "/v1/topics/orders/records", 2).ok()
+    caller(stack.api, user=users["owner"], ca=stack.broker.ca, headers={"Idempotency-Key": "k"})("POST", "/v1/topics/orders/records", 2).ok()
     assert api["reader"]("GET", "/v1/topics/orders/records?limit=1").ok()["records"][0]["value"] == {"secret": 1}
     api["reader"]("POST", "/v1/topics/orders/records", 1).rejected(40301)
     for path in ("orders/records", "_schemas/records", "orders"):
         api["other"]("GET", f"/v1/topics/{path}").rejected(40301)
     assert b'tailwater_registry_' in registry["reader"]("GET", "/metrics").body
-    as_reader = ["-F", stack.properties(users["reader"]), "--registry-url", stack.registry]
+    as_reader = ["-F", stack.broker.properties(users["reader"]), "--registry-url", stack.registry]
     assert stack.cli.text("consume", "orders", "-n", 1, *as_reader) == '{"secret":1}\n'
     stack.cli.run("schemas", "delete", "orders-value", *as_reader, status=1, says="40301")
 
     def audited():
-        entries = map(json.loads, (stack.work / "audit.log.services").read_text().split("\n")[:-1])
+        entries = map(json.loads, (stack.broker.work / "audit.log.services").read_text().split("\n")[:-1])
         return {(each["message"], each.get("actor", each).get("user", {}).get("name", "").removeprefix("User:")) for each in entries}
 
     wait_until("the audit log has all", lambda: audited() >= {("change", "owner"), ("denial", "reader"), ("failed authentication", "owner")})
 
 
-def choosing_an_id_needs_a_cluster_permission(stack):
-    writer = caller(stack.registry, user=stack.user("writer", "topic:imported=all"), ca=stack.ca)
-    importer = caller(stack.registry, user=stack.user("importer", "topic:imported=all", "cluster=describe,alter-configs"), ca=stack.ca)
+def test_choosing_an_id_needs_a_cluster_permission(stack):
+    writer = caller(stack.registry, user=stack.broker.user("writer", "topic:imported=all"), ca=stack.broker.ca)
+    importer = caller(stack.registry, user=stack.broker.user("importer", "topic:imported=all", "cluster=describe,alter-configs"), ca=stack.broker.ca)
     writer("PUT", "/mode/imported", {"mode": "IMPORT"}).rejected(40301)
     importer("PUT", "/mode/imported", {"mode": "IMPORT"}).ok()
     writer("POST", "/subjects/imported/versions", {**record("a"), "id": 2**31 - 1}).rejected(40301)
     assert importer("POST", "/subjects/imported/versions", {**record("a"), "id": 1000}).ok()["id"] == 1000
 
 
-def consumer_instances_end_with_their_login(stack):
-    owner, stranger = stack.user("proxy-owner", "topic:rest*=all", "group:*=all"), stack.user("stranger")
-    with mock.patch.dict(os.environ, SSL_CERT_FILE=str(stack.ca)):
-        rest_proxy.check_authorization(stack.api, owner, stranger, lambda: stack.cli.run("users", "remove", "proxy-owner", "--execute", *stack.admin))
+@pytest.mark.slow  # Waits until a cached login is verified again.
+def test_consumer_instances_end_with_their_login(stack, monkeypatch):
+    owner, stranger = stack.broker.user("proxy-owner", "topic:rest*=all", "group:*=all"), stack.broker.user("stranger")
+    monkeypatch.setenv("SSL_CERT_FILE", str(stack.broker.ca))
+    http_url = stack.api
+    topic, group_url = unique("rest"), f"{http_url}/consumers/{unique('group')}"
+    call("POST", f"{http_url}/v1/topics", {"name": topic}, status=201, content_type="application/json", login=owner)
+    instance = call("POST", group_url, {"name": "a"}, login=owner)["base_uri"]
+    call("POST", f"{instance}/subscription", {"topics": [topic]}, status=204, login=owner)
+    for method, path in [("DELETE", ""), ("GET", "/records"), ("GET", "/subscription"), ("POST", "/offsets")]:
+        fails(40403, method, instance + path, login=stranger)
+        fails(40101, method, instance + path)
+    assert call("GET", f"{http_url}/topics", login=stranger) == []
+    fails(40301, "GET", f"{http_url}/topics/{topic}", login=stranger)
+    fails(40301, "POST", f"{http_url}/topics/{topic}", {"records": [{}]}, login=stranger)
+    assert call("POST", group_url, {"name": "a"}, login=stranger)["base_uri"] == instance
+    fails(40301, "POST", f"{instance}/subscription", {"topics": [topic]}, login=stranger)
+    fails(40301, "POST", f"{instance}/assignments", partitions_of(topic), login=stranger)
+    call("DELETE", instance, status=204, login=stranger)
+    assert call("GET", f"{instance}/subscription", login=owner) == {"topics": [topic]}
+    stack.cli.run("users", "remove", "proxy-owner", "--execute", *stack.broker.admin_flags)
+
+    def is_rejected():
+        with contextlib.closing(send("GET", f"{instance}/records?timeout=5000", login=owner)) as connection:
+            return connection.getresponse().status == 401
+
+    wait_until("the login is revoked", is_rejected, seconds=120)
 
 
-def idempotency_keys_outlive_a_login(stack):
+@pytest.mark.slow  # Waits until a cached login is verified again.
+def test_idempotency_keys_outlive_a_login(stack):
     markers = ["topic:_http_idempotency.retrier=all", "transactional-id:_http_idempotency.retrier.*=write"]
-    old = stack.user("retrier", "topic:retried=all", "topic:read-only=read,create", *markers)
+    old = stack.broker.user("retrier", "topic:retried=all", "topic:read-only=read,create", *markers)
 
     def call(user, method, topic):
-        send = caller(stack.api, user=user, ca=stack.ca, headers={"Idempotency-Key": "k"})
+        send = caller(stack.api, user=user, ca=stack.broker.ca, headers={"Idempotency-Key": "k"})
         return send(method, f"/v1/topics/{topic}/records", 1 if method == "POST" else None)
 
     written = call(old, "POST", "retried").ok()
-    new = stack.user("retrier")
+    new = stack.broker.user("retrier")
     replayed = call(new, "POST", "retried")
     assert replayed.ok() == written and replayed.headers["Idempotency-Replayed"] == "true"
     # The denial leaves a writer without a connection. It must not keep using the login that is revoked next.
     call(new, "POST", "read-only").rejected(40301)
-    stack.cli.run("users", "remove", "retrier", "--execute", *stack.admin)
+    stack.cli.run("users", "remove", "retrier", "--execute", *stack.broker.admin_flags)
     wait_until("the login is revoked", lambda: call(new, "GET", "retried").status == 401)
-    stack.cli.run("users", "add", "retrier", *stack.admin, stdin=new.split(":")[1].encode())
+    stack.cli.run("users", "add", "retrier", *stack.broker.admin_flags, stdin=new.split(":")[1].encode())
     wait_until("the user is accepted again", lambda: call(new, "GET", "retried").status == 200)
     call(new, "POST", "read-only").rejected(40301)
 
 
-def unsafe_settings_are_refused(stack):
-    def refused(says, *flags):
-        served.refused(served.serve(stack.work / "refused", *flags), says)
-
-    sasl = ["--listen", "SASL_PLAINTEXT://127.0.0.1:0"]
-    refused("without signing in.*--services-allow-insecure", "--services", "registry", "--registry", "0.0.0.0:0")
-    refused("passwords.*--services-tls-cert", *sasl, "--services", "http", "--http", "0.0.0.0:0")
-    refused("--registry-client-config", *sasl, "--services", "registry")
-    http = ["--services", "http", "--http", "127.0.0.1:0"]
-    refused("unencrypted", *sasl, *http, "--services-registry-url", "http://registry.invalid")
-    refused("--services-audit-log", *http, "--audit-log", "topic:audit")
-    refused("http-origins", *http, "--http-origins", "https://app.example/path")
-
-
-CASES = [callers_have_only_their_own_permissions, choosing_an_id_needs_a_cluster_permission, unsafe_settings_are_refused]
-# Each waits for a cached login to be verified again.
-REVOCATION = [consumer_instances_end_with_their_login, idempotency_keys_outlive_a_login]
+@pytest.mark.parametrize(
+    ("protocol", "flags", "says"),
+    [
+        ("PLAINTEXT", "--services registry --registry 0.0.0.0:0", "without signing in.*--services-allow-insecure"),
+        ("SASL_PLAINTEXT", "--services http --http 0.0.0.0:0", "passwords.*--services-tls-cert"),
+        ("SASL_PLAINTEXT", "--services registry", "--registry-client-config"),
+        ("SASL_PLAINTEXT", "--services http --http 127.0.0.1:0 --services-registry-url http://registry.invalid", "unencrypted"),
+        ("PLAINTEXT", "--services http --http 127.0.0.1:0 --audit-log topic:audit", "--services-audit-log"),
+        ("PLAINTEXT", "--services http --http 127.0.0.1:0 --http-origins https://app.example/path", "http-origins"),
+    ],
+)
+def test_unsafe_settings_are_refused(cluster, protocol, flags, says):
+    node = cluster.add(1, *flags.split())
+    node.listeners = f"{protocol}://{node.address}"
+    node.start()
+    assert node.wait_for_exit() == 1
+    assert re.search(says, node.log.read_text())

@@ -4,7 +4,8 @@ import random
 import time
 
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
-from nodes import TIMEOUT_S
+
+from system.harness.process import TIMEOUT_S
 
 # A string that is part of every key, value and header.
 MARKER = b"plaintext-marker-5f0c1e"

@@ -3,23 +3,15 @@ import json
 import re
 import shutil
 
-from deployment import EARLIEST_LOCAL, LATEST
-from growth import AUTHORIZER
-from records import FIRST_TIMESTAMP_MS, CompactedTopic, Sequence
-from stores import http
+import pytest
+
+from system.harness.cluster import AUTHORIZER
+from system.harness.stores import http
+from system.tiered.records import FIRST_TIMESTAMP_MS, CompactedTopic, Sequence
+from system.tiered.tiered_cluster import EARLIEST_LOCAL, LATEST
 
 PARTITIONS = 3
 GROUP, COMMITTED_OFFSET = "billing", 5
-
-
-def form(deployment):
-    deployment.configure(AUTHORIZER)
-    nodes = [deployment.add(node_id, *deployment.remote_flags) for node_id in (1, 2, 3)]
-    for node in nodes:
-        node.flags += ["--voters", ",".join(each.voter for each in nodes), "--cluster-secret-file", deployment.secret_file()]
-        node.start()
-    deployment.wait_until_replicated()
-    return nodes
 
 
 def describe(deployment):
@@ -93,10 +85,12 @@ def grow(deployment, first, *others):
     deployment.wait_until_replicated()
 
 
-def disaster(deployment):
-    megabytes, old_key = deployment.megabytes, deployment.generate_key("old.key")
+@pytest.mark.parametrize("megabytes", [30, pytest.param(4000, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])])
+def test_disaster(deployment, megabytes):
+    old_key = deployment.generate_key("old.key")
     deployment.key_flags = ["--encryption-key", old_key]
-    nodes = form(deployment)
+    deployment.configure(AUTHORIZER).start(*deployment.remote_flags, "--cluster-secret-file", deployment.secret_file())
+    nodes = deployment.running()
     segment_bytes = max(1, min(32, megabytes // 100)) << 20
     deployment.create_tiered("events", PARTITIONS, {"segment.bytes": segment_bytes, "local.retention.bytes": segment_bytes})
     events, table = Sequence(deployment.bootstrap, "events", [0] * PARTITIONS), CompactedTopic(deployment, "table")
@@ -115,7 +109,8 @@ def disaster(deployment):
     deployment.wait("all records are uploaded", lambda: deployment.uploaded("events") == events.ends)
     events.write(megabytes * 0.1)
     uploaded = deployment.uploaded("events")
-    deployment.close()
+    for node in nodes:
+        node.kill()
     for node in nodes:
         shutil.rmtree(node.data)
         node.flags = deployment.remote_flags

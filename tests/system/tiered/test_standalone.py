@@ -2,11 +2,23 @@
 import base64
 import json
 
+import pytest
 from brokers import free_port
-from deployment import EARLIEST, EARLIEST_LOCAL, LATEST, MAX_TIMESTAMP
-from nodes import TIMEOUT_S
-from records import FIRST_TIMESTAMP_MS, MARKER, VALUE_BYTES, CompactedTopic, Sequence, consume, new_producer, record
-from stores import http
+
+from system.harness.process import TIMEOUT_S
+from system.harness.stores import STORES, http
+from system.tiered.records import FIRST_TIMESTAMP_MS, MARKER, VALUE_BYTES, CompactedTopic, Sequence, consume, new_producer, record
+from system.tiered.tiered_cluster import EARLIEST, EARLIEST_LOCAL, LATEST, MAX_TIMESTAMP
+
+
+def on_all_stores_and_engines(*fast):
+    """Runs a test with each (store, engine) pair. Those that are not in `fast` are slow."""
+    pairs = [(store, engine) for store in STORES for engine in ("uring", "glommio", "epoll")]
+    return pytest.mark.parametrize(("store", "engine"), [pair if pair in fast else slow(*pair) for pair in pairs], indirect=["store"])
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
 
 
 def create_events(deployment):
@@ -49,10 +61,11 @@ def check_reported_sizes(deployment, node, console, events):
         assert text in page, f"the console does not show {text!r}"
 
 
-def lifecycle(deployment):
+@on_all_stores_and_engines(("az", "epoll"), ("s3", "glommio"))
+def test_lifecycle(deployment, engine):
     """Follows records from their upload to their deletion."""
     console = f"127.0.0.1:{free_port()}"
-    node = deployment.start_standalone()
+    node = deployment.start_standalone(engine)
     events = create_events(deployment)
     for config, hint in (("cleanup.policy=compact", "both compacted and tiered"), ("remote.log.copy.disable=true", "retention.ms=-2")):
         deployment.cli.run("topics", "alter", "events", "-c", config, "-b", node.address, status=1, says=hint)
@@ -73,7 +86,7 @@ def lifecycle(deployment):
     found = {timestamp: node.list_offset("events", 0, timestamp) for timestamp in lookups}
     assert found == lookups, found
     check_reported_sizes(deployment, node, console, events)
-    # This shows that the search in `encryption` can find the marker.
+    # This shows that the search in `test_encryption` can find the marker.
     assert any(MARKER in deployment.store.get(name) for name in deployment.objects("/segments/"))
 
     before = set(deployment.objects("/segments/"))
@@ -102,7 +115,8 @@ def check_failing_bucket(deployment, node, events, kind, message):
     events.check(uploaded)
 
 
-def outage(deployment):
+@pytest.mark.parametrize("store", ["az", slow("s3")], indirect=True)
+def test_outage(deployment):
     """The server rejects the credentials, and later goes down and comes back."""
     node, store = deployment.start_standalone(), deployment.store
     events = create_events(deployment)
@@ -110,12 +124,12 @@ def outage(deployment):
     deployment.wait_until_offloaded("events")
     node.stop()
     wrong_secret = base64.b64encode(b"not the secret").decode()
-    node.environment.update(store.environment(wrong_secret))
+    node.environment.update(store.client_environment(wrong_secret))
     node.start_and_wait()
     check_failing_bucket(deployment, node, events, "denied", "credentials")
     assert wrong_secret not in node.log.read_text()
     node.stop()
-    node.environment.update(store.environment())
+    node.environment.update(store.client_environment())
     node.start_and_wait()
     deployment.wait_until_offloaded("events")
 
@@ -129,7 +143,8 @@ def outage(deployment):
     deployment.verify()
 
 
-def unmounted(deployment):
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+def test_unmounted(deployment):
     """The bucket appears empty for a while. The broker raises the alarm, and resumes once the objects are back."""
     node, root = deployment.start_standalone(), deployment.store.root / deployment.work.name
     events = create_events(deployment)
@@ -163,7 +178,8 @@ def check_login(deployment, address, user, password):
     deployment.cli.run("topics", "list", *client, status=1, says="invalid credentials")
 
 
-def read_only(deployment):
+@pytest.mark.parametrize("store", ["file", slow("s3"), slow("az")], indirect=True)
+def test_read_only(deployment):
     """A second broker follows the bucket, and never writes to it."""
     writer = deployment.start_standalone()
     # Uploads wait for a backup that names their topic, which therefore also has the user.
@@ -201,10 +217,11 @@ def check_no_plaintext(deployment, node):
     assert not leaks, f"the marker is readable in {leaks}"
 
 
-def encryption(deployment):
+@on_all_stores_and_engines(("file", "uring"))
+def test_encryption(deployment, engine):
     """No file or object has the marker of the records, a group or a user, after kills and compaction."""
     key_flags = deployment.key_flags = ["--encryption-key", deployment.generate_key("master.key")]
-    node = deployment.start_standalone()
+    node = deployment.start_standalone(engine)
     events, table = create_events(deployment), CompactedTopic(deployment, "table")
     deployment.create("staged", 1, {})
     deployment.command("users", "add", MARKER.decode(), stdin="password\n")

@@ -2,81 +2,33 @@
 import json
 import re
 
-from brokers import free_port
-from cli import Cli
-from metrics_cases import Scrape
-from nodes import Cluster, Node
-from stores import CHILD
+from system.harness.cluster import Cluster
 
 INTERVALS = {"task": "200ms", "roll": "1s", "backup": "1s", "sweep": "2s"}
 # The special timestamps of ListOffsets.
 LATEST, EARLIEST, MAX_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED = -1, -2, -3, -4, -5
 
 
-class LoopbackNode(Node):
-    def __init__(self, deployment, node_id, flags):
-        super().__init__(deployment, node_id, flags)
-        self.address, self.admin, self.cluster_address = (f"127.0.0.1:{free_port()}" for _ in range(3))
-        self.environment = {**self.environment, **deployment.store.environment()}
-        self.listeners = self.address
-        self.voter = f"{node_id}@{self.cluster_address}"
-
-    def launcher(self):
-        return CHILD
-
-    def start(self, *flags):
-        super().start("--listen", self.listeners, "--admin", self.admin, "--poll", "park", *self.cluster.key_flags, *flags)
-
-    def start_and_wait(self, *flags):
-        self.start(*flags)
-        self.cluster.wait(f"{self} has started", self.metadata)
-
-    def metric(self, name, **labels):
-        """Returns the sum of the matching series."""
-        return sum(Scrape(self.admin).values(name, **labels))
-
-    def wait_for_log(self, pattern):
-        self.cluster.wait(f"{self} logs {pattern!r}", lambda: re.search(pattern, self.log.read_text()))
-
-    def list_offset(self, topic, index, timestamp):
-        """Returns the result of ListOffsets, and retries after errors."""
-        wanted = {"partition_index": index, "current_leader_epoch": -1, "timestamp": timestamp}
-        request = {"replica_id": -1, "topics": [{"name": topic, "partitions": [wanted]}]}
-
-        def attempt():
-            found = self.call(2, 9, request)["topics"][0]["partitions"][0]
-            return found["error_code"] == 0 and found
-
-        return self.cluster.wait(f"ListOffsets({timestamp}) succeeds for {topic}-{index}", attempt)["offset"]
-
-
-class Deployment(Cluster):
-    def __init__(self, work, store, engine, megabytes):
-        super().__init__(work, [])
-        self.store, self.engine, self.megabytes, self.url = store, engine, megabytes, store.url(work.name)
+class TieredCluster(Cluster):
+    def __init__(self, work, store):
+        super().__init__(work)
+        self.store, self.url, self.environment = store, store.url(work.name), store.client_environment()
         self.key_flags = []  # for every broker, and every command that opens the bucket
         self.remote_flags = ["--remote-storage", self.url, *(f"--remote-{name}-interval={time}" for name, time in INTERVALS.items())]
-        self.cli = Cli("Tailwater", "", str(work))
-        self.cli.environment.update(store.environment())
         self.settings = {
             "log.retention.check.interval.ms": 200,
             "offsets.topic.num.partitions": 2,
             "transaction.state.log.num.partitions": 2,
         }
 
-    def add(self, node_id, *flags):
-        self.nodes[node_id] = LoopbackNode(self, node_id, flags)
-        return self.nodes[node_id]
+    def node_flags(self):
+        return [*super().node_flags(), *self.key_flags]
 
-    def start_standalone(self, *flags):
-        node = self.add(1, *self.remote_flags, *flags)
-        node.engine = self.engine
+    def start_standalone(self, engine="uring"):
+        node = self.add(1, *self.remote_flags)
+        node.engine = engine
         node.start_and_wait()
         return node
-
-    def close(self):
-        for node in self.running():
-            node.kill()
 
     def generate_key(self, name):
         """Creates a master key, and returns its source."""

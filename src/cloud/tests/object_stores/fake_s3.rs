@@ -1,4 +1,4 @@
-//! A minimal S3 server on loopback, whose responses a test can replace. `tests/tiered` uses real servers.
+//! A minimal S3 server on loopback, whose responses a test can replace. `tests/system` uses real servers.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};

@@ -1,0 +1,1 @@
+"""SQL, jobs, sinks and search."""

@@ -1,0 +1,1 @@
+"""A cluster under failures, with each node in its own network namespace."""

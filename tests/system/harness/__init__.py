@@ -1,0 +1,1 @@
+"""The processes, networks and clients behind the fixtures."""
