@@ -5,7 +5,6 @@
                                   connections, and kills it when standard input is closed
 """
 import contextlib
-import functools
 import os
 import random
 import socket
@@ -47,11 +46,11 @@ def free_port(count=1):
     raise SystemExit("no port is free")
 
 
-@functools.cache
 def binary(*cargo_flags):
-    """Returns the binary under test (see tests/broker-bin). The first call decides, also for child processes."""
-    os.environ["BROKER_BIN"] = subprocess.check_output([CLIENTS.parent / "broker-bin", *cargo_flags], text=True).strip()
-    return Path(os.environ["BROKER_BIN"])
+    """Returns $BROKER_BIN. If it is unset, builds the binary with tests/broker-bin and sets it."""
+    if not os.environ.get("BROKER_BIN"):
+        os.environ["BROKER_BIN"] = subprocess.check_output([CLIENTS.parent / "broker-bin", *cargo_flags], text=True).strip()
+    return Path(os.environ["BROKER_BIN"]).resolve()
 
 
 def jars():
