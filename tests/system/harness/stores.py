@@ -1,8 +1,5 @@
 """The object stores under test: SeaweedFS for S3, Azurite for Azure, and a directory. The servers listen on loopback.
 
-With tests/ in PYTHONPATH, `python3 -m system.harness.stores DIR` starts SeaweedFS for tailwater-perf, prints its S3
-address, and runs until standard input closes.
-
 Writing needs credentials. Reading does not, so that a bucket can be inspected without the broker's client.
 """
 import base64
@@ -10,8 +7,6 @@ import contextlib
 import email.utils
 import hmac
 import json
-import sys
-import tempfile
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -182,8 +177,3 @@ class Azurite(Server):
 
 
 STORES = {"s3": SeaweedFs, "az": Azurite, "file": Directory}
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory(dir=sys.argv[1]) as scratch, contextlib.closing(SeaweedFs(Path(scratch).resolve())) as server:
-        print(f"127.0.0.1:{server.port}", flush=True)
-        sys.stdin.read()
