@@ -4,74 +4,53 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use anyhow::{Context, Result};
+use clap::{Args, Parser, Subcommand, value_parser};
 
 use crate::bare::RuntimeBenchmark;
-use crate::clients;
+use crate::client::{ControlClient, NewTopic};
 use crate::clock::SECOND_NS;
-use crate::cluster::{self, ClusterArgs};
-use crate::compare::{self, ComparePlan};
-use crate::control::{ControlClient, NewTopic};
-use crate::driver::{self, RunPlan};
-use crate::frames::RequestShape;
 use crate::histogram::{LatencyHistogram, QUANTILES};
-use crate::load::{self, Load, LoadMode};
+use crate::load::{
+    self, Load, LoadMode, LoadResult, ReadMode, ReaderPlan, RequestShape, SecurityArgs, WaitMode,
+};
 use crate::machine::{self, Machine};
-use crate::parts::{self, PartsPlan};
-use crate::peers;
-use crate::poller::WaitMode;
-use crate::reader::{ReadMode, ReaderPlan};
-use crate::recorder::LoadResult;
-use crate::report;
-use crate::security::SecurityArgs;
+use crate::scenarios::{Group, Selection};
+use crate::settings::{BrokerKind, Settings};
 use crate::sink::{Sink, SinkPlan};
 use crate::store::ResultStore;
-use crate::suite::{BrokerKind, SuiteSize};
-use crate::tune::{self, TunePlan};
-use crate::workloads::{self, TargetsArgs, WorkloadsArgs};
+use crate::workloads::clients;
+use crate::{report, runner};
 
 /// Benchmark Kafka-compatible brokers.
 #[derive(Parser)]
-#[command(name = "tailwater-perf", version)]
+#[command(
+    name = "tailwater-perf",
+    version,
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    arg_required_else_help = true
+)]
 struct Cli {
     #[command(subcommand)]
-    command: Command,
+    command: Option<Command>,
+    #[command(flatten)]
+    run: RunArgs,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a benchmark suite and write a report.
-    Run(RunArgs),
-    /// Check the performance goals: measure the broker, hardware baselines and Kafka in interleaved rounds, and print
-    /// ratios with confidence intervals.
-    Compare(CompareArgs),
-    /// Measure failover times, latency and cost of a three-node cluster beside three Kafka nodes.
-    Cluster(ClusterArgs),
-    /// Run the workloads on which brokers are usually compared, beside Kafka, on one node and on three.
-    Workloads(WorkloadsArgs),
-    /// Check the targets for large batches: write amplification, throughput, CPU time, cold reads, TLS and the latency
-    /// of small requests beside them.
-    Targets(TargetsArgs),
-    /// Sweep each tuning knob (shards, polling, engine, batch size, memory and others), chart the results, and
-    /// recommend `--shards` and `--poll`.
-    Tune(TuneArgs),
-    /// Run component benchmarks that the suites do not cover: `flushes`, `idle`, `memory`, `start`, `restart`,
-    /// `compaction`, `scrape`, `groups`, `transactions`, `loads`, and `tiered`, which is all of `tiered-produce`,
-    /// `tiered-read`, `tiered-first-record`, `tiered-startup` and `tiered-encryption`. Uses `$BROKER_BIN`, or the broker
-    /// binary next to this program.
-    Parts(PartsArgs),
-    /// Regenerate the report from a run's saved results. For `workloads` and `targets`, print Markdown tables and
-    /// write the SVG charts to the directory.
+    /// Regenerate the report from a run's saved results.
     Report {
         /// Output directory of the run.
         #[arg(default_value = "target/perf")]
         dir: PathBuf,
     },
     /// Run a single custom workload.
-    Load(LoadArgs),
+    Load(Box<LoadArgs>),
     /// Run a fake broker that acknowledges and discards all records, to find a client's maximum throughput.
     Discard(DiscardArgs),
-    /// Internal: the librdkafka producer subprocess that `compare` starts.
+    /// Internal: the librdkafka producer subprocess of the `librdkafka` scenarios.
     #[command(hide = true)]
     Librdkafka {
         against: SocketAddr,
@@ -85,125 +64,77 @@ enum Command {
 }
 
 #[derive(Args)]
-#[group(id = "broker-to-measure", required = true, args = ["against", "broker"])]
 struct RunArgs {
-    /// Suite size: `quick` takes at most 8 minutes, `full` at most an hour. Rerun with the same `--out` to measure the
-    /// scenarios that are still missing.
-    #[arg(long, value_enum, default_value = "quick")]
-    suite: SuiteSize,
-    /// Address of a running broker. Pin it to `--broker-cpu`, so that the baselines are measured on the same core.
-    #[arg(long, value_name = "HOST:PORT")]
-    against: Option<SocketAddr>,
-    /// Tailwater binary to start for the run, with one shard on `--broker-cpu`. Adds the placement, shards and restart
-    /// scenarios.
+    /// Group of scenarios to run.
+    #[arg(value_enum, required = true)]
+    group: Option<Group>,
+    #[command(flatten)]
+    selection: Selection,
+    /// Print the selected scenarios and their systems instead of running them.
+    #[arg(long)]
+    list: bool,
+    /// Tailwater binary to start. Default: `$BROKER_BIN`, or target/release/tailwater.
     #[arg(long, value_name = "PROGRAM")]
     broker: Option<PathBuf>,
-    /// Extra broker flag, such as `--broker-flag=--memory=1GiB`. Repeatable.
+    /// Extra flag for every Tailwater broker, such as `--broker-flag=--engine=epoll`. Repeatable.
     #[arg(long = "broker-flag", value_name = "FLAG", allow_hyphen_values = true)]
     broker_flags: Vec<String>,
-    /// Type of broker under test. Selects the scenarios and the durability that the report states for them.
-    #[arg(long, value_enum, default_value = "tailwater")]
+    /// An earlier Tailwater binary to measure in the same rounds.
+    #[arg(long, value_name = "PROGRAM")]
+    baseline: Option<PathBuf>,
+    /// Address of a running broker to measure instead. Skips the scenarios that need a special setup.
+    #[arg(long, value_name = "HOST:PORT", conflicts_with_all = ["broker", "broker_flags", "baseline"])]
+    against: Option<SocketAddr>,
+    /// Type of the running broker. Selects the scenarios and the durability that the report states for them.
+    #[arg(long, value_enum, default_value = "tailwater", requires = "against")]
     kind: BrokerKind,
-    /// Output directory for results and the report. Disk benchmarks run on its file system.
-    #[arg(long, value_name = "DIR", default_value = "target/perf")]
-    out: PathBuf,
-    /// CPU for the broker. Default: the first CPU available to this process.
-    #[arg(long)]
-    broker_cpu: Option<usize>,
-    /// CPUs for the client. Default: the last CPU available to this process.
-    #[arg(long, value_delimiter = ',')]
-    client_cpus: Vec<usize>,
-    /// Skip the Apache Kafka scenarios.
-    #[arg(long)]
-    no_kafka: bool,
-    /// Run only scenarios whose id contains this text, such as `rate` or `reference-raw`.
-    #[arg(long, default_value = "")]
-    only: String,
-}
-
-#[derive(Args)]
-struct CompareArgs {
-    /// Tailwater binary to start, with one shard on `--broker-cpu`.
-    #[arg(
-        long,
-        value_name = "PROGRAM",
-        default_value = "target/release/tailwater"
-    )]
-    broker: PathBuf,
-    /// Extra broker flag. Repeatable.
-    #[arg(long = "broker-flag", value_name = "FLAG", allow_hyphen_values = true)]
-    broker_flags: Vec<String>,
-    /// Number of rounds. A rerun with the same `--out` measures only the missing ones.
-    #[arg(long, default_value_t = 10)]
-    rounds: usize,
-    /// Duration of each scenario in each round, in milliseconds.
-    #[arg(long, default_value_t = 3000)]
-    slice_ms: u64,
-    /// Output directory for results and the comparison table.
-    #[arg(long, value_name = "DIR", default_value = "target/perf-compare")]
-    out: PathBuf,
-    /// CPU for the broker. Default: the first CPU available to this process.
-    #[arg(long)]
-    broker_cpu: Option<usize>,
-    /// CPUs for the client. Default: the last CPU available to this process.
-    #[arg(long, value_delimiter = ',')]
-    client_cpus: Vec<usize>,
-    /// Skip the Apache Kafka scenarios.
-    #[arg(long)]
-    no_kafka: bool,
-    /// Check only goals whose description contains this text, such as `64 clients`.
-    #[arg(long, default_value = "")]
-    only: String,
-}
-
-#[derive(Args)]
-struct TuneArgs {
-    /// Tailwater binary. A new broker is started for each knob value.
-    #[arg(
-        long,
-        value_name = "PROGRAM",
-        default_value = "target/release/tailwater"
-    )]
-    broker: PathBuf,
-    /// Extra broker flag. Repeatable.
-    #[arg(long = "broker-flag", value_name = "FLAG", allow_hyphen_values = true)]
-    broker_flags: Vec<String>,
-    /// Number of rounds. A rerun with the same `--out` measures only the missing ones.
-    #[arg(long, default_value_t = 3)]
-    rounds: usize,
-    /// Duration of each measurement in each round, in milliseconds.
-    #[arg(long, default_value_t = 2500)]
-    slice_ms: u64,
-    /// Output directory for results, the report and charts.
-    #[arg(long, value_name = "DIR", default_value = "target/perf-tune")]
-    out: PathBuf,
+    /// Output directory, on the file system to measure. A rerun takes only the missing and failed measurements.
+    /// Default: target/perf for `run`, otherwise target/perf-GROUP.
+    #[arg(long, alias = "dir", value_name = "DIR")]
+    out: Option<PathBuf>,
     /// CPUs for the broker's shards; a single shard uses the first. Default: all but the client's.
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, alias = "broker-cpu", value_delimiter = ',')]
     broker_cpus: Vec<usize>,
     /// CPUs for the client. Default: the last CPU available to this process.
-    #[arg(long, value_delimiter = ',')]
+    #[arg(long, alias = "client-cpu", value_delimiter = ',')]
     client_cpus: Vec<usize>,
-    /// Sweep only knobs whose name contains this text, such as `poll`.
-    #[arg(long, default_value = "")]
-    only: String,
+    /// Size of `run`. `full` has more data and rates, and repeats every scenario with swapped CPUs and sleeping clients.
+    #[arg(long, default_value = "quick", value_parser = ["quick", "full"])]
+    suite: String,
+    /// Number of interleaved rounds. The default depends on the scenario.
+    #[arg(long, alias = "repetitions", value_parser = value_parser!(u16).range(1..))]
+    rounds: Option<u16>,
+    /// Duration of each measurement. The default depends on the group.
+    #[arg(long, value_parser = positive_seconds)]
+    seconds: Option<Duration>,
+    /// The same as --seconds, in milliseconds.
+    #[arg(long, conflicts_with = "seconds", value_parser = value_parser!(u64).range(100..=3_600_000))]
+    slice_ms: Option<u64>,
+    /// Duration of the load that warms up a JVM. 0 also skips Tailwater's first pass through its WAL.
+    #[arg(long, value_name = "SECONDS", default_value_t = 30)]
+    warm_up_seconds: u16,
+    /// Size of the prepared data (records, partitions, groups), in percent. The targets are for the default.
+    #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = value_parser!(u16).range(1..))]
+    size_percent: u16,
+    /// Run one round with a tenth of the data and no warm-up, as a smoke test.
+    #[arg(long, conflicts_with_all = ["rounds", "size_percent", "warm_up_seconds"])]
+    quick: bool,
+    /// Duration of the `long` scenario of `workloads`. 0 skips it.
+    #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = value_parser!(u64).range(..=3600))]
+    long_seconds: u64,
+    /// Records per second of the `long` scenario.
+    #[arg(long, value_name = "RATE", default_value_t = 5000, value_parser = value_parser!(u64).range(300..=100_000))]
+    long_rate: u64,
 }
 
-#[derive(Args)]
-struct PartsArgs {
-    /// Benchmarks to run. Default: all.
-    names: Vec<String>,
-    /// Working directory, on the file system to measure.
-    #[arg(long, value_name = "DIR", default_value = "target/perf-parts")]
-    dir: PathBuf,
-    /// CPU for the broker. Default: the first CPU available to this process.
-    #[arg(long)]
-    broker_cpu: Option<usize>,
-    /// CPU for the client. Default: the last CPU available to this process.
-    #[arg(long)]
-    client_cpu: Option<usize>,
-    /// Run at a tenth of the size and duration, as a smoke test.
-    #[arg(long)]
-    quick: bool,
+fn positive_seconds(text: &str) -> Result<Duration, String> {
+    let seconds = text
+        .parse()
+        .ok()
+        .filter(|seconds| (0.1..=3600.0).contains(seconds));
+    seconds
+        .map(Duration::from_secs_f64)
+        .ok_or_else(|| "expected a number of seconds from 0.1 to 3600".to_owned())
 }
 
 #[derive(Args)]
@@ -270,50 +201,15 @@ struct DiscardArgs {
 }
 
 /// Parses the command line and runs the subcommand.
-pub(crate) fn run() -> anyhow::Result<()> {
-    match Cli::parse().command {
-        Command::Run(args) => {
-            peers::install_cleanup_handlers()?;
-            driver::run(run_plan(args)?)
-        }
-        Command::Compare(args) => {
-            peers::install_cleanup_handlers()?;
-            compare::run(compare_plan(args)?)
-        }
-        Command::Cluster(args) => {
-            peers::install_cleanup_handlers()?;
-            cluster::run(args)
-        }
-        Command::Workloads(args) => {
-            peers::install_cleanup_handlers()?;
-            workloads::run(&args)
-        }
-        Command::Targets(args) => {
-            peers::install_cleanup_handlers()?;
-            workloads::run_targets(&args)
-        }
-        Command::Tune(args) => {
-            peers::install_cleanup_handlers()?;
-            tune::run(tune_plan(args)?)
-        }
-        Command::Parts(args) => {
-            let usable = machine::usable_cpus()?;
-            parts::run(&PartsPlan {
-                dir: args.dir,
-                broker_cpu: args.broker_cpu.unwrap_or(usable[0]),
-                client_cpu: args.client_cpu.unwrap_or(usable[usable.len() - 1]),
-                quick: args.quick,
-                names: args.names,
-            })
-        }
+pub(crate) fn run() -> Result<()> {
+    let cli = Cli::parse();
+    let Some(command) = cli.command else {
+        return run_group(cli.run);
+    };
+    match command {
         Command::Report { dir } => {
-            let (store, configuration, machine) = ResultStore::read(&dir)?;
-            match configuration.suite.as_str() {
-                workloads::WORKLOADS_SUITE | workloads::TARGETS_SUITE => {
-                    workloads::render(&store, &configuration, &machine)
-                }
-                _ => report::write(&store, &configuration, &machine),
-            }
+            print!("{}", report::write(&ResultStore::read(&dir)?)?);
+            Ok(())
         }
         Command::Load(args) => one_load(&args),
         Command::Librdkafka {
@@ -345,56 +241,53 @@ pub(crate) fn run() -> anyhow::Result<()> {
     }
 }
 
-fn run_plan(args: RunArgs) -> anyhow::Result<RunPlan> {
-    let usable = machine::usable_cpus()?;
-    Ok(RunPlan {
-        size: args.suite,
-        kind: args.kind,
-        against: args.against,
-        broker: args.broker,
-        broker_flags: args.broker_flags,
-        out: args.out,
-        broker_cpu: args.broker_cpu.unwrap_or(usable[0]),
-        client_cpus: client_cpus(&args.client_cpus, &usable),
-        with_kafka: !args.no_kafka,
-        only: args.only,
-    })
-}
-
-fn compare_plan(args: CompareArgs) -> anyhow::Result<ComparePlan> {
-    let usable = machine::usable_cpus()?;
-    Ok(ComparePlan {
-        broker: args.broker,
-        broker_flags: args.broker_flags,
-        out: args.out,
-        broker_cpu: args.broker_cpu.unwrap_or(usable[0]),
-        client_cpus: client_cpus(&args.client_cpus, &usable),
-        with_kafka: !args.no_kafka,
-        rounds: args.rounds,
-        slice: Duration::from_millis(args.slice_ms),
-        only: args.only,
-    })
-}
-
-fn tune_plan(args: TuneArgs) -> anyhow::Result<TunePlan> {
+fn run_group(mut args: RunArgs) -> Result<()> {
+    let group = args.group.context("expected a group of scenarios")?;
+    if args.quick {
+        (args.rounds, args.size_percent, args.warm_up_seconds) = (Some(1), 10, 0);
+    }
     let usable = machine::usable_cpus()?;
     let client_cpus = client_cpus(&args.client_cpus, &usable);
-    let others = usable.iter().filter(|cpu| !client_cpus.contains(cpu));
-    let others: Vec<usize> = others.copied().collect();
-    Ok(TunePlan {
-        broker: args.broker,
+    let mut others = usable.clone();
+    others.retain(|cpu| !client_cpus.contains(cpu));
+    let broker_cpus = [args.broker_cpus, others]
+        .into_iter()
+        .find(|it| !it.is_empty());
+    let broker = args
+        .broker
+        .or(std::env::var_os("BROKER_BIN").map(PathBuf::from));
+    let duration = args.seconds.or(args.slice_ms.map(Duration::from_millis));
+    let is_full = args.suite == "full";
+    let settings = Settings {
+        group,
+        is_full,
+        broker: std::path::absolute(broker.unwrap_or("target/release/tailwater".into()))?,
+        baseline: args.baseline.map(std::path::absolute).transpose()?,
+        against: args.against,
+        kind: args.kind,
         broker_flags: args.broker_flags,
-        out: args.out,
-        broker_cpus: match args.broker_cpus.as_slice() {
-            [] if others.is_empty() => vec![usable[0]],
-            [] => others,
-            cpus => cpus.to_vec(),
-        },
+        broker_cpus: broker_cpus.unwrap_or(usable),
         client_cpus,
-        rounds: args.rounds,
-        slice: Duration::from_millis(args.slice_ms),
-        only: args.only,
-    })
+        rounds: args.rounds.map(usize::from),
+        duration: duration.unwrap_or(group.defaults(is_full).1),
+        warm_up: Duration::from_secs(args.warm_up_seconds.into()),
+        size_percent: args.size_percent.into(),
+        long_seconds: args.long_seconds,
+        long_rate: args.long_rate,
+    };
+    let scenarios = args.selection.apply(&settings)?;
+    if args.list {
+        for scenario in scenarios {
+            let systems: Vec<_> = scenario.systems.iter().map(|it| it.label()).collect();
+            println!("{}: {}", scenario.id, systems.join(", "));
+        }
+        return Ok(());
+    }
+    let out = args.out.unwrap_or_else(|| match group {
+        Group::Run => "target/perf".into(),
+        _ => format!("target/perf-{}", group.name()).into(),
+    });
+    runner::run(settings, &scenarios, &out)
 }
 
 fn client_cpus(chosen: &[usize], usable: &[usize]) -> Vec<usize> {
@@ -404,7 +297,7 @@ fn client_cpus(chosen: &[usize], usable: &[usize]) -> Vec<usize> {
     }
 }
 
-fn one_load(args: &LoadArgs) -> anyhow::Result<()> {
+fn one_load(args: &LoadArgs) -> Result<()> {
     let topic = format!("perf-load-{}", std::process::id());
     let cpus = client_cpus(&args.client_cpus, &machine::usable_cpus()?);
     let reader = ReaderPlan {
@@ -442,8 +335,11 @@ fn one_load(args: &LoadArgs) -> anyhow::Result<()> {
             .split_once('=')
             .ok_or_else(|| anyhow::anyhow!("invalid --config {config}: expected KEY=VALUE"))
     });
-    let configs = configs.collect::<anyhow::Result<Vec<_>>>()?;
+    let configs = configs.collect::<Result<Vec<_>>>()?;
     let mut control = ControlClient::open_with_security(args.against, &load.security)?;
+    for warning in report::builds::warnings_for(&mut control)? {
+        println!("{warning}");
+    }
     control.check_versions(reads)?;
     control.create(&NewTopic {
         name: &topic,
@@ -458,7 +354,7 @@ fn one_load(args: &LoadArgs) -> anyhow::Result<()> {
     if let Some(path) = &args.histograms {
         let lines =
             kinds(&outcome).map(|(name, times)| Ok(format!("{name} {}\n", times.encode()?)));
-        std::fs::write(path, lines.into_iter().collect::<anyhow::Result<String>>()?)?;
+        std::fs::write(path, lines.into_iter().collect::<Result<String>>()?)?;
     }
     Ok(())
 }

@@ -2,6 +2,8 @@
 //!
 //! Histograms are merged and percentiles are read from the merged result. Percentiles are never averaged.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, bail};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -37,6 +39,28 @@ impl LatencyHistogram {
     /// Records one value, capped at one hour.
     pub(crate) fn record(&mut self, ns: u64) {
         self.0.saturating_record(ns);
+    }
+
+    /// Runs `operation`, and records its duration if it succeeds.
+    pub(crate) fn time<T>(
+        &mut self,
+        operation: impl FnOnce() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let began = Instant::now();
+        operation().inspect(|_| self.record(crate::clock::nanos(began.elapsed())))
+    }
+
+    /// Times `operation` in a closed loop for `duration`.
+    pub(crate) fn repeat_for(
+        &mut self,
+        duration: Duration,
+        mut operation: impl FnMut() -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let began = Instant::now();
+        while began.elapsed() < duration {
+            self.time(&mut operation)?;
+        }
+        Ok(())
     }
 
     /// Records `count` occurrences of a value.

@@ -1,7 +1,7 @@
 //! Information about the benchmark machine (CPUs, kernel, disk, load), CPU pinning and process statistics.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::ScopedJoinHandle;
 
@@ -63,7 +63,8 @@ pub(crate) fn alongside<F, B: Send>(
     })
 }
 
-fn join<T>(thread: ScopedJoinHandle<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
+/// Waits for a thread, and turns its panic into an error.
+pub(crate) fn join<T>(thread: ScopedJoinHandle<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
     thread
         .join()
         .unwrap_or_else(|_| Err(anyhow::anyhow!("a benchmark thread panicked")))
@@ -207,24 +208,26 @@ pub(crate) fn disk_write_bytes(pid: u32) -> u64 {
     field(&path, "write_bytes").parse().unwrap_or(0)
 }
 
-/// Returns the resident memory of a process, in KiB.
-pub(crate) fn resident_kib(pid: u32) -> u64 {
-    status_kib(pid, "VmRSS")
+/// Returns the files below `dir`. Skips what it cannot read, because brokers delete files meanwhile.
+pub(crate) fn files_below(dir: &Path) -> Vec<(PathBuf, fs::Metadata)> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let files = entries.flat_map(|entry| match entry.metadata() {
+        Ok(file) if file.is_dir() => files_below(&entry.path()),
+        Ok(file) => vec![(entry.path(), file)],
+        Err(_) => Vec::new(),
+    });
+    files.collect()
 }
 
-/// Returns the pinned memory of a process (buffers registered with io_uring), in KiB.
-pub(crate) fn pinned_kib(pid: u32) -> u64 {
-    status_kib(pid, "VmPin")
-}
-
-/// Returns a field of /proc/PID/status, such as `VmRSS`, `RssAnon`, `VmLck` or `VmPin`, in KiB.
-pub(crate) fn status_kib(pid: u32, name: &str) -> u64 {
+/// Returns a field of /proc/PID/status, such as `VmRSS`, `RssAnon`, `VmLck` or `VmPin`, in bytes.
+pub(crate) fn status_bytes(pid: u32, name: &str) -> u64 {
     let path = format!("/proc/{pid}/status");
     let kib = field(&path, name);
-    kib.trim_end_matches(" kB").parse().unwrap_or(0)
+    kib.trim_end_matches(" kB").parse().unwrap_or(0) * 1024
 }
 
-fn field(path: &str, name: &str) -> String {
+/// Returns the value of the line `name: value` in a file, or `unknown`.
+pub(crate) fn field(path: &str, name: &str) -> String {
     let text = fs::read_to_string(path).unwrap_or_default();
     let line = text
         .lines()

@@ -1,5 +1,7 @@
-//! Benchmarks for Kafka-compatible brokers: a load generator that avoids coordinated omission, hardware baselines, and
-//! suites with reports. `docs/decisions/perf-suite.md` describes the methodology.
+//! Benchmarks for Kafka-compatible brokers. `docs/decisions/perf-suite.md` describes the methodology.
+//!
+//! [`scenarios`] is the table of what is measured. The [`runner`] starts a [`deployment`] for each row, calls one of the
+//! [`workloads`] on it in interleaved rounds, and puts each [`sample`] in the [`store`], which the [`report`] reads.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -10,36 +12,22 @@
 
 mod bare;
 mod cli;
-mod clients;
+mod client;
 mod clock;
-mod cluster;
-mod compare;
-mod connection;
-mod control;
-mod driver;
-mod frames;
+mod deployment;
 mod histogram;
-mod host_pauses;
+mod http;
 mod load;
 mod machine;
-mod metrics_page;
-mod parts;
-mod peers;
-mod poller;
-mod producer;
-mod reader;
-mod recorder;
 mod references;
 mod report;
-mod responses;
-mod schedule;
-mod security;
+mod runner;
+mod sample;
+mod scenarios;
+mod settings;
 mod sink;
+mod statistics;
 mod store;
-mod suite;
-mod table;
-mod testbed;
-mod tune;
 mod workloads;
 
 fn main() -> anyhow::Result<()> {

@@ -1,252 +1,205 @@
-//! Runs a suite: measures all scenarios in rounds and saves each result to a file immediately.
+//! Runs scenarios in interleaved rounds: deploys their systems, isolates the measurements and saves each result at once.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
 
-use anyhow::ensure;
+use anyhow::{Context, Result, bail, ensure};
+use rustix::process::{Resource, getrlimit, setrlimit};
 
-use crate::load::LoadMode;
+use crate::deployment::{Deployment, Setup, System, Testbed};
 use crate::machine::{self, Machine};
-use crate::report;
-use crate::store::{Configuration, ResultStore, ScenarioResult, Scratch, build_of, own_build};
-use crate::suite::{self, BrokerKind, CpuLayout, CpuRole, Scenario, SuiteSize};
-use crate::testbed::{Measured, Testbed, TestbedPlan};
+use crate::report::{self, builds};
+use crate::sample::Sample;
+use crate::scenarios::{Scenario, Workload};
+use crate::settings::Settings;
+use crate::store::{Configuration, Measurement, ResultStore, fingerprints};
+use crate::workloads::traffic;
 
-/// Options of a suite run.
-pub(crate) struct RunPlan {
-    pub(crate) size: SuiteSize,
-    pub(crate) kind: BrokerKind,
-    pub(crate) against: Option<SocketAddr>,
-    pub(crate) broker: Option<PathBuf>,
-    pub(crate) broker_flags: Vec<String>,
-    pub(crate) out: PathBuf,
-    pub(crate) broker_cpu: usize,
-    pub(crate) client_cpus: Vec<usize>,
-    pub(crate) with_kafka: bool,
-    /// Only scenarios whose id contains this text are run.
-    pub(crate) only: String,
-}
-
-/// Returns the number of rounds, the duration of each measurement and the time limit after which no scenario is
-/// started.
-fn bounds(size: SuiteSize) -> (usize, Duration, Duration) {
-    match size {
-        SuiteSize::Quick => (
-            2,
-            Duration::from_millis(2500),
-            Duration::from_secs(7 * 60 + 30),
-        ),
-        SuiteSize::Full => (4, Duration::from_secs(8), Duration::from_secs(58 * 60)),
-    }
-}
-
-/// Fraction of the offered rate that the broker must acknowledge for the rate to count as sustained.
-const SUSTAINED: f64 = 0.95;
-
-/// Runs the scenarios that have no result yet and writes the report.
-pub(crate) fn run(plan: RunPlan) -> anyhow::Result<()> {
-    let (rounds, slice, time) = bounds(plan.size);
-    let began = Instant::now();
-    std::fs::create_dir_all(&plan.out)?;
-    let machine = Machine::describe(&plan.out)?;
-    println!("{}", machine.line());
-    let starts_broker = plan.broker.is_some();
-    let configuration = configuration(&plan, rounds, slice)?;
-    let (store, machine) = ResultStore::open(&plan.out, &configuration, &machine)?;
-    let layout = |round| CpuLayout::of_round(plan.size, starts_broker, round);
-    let rows_of = |round| {
-        let rows = suite::rows(plan.size, plan.kind, starts_broker);
-        let rows = rows.into_iter().filter(|row| row.id.contains(&plan.only));
-        rows.map(|row| row.at(layout(round)))
-            .collect::<Vec<Scenario>>()
+/// Takes the measurements of `scenarios` that `out` lacks, and writes the report. A missed target is a result, but a
+/// failed measurement makes the run fail at its end.
+pub(crate) fn run(settings: Settings, scenarios: &[Scenario], out: &Path) -> Result<()> {
+    // Thousands of connections need as many file descriptors.
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    setrlimit(Resource::Nofile, limit)?;
+    let builds = fingerprints(&settings)?;
+    let testbed = Arc::new(Testbed::open(settings.clone(), out)?);
+    let warnings = builds::warnings(&testbed)?;
+    warnings.iter().for_each(|warning| eprintln!("{warning}"));
+    let configuration = Configuration {
+        settings,
+        builds,
+        warnings,
     };
-    let todo = |store: &ResultStore| {
-        let left = |round| {
-            let rows = rows_of(round);
-            rows.iter().filter(|row| !store.has(&row.id, round)).count()
-        };
-        (0..rounds).map(left).sum::<usize>()
+    let mut runner = Runner {
+        store: ResultStore::open(out, configuration, Machine::describe(out)?)?,
+        testbed,
+        idle: BTreeMap::new(),
+        startup_errors: BTreeMap::new(),
+        began: Instant::now(),
+        failures: 0,
     };
-    let (all, mut done) = (todo(&store), 0);
-    if all > 0 {
-        let scratch = Scratch::new(&plan.out)?;
-        // The testbed for the current broker core. It is shut down before one is started on the other core.
-        let mut testbed: Option<(CpuRole, Testbed)> = None;
-        for round in 0..rounds {
-            let on = layout(round).on;
-            // Once a rate is not sustained, higher rates are skipped for the rest of the round.
-            let mut knee = false;
-            for row in round_order(&rows_of(round), round, rounds)
-                .into_iter()
-                .filter(|row| !store.has(&row.id, round))
-            {
-                if began.elapsed() + row.lasts(slice) > time {
-                    break;
-                }
-                if testbed.as_ref().is_none_or(|(core, _)| *core != on) {
-                    drop(testbed.take());
-                    let testbed_plan = testbed_plan(&plan, on, scratch.path().to_owned(), slice)?;
-                    testbed = Some((on, Testbed::open(testbed_plan)?));
-                }
-                let Some((_, testbed)) = &mut testbed else {
-                    break;
-                };
-                done += 1;
-                println!(
-                    "[{done}/{all}, round {}/{rounds}, {} s] {}",
-                    round + 1,
-                    began.elapsed().as_secs(),
-                    row.title
-                );
-                let load_before = machine::load();
-                let measured = measure(testbed, row, &mut knee);
-                let record = record(row, round, measured, load_before)?;
-                println!("    {}", report::line(&record)?);
-                store.put(&record)?;
+    for stage in scenarios.chunk_by(can_interleave) {
+        for (round, scenario, system) in interleaved(stage) {
+            if !runner.store.has(&scenario.id, system, round) {
+                runner.record(scenario, system, round)?;
             }
         }
+        runner.idle.clear();
     }
-    let left = todo(&store);
-    if left > 0 {
-        println!("{left} measurements remain; run the same command again to resume");
-    }
-    report::write(&store, &configuration, &machine)?;
+    print!("{}", report::write(&runner.store)?);
+    let failures = runner.failures;
+    ensure!(
+        failures == 0,
+        "{failures} measurements failed; repeat the command to retry them"
+    );
     Ok(())
 }
 
-/// Measures one scenario. `knee` tracks whether the broker has failed to sustain an offered rate in this round.
-fn measure(testbed: &mut Testbed, row: &Scenario, knee: &mut bool) -> anyhow::Result<Measured> {
-    let is_rate = row.suite == "rate";
-    ensure!(!(is_rate && *knee), "a lower rate was not sustained");
-    let measured = testbed.measure(&row.work);
-    let sustained = measured.as_ref().is_ok_and(|it| is_sustained(row, it));
-    *knee |= is_rate && !sustained;
-    measured
+/// Returns whether two scenarios can share their rounds. Clusters cannot be suspended, so only those that are being
+/// compared may run.
+fn can_interleave(a: &Scenario, b: &Scenario) -> bool {
+    a.setup.nodes.max(b.setup.nodes) == 1 || (a.setup == b.setup && a.systems == b.systems)
 }
 
-fn configuration(plan: &RunPlan, rounds: usize, slice: Duration) -> anyhow::Result<Configuration> {
-    let broker = plan
-        .broker
-        .as_ref()
-        .map(|path| format!("{} {}", path.display(), plan.broker_flags.join(" ")));
-    let against = plan.against.map(|addr| addr.to_string());
-    Ok(Configuration {
-        suite: format!("{:?}", plan.size).to_lowercase(),
-        against: against.or(broker).unwrap_or_default().trim().to_owned(),
-        build: plan.broker.as_deref().map(build_of).unwrap_or_default(),
-        generator: own_build(),
-        kind: format!("{:?}", plan.kind).to_lowercase(),
-        broker_cpu: plan.broker_cpu,
-        client_cpus: plan.client_cpus.clone(),
-        rounds,
-        slice_ms: u64::try_from(slice.as_millis())?,
-    })
+/// Returns all measurements in order. Against ordering bias, each round begins with another section and system.
+fn interleaved(stage: &[Scenario]) -> Vec<(usize, &Scenario, System)> {
+    let sections: Vec<_> = stage.chunk_by(|a, b| a.section() == b.section()).collect();
+    let rounds = stage.iter().map(|it| it.rounds).max().unwrap_or(0);
+    let mut order = Vec::new();
+    for round in 0..rounds {
+        let scenarios = rotated(&sections, round * sections.len() / rounds).flatten();
+        for scenario in scenarios.filter(|it| round < it.rounds) {
+            order.extend(rotated(&scenario.systems, round).map(|system| (round, scenario, system)));
+        }
+    }
+    order
 }
 
-/// Returns the testbed plan. With `CpuRole::Client`, the broker and the client swap cores.
-fn testbed_plan(
-    plan: &RunPlan,
-    on: CpuRole,
-    scratch: PathBuf,
-    slice: Duration,
-) -> anyhow::Result<TestbedPlan> {
-    let (broker_cpu, client_cpus) = match on {
-        CpuRole::Broker => (plan.broker_cpu, plan.client_cpus.clone()),
-        CpuRole::Client => (plan.client_cpus[0], vec![plan.broker_cpu]),
-    };
-    Ok(TestbedPlan {
-        against: plan.against,
-        broker: plan.broker.clone(),
-        broker_flags: plan.broker_flags.clone(),
-        scratch,
-        broker_cpus: vec![broker_cpu],
-        client_cpus,
-        slice_ns: u64::try_from(slice.as_nanos())?,
-        with_kafka: plan.with_kafka,
-    })
+fn rotated<T: Copy>(items: &[T], by: usize) -> impl Iterator<Item = T> {
+    items.iter().copied().cycle().skip(by).take(items.len())
 }
 
-/// Returns the scenarios of a round, keeping each suite together and in order. Each round starts with a different
-/// suite, to reduce ordering bias.
-fn round_order(rows: &[Scenario], round: usize, rounds: usize) -> Vec<&Scenario> {
-    let suites: Vec<&[Scenario]> = rows.chunk_by(|a, b| a.suite == b.suite).collect();
-    let shift = round * suites.len() / rounds;
-    suites
-        .iter()
-        .cycle()
-        .skip(shift)
-        .take(suites.len())
-        .flat_map(|suite| suite.iter())
-        .collect()
+/// A run in progress.
+struct Runner {
+    testbed: Arc<Testbed>,
+    store: ResultStore,
+    /// The deployments that later measurements will reuse. Standalone servers are suspended meanwhile.
+    idle: BTreeMap<(System, Setup), Deployment>,
+    /// The deployments that did not start, and are not tried again.
+    startup_errors: BTreeMap<(System, Setup), String>,
+    began: Instant,
+    failures: usize,
 }
 
-/// Returns whether an open-loop scenario reached its offered rate. Always true for other scenarios.
-pub(crate) fn is_sustained(row: &Scenario, measured: &Measured) -> bool {
-    let Some(workload) = row.work.load() else {
-        return true;
-    };
-    let LoadMode::Open { rate } = workload.mode else {
-        return true;
-    };
-    let reached = measured.facts.get("records/s").copied().unwrap_or(0.0);
-    reached >= SUSTAINED * rate as f64
-}
+impl Runner {
+    /// Takes one measurement and saves its result or its error. Fails only if the run cannot continue.
+    fn record(&mut self, scenario: &Scenario, system: System, round: usize) -> Result<()> {
+        let (id, seconds) = (scenario.id.clone(), self.began.elapsed().as_secs());
+        eprintln!(
+            "[{seconds} s, round {}/{}] {id}: {}",
+            round + 1,
+            scenario.rounds,
+            system.label()
+        );
+        let load_before = machine::load();
+        let outcome = self
+            .measure(scenario, system)
+            .map_err(|error| format!("{error:#}"));
+        eprintln!("    {}", report::line(&outcome));
+        self.failures += usize::from(outcome.is_err());
+        self.store.put(Measurement {
+            id,
+            system,
+            round,
+            outcome,
+            load_before,
+        })
+    }
 
-/// Converts a measurement, or the error that prevented it, into a result to store.
-pub(crate) fn record(
-    row: &Scenario,
-    round: usize,
-    measured: anyhow::Result<Measured>,
-    load_before: String,
-) -> anyhow::Result<ScenarioResult> {
-    let absent = measured.as_ref().err().map(|error| format!("{error:#}"));
-    let measured = measured.unwrap_or_default();
-    let facts = measured
-        .facts
-        .iter()
-        .map(|(name, value)| ((*name).to_owned(), *value))
-        .collect();
-    let encoded = |(name, times): (&&'static str, &crate::histogram::LatencyHistogram)| {
-        Ok(((*name).to_owned(), times.encode()?))
-    };
-    let histograms = measured
-        .histograms
-        .iter()
-        .map(encoded)
-        .collect::<anyhow::Result<_>>()?;
-    Ok(ScenarioResult {
-        id: row.id.clone(),
-        suite: row.suite.to_owned(),
-        title: row.title.clone(),
-        survives: row.survives.to_owned(),
-        round,
-        work: format!("{:?}", row.work),
-        absent,
-        facts,
-        histograms,
-        load_before,
-    })
+    /// Runs a workload. A failure discards the deployment, so that the next measurement gets a new one.
+    fn measure(&mut self, scenario: &Scenario, system: System) -> Result<Sample> {
+        let key = match system {
+            System::Repeat => (System::Tailwater, scenario.setup.clone()),
+            _ => (system, scenario.setup.clone()),
+        };
+        let mut deployment = self.deploy(&key)?;
+        self.testbed.sync()?;
+        let outcome = match &scenario.workload {
+            Workload::Traffic(traffic) => traffic.measure(&mut deployment),
+            Workload::Function(measure) => measure(&mut deployment),
+            Workload::Derived(input, measure) => {
+                let latest = self.store.values(input).into_values().next_back();
+                let value = latest.with_context(|| format!("{} has no result", input.id));
+                value.and_then(|value| measure(&mut deployment, value))
+            }
+        };
+        if !scenario.setup.is_fresh {
+            // This also follows a failure, because a broker that the run did not start would keep the topics.
+            match deployment
+                .clean_up()
+                .and_then(|()| deployment.set_suspended(true))
+            {
+                Ok(()) if outcome.is_ok() => drop(self.idle.insert(key, deployment)),
+                Ok(()) => {}
+                Err(error) => eprintln!("    cleanup failed: {error:#}"),
+            }
+        }
+        outcome
+    }
+
+    /// Resumes an idle deployment, or starts and warms up a new one.
+    fn deploy(&mut self, key: &(System, Setup)) -> Result<Deployment> {
+        if let Some(error) = self.startup_errors.get(key) {
+            bail!("{error}");
+        }
+        if let Some(deployment) = self.idle.remove(key) {
+            deployment.set_suspended(false)?;
+            return Ok(deployment);
+        }
+        let (system, setup) = key;
+        let started = Deployment::start(&self.testbed, *system, setup).context("startup failed");
+        let mut deployment = started.inspect_err(|error| {
+            self.startup_errors
+                .insert(key.clone(), format!("{error:#}"));
+        })?;
+        if !setup.is_fresh {
+            traffic::warm_up(&mut deployment).context("warm-up failed")?;
+        }
+        Ok(deployment)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::deployment::System::{Kafka, Tailwater};
+    use crate::scenarios::Group;
+    use crate::scenarios::tests::table_of;
 
     #[test]
-    fn rounds_begin_with_different_suites_and_rates_rise_in_each() {
-        let rows = suite::rows(SuiteSize::Full, BrokerKind::Tailwater, true);
-        let first = round_order(&rows, 0, 4);
-        for round in 1..4 {
-            let order = round_order(&rows, round, 4);
-            assert_ne!(order[0].id, first[0].id);
-            assert_eq!(order.len(), rows.len());
-            let rates: Vec<&str> = order
-                .iter()
-                .filter(|row| row.suite == "rate")
-                .map(|row| row.id.as_str())
-                .collect();
-            assert!(rates.is_sorted());
+    fn rounds_rotate_order_of_systems() {
+        let table = table_of(Group::Workloads);
+        let order = interleaved(&table[..1]).into_iter();
+        let order: Vec<_> = order.map(|(round, _, system)| (round, system)).collect();
+        assert_eq!(
+            order[..4],
+            [(0, Tailwater), (0, Kafka), (1, Kafka), (1, Tailwater)]
+        );
+    }
+
+    #[test]
+    fn rounds_begin_with_different_sections_and_rates_rise_in_each() {
+        let table = table_of(Group::Run);
+        let order = interleaved(&table);
+        let rounds: Vec<_> = order.chunk_by(|a, b| a.0 == b.0).collect();
+        assert_ne!(rounds[0][0].1.section(), rounds[1][0].1.section());
+        for round in rounds {
+            let rates = round.iter().filter_map(|it| it.1.id.strip_prefix("rate/"));
+            let rates: Vec<u64> = rates.map(|rate| rate.parse().unwrap()).collect();
+            assert!(rates.len() > 1 && rates.is_sorted());
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Ratios of medians with bootstrap confidence intervals, and their evaluation against goals.
 
-use crate::frames::SplitMix64;
-use crate::report::median;
+use crate::load::frames::SplitMix64;
 
 /// Number of bootstrap resamples.
 const RESAMPLES: usize = 4000;
@@ -21,7 +20,7 @@ pub(crate) struct Ratio {
     pub(crate) rounds: usize,
 }
 
-/// Minimum number of rounds for a goal to be evaluated.
+/// Minimum number of rounds for a confidence interval.
 pub(crate) const ROUNDS_MIN: usize = 10;
 
 /// Returns the ratio of the medians of `a` and `b`, which hold one value per round, or `None` if they are empty.
@@ -53,6 +52,17 @@ pub(crate) fn ratio(a: &[f64], b: &[f64]) -> Option<Ratio> {
         most: single().fold(f64::NEG_INFINITY, f64::max),
         rounds: a.len(),
     })
+}
+
+/// Returns the median. For an even count, it is the mean of the two middle values.
+pub(crate) fn median(values: &[f64]) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    match (sorted.len(), sorted.len() / 2) {
+        (0, _) => f64::NAN,
+        (count, half) if count % 2 == 1 => sorted[half],
+        (_, half) => f64::midpoint(sorted[half - 1], sorted[half]),
+    }
 }
 
 /// Returns the smallest and the largest of `values`.
@@ -94,7 +104,7 @@ impl Goal {
         match (surely, surely_not) {
             _ if ratio.rounds < ROUNDS_MIN => "too few rounds",
             (true, _) => "met",
-            (_, true) => "not met",
+            (_, true) => "missed",
             _ => "undecided",
         }
     }
@@ -159,8 +169,8 @@ mod tests {
         };
         assert_eq!(Goal::AtMost(1.5).verdict(&found), "met");
         assert_eq!(Goal::AtMost(1.3).verdict(&found), "undecided");
-        assert_eq!(Goal::AtMost(1.0).verdict(&found), "not met");
-        assert_eq!(Goal::AtLeast(2.0).verdict(&found), "not met");
+        assert_eq!(Goal::AtMost(1.0).verdict(&found), "missed");
+        assert_eq!(Goal::AtLeast(2.0).verdict(&found), "missed");
         assert_eq!(Goal::AtLeast(1.0).verdict(&found), "met");
         let few = Ratio {
             rounds: ROUNDS_MIN - 1,

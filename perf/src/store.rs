@@ -1,155 +1,207 @@
-//! Stores results as one file per scenario and round, so that an interrupted run can resume.
+//! Stores results as one file per scenario, system and round, so that an interrupted run can resume.
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
+use crate::deployment::System;
 use crate::histogram::LatencyHistogram;
 use crate::machine::Machine;
+use crate::sample::Sample;
+use crate::settings::Settings;
 
 /// The parameters that identify a run. Results of different runs are never mixed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Configuration {
-    pub(crate) suite: String,
-    pub(crate) against: String,
-    /// Fingerprint of the broker binary, if known. See [`build_of`].
-    pub(crate) build: String,
-    /// Fingerprint of this program. Another build may define a scenario of the same name differently.
-    #[serde(default)]
-    pub(crate) generator: String,
-    pub(crate) kind: String,
-    pub(crate) broker_cpu: usize,
-    pub(crate) client_cpus: Vec<usize>,
-    pub(crate) rounds: usize,
-    pub(crate) slice_ms: u64,
+    pub(crate) settings: Settings,
+    /// The output of [`fingerprints`].
+    pub(crate) builds: Vec<String>,
+    /// The lines with which the report begins.
+    pub(crate) warnings: Vec<String>,
 }
 
-/// Returns a fingerprint of a binary, made of its size and modification time.
-pub(crate) fn build_of(binary: &Path) -> String {
-    let written = fs::metadata(binary).and_then(|it| Ok((it.len(), it.modified()?)));
-    let written = written.map(|(len, at)| {
-        let since = at.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-        format!("{len} bytes of {}", since.as_millis())
-    });
-    written.unwrap_or_else(|_| "unknown".to_owned())
+/// Returns the size and modification time of the brokers, and of this program, which defines the scenarios.
+pub(crate) fn fingerprints(settings: &Settings) -> Result<Vec<String>> {
+    let own = std::env::current_exe()?;
+    let broker = settings.against.is_none().then_some(&settings.broker);
+    let fingerprint = |path: &PathBuf| {
+        let file = fs::metadata(path)
+            .with_context(|| format!("cannot read {}; build it first", path.display()))?;
+        Ok(format!("{} bytes of {}", file.len(), file.mtime()))
+    };
+    let binaries = settings.baseline.iter().chain(broker).chain([&own]);
+    binaries.map(fingerprint).collect()
 }
 
-/// Returns the fingerprint of this program.
-pub(crate) fn own_build() -> String {
-    std::env::current_exe().map_or("unknown".to_owned(), |path| build_of(&path))
-}
+/// A sample, or the reason why there is none.
+pub(crate) type Outcome = Result<Sample, String>;
 
-/// The result of one scenario in one round.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct ScenarioResult {
+/// The result of one scenario on one system in one round.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Measurement {
     pub(crate) id: String,
-    pub(crate) suite: String,
-    pub(crate) title: String,
-    pub(crate) survives: String,
+    pub(crate) system: System,
     pub(crate) round: usize,
-    /// The scenario's full parameters, in `Debug` format.
-    pub(crate) work: String,
-    /// The reason why the scenario was skipped or failed.
-    pub(crate) absent: Option<String>,
-    /// Scalar metrics, keyed by a name that includes the unit.
-    pub(crate) facts: BTreeMap<String, f64>,
-    /// Nanosecond histograms by name, in compressed HdrHistogram V2 format, base64-encoded.
-    pub(crate) histograms: BTreeMap<String, String>,
+    pub(crate) outcome: Outcome,
+    /// The machine's load averages.
     pub(crate) load_before: String,
 }
 
-/// A results directory.
+/// One metric of one scenario on one system.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct MetricKey {
+    pub(crate) id: String,
+    pub(crate) system: System,
+    metric: String,
+}
+
+impl MetricKey {
+    pub(crate) fn new(id: &str, system: System, metric: &str) -> Self {
+        let (id, metric) = (id.to_owned(), metric.to_owned());
+        Self { id, system, metric }
+    }
+}
+
+/// A results directory and its contents.
 pub(crate) struct ResultStore {
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
+    pub(crate) configuration: Configuration,
+    /// The machine at the start of the run.
+    pub(crate) machine: Machine,
+    outcomes: BTreeMap<(String, System, usize), Outcome>,
 }
 
 impl ResultStore {
-    /// Opens or creates a results directory, and fails if it belongs to a different run. Also returns the machine
-    /// description from the start of the run.
-    pub(crate) fn open(
-        dir: &Path,
-        configuration: &Configuration,
-        machine: &Machine,
-    ) -> anyhow::Result<(Self, Machine)> {
+    /// Opens or creates a results directory, and fails if it belongs to a different run.
+    pub(crate) fn open(dir: &Path, configuration: Configuration, machine: Machine) -> Result<Self> {
         fs::create_dir_all(dir.join("rows"))?;
         let path = dir.join("run.json");
-        let began_on = match fs::read_to_string(&path) {
-            Ok(text) => {
-                let (found, began_on): (Configuration, Machine) =
-                    serde_json::from_str(&text).context("run.json")?;
-                ensure!(
-                    found == *configuration,
-                    "{} holds the results of a different run ({found:?}): choose another --out or remove it",
-                    dir.display()
-                );
-                began_on
-            }
-            Err(_) => {
-                let text = serde_json::to_string_pretty(&(configuration, machine))?;
-                fs::write(&path, text)?;
-                machine.clone()
-            }
-        };
-        let dir = dir.to_owned();
-        Ok((Self { dir }, began_on))
+        if !path.exists() {
+            fs::write(
+                path,
+                serde_json::to_string_pretty(&(&configuration, machine))?,
+            )?;
+        }
+        let advice = format!(
+            "{} holds the results of a different run: choose another --out or remove it",
+            dir.display()
+        );
+        let store = Self::read(dir).context(advice.clone())?;
+        ensure!(store.configuration == configuration, advice);
+        Ok(store)
     }
 
-    /// Opens an existing results directory.
-    pub(crate) fn read(dir: &Path) -> anyhow::Result<(Self, Configuration, Machine)> {
-        let text = fs::read_to_string(dir.join("run.json"))
-            .with_context(|| format!("{} has no run.json", dir.display()))?;
-        let (configuration, machine) = serde_json::from_str(&text)?;
-        Ok((
-            Self {
-                dir: dir.to_owned(),
-            },
+    /// Reads an existing results directory.
+    pub(crate) fn read(dir: &Path) -> Result<Self> {
+        let (configuration, machine) = read_json(&dir.join("run.json"))?;
+        let mut outcomes = BTreeMap::new();
+        for entry in fs::read_dir(dir.join("rows"))? {
+            let it: Measurement = read_json(&entry?.path())?;
+            outcomes.insert((it.id, it.system, it.round), it.outcome);
+        }
+        Ok(Self {
+            dir: dir.to_owned(),
             configuration,
             machine,
-        ))
-    }
-
-    pub(crate) fn dir(&self) -> &Path {
-        &self.dir
-    }
-
-    fn path(&self, id: &str, round: usize) -> PathBuf {
-        self.dir.join("rows").join(format!("{id}.{round}.json"))
-    }
-
-    /// Returns whether scenario `id` has a result for `round`.
-    pub(crate) fn has(&self, id: &str, round: usize) -> bool {
-        self.path(id, round).exists()
+            outcomes,
+        })
     }
 
     /// Saves a result atomically.
-    pub(crate) fn put(&self, record: &ScenarioResult) -> anyhow::Result<()> {
-        let path = self.path(&record.id, record.round);
-        let draft = path.with_extension("draft");
-        fs::write(&draft, serde_json::to_string_pretty(record)?)?;
-        Ok(fs::rename(draft, path)?)
+    pub(crate) fn put(&mut self, result: Measurement) -> Result<()> {
+        let draft = self.dir.join("draft.json");
+        fs::write(&draft, serde_json::to_string_pretty(&result)?)?;
+        let (id, system, round) = (result.id, result.system, result.round);
+        let name = format!("rows/{}.{system:?}.{round}.json", id.replace('/', "."));
+        self.outcomes.insert((id, system, round), result.outcome);
+        Ok(fs::rename(draft, self.dir.join(name))?)
     }
 
-    /// Returns all results, sorted by id and round.
-    pub(crate) fn records(&self) -> anyhow::Result<Vec<ScenarioResult>> {
-        let mut records = Vec::new();
-        for entry in fs::read_dir(self.dir.join("rows"))? {
-            let path = entry?.path();
-            if path
-                .extension()
-                .is_some_and(|extension| extension == "json")
-            {
-                let text = fs::read_to_string(&path)?;
-                let record: ScenarioResult =
-                    serde_json::from_str(&text).with_context(|| path.display().to_string())?;
-                records.push(record);
-            }
-        }
-        records.sort_by(|a, b| (&a.id, a.round).cmp(&(&b.id, b.round)));
-        Ok(records)
+    /// Returns whether this measurement has succeeded.
+    pub(crate) fn has(&self, id: &str, system: System, round: usize) -> bool {
+        matches!(
+            self.outcomes.get(&(id.to_owned(), system, round)),
+            Some(Ok(_))
+        )
     }
+
+    /// Returns whether a scenario has any outcome.
+    pub(crate) fn has_any(&self, id: &str) -> bool {
+        self.outcomes.keys().any(|key| key.0 == id)
+    }
+
+    fn outcomes(
+        &self,
+        id: &str,
+        system: System,
+    ) -> impl Iterator<Item = (usize, &Outcome)> + use<'_> {
+        let key = |round| (id.to_owned(), system, round);
+        let rounds = self.outcomes.range(key(0)..key(usize::MAX));
+        rounds.map(|(key, outcome)| (key.2, outcome))
+    }
+
+    pub(crate) fn samples(
+        &self,
+        id: &str,
+        system: System,
+    ) -> impl Iterator<Item = &Sample> + use<'_> {
+        self.outcomes(id, system).flat_map(|(_, outcome)| outcome)
+    }
+
+    /// Returns the error of the first round that failed.
+    pub(crate) fn error(&self, id: &str, system: System) -> Option<&String> {
+        self.outcomes(id, system)
+            .find_map(|(_, outcome)| outcome.as_ref().err())
+    }
+
+    /// Returns a metric's values by round.
+    pub(crate) fn values(&self, key: &MetricKey) -> BTreeMap<usize, f64> {
+        self.outcomes(&key.id, key.system)
+            .filter_map(|(round, it)| Some((round, *it.as_ref().ok()?.values.get(&key.metric)?)))
+            .collect()
+    }
+
+    /// Returns a metric's values in the order of the rounds.
+    pub(crate) fn rounds(&self, key: &MetricKey) -> Vec<f64> {
+        self.values(key).into_values().collect()
+    }
+
+    /// Returns the values of two metrics in the rounds that have both. An absent `reference` is always 1.
+    pub(crate) fn paired(
+        &self,
+        key: &MetricKey,
+        reference: Option<&MetricKey>,
+    ) -> (Vec<f64>, Vec<f64>) {
+        let references = reference.map(|key| self.values(key));
+        let pair = |(round, value)| match &references {
+            Some(references) => Some((value, *references.get(&round)?)),
+            None => Some((value, 1.0)),
+        };
+        self.values(key).into_iter().filter_map(pair).unzip()
+    }
+
+    /// Returns the histograms of all rounds, merged by name.
+    pub(crate) fn histograms(
+        &self,
+        id: &str,
+        system: System,
+    ) -> Result<BTreeMap<String, LatencyHistogram>> {
+        let mut merged = BTreeMap::<String, LatencyHistogram>::new();
+        for (name, text) in self.samples(id, system).flat_map(|it| &it.histograms) {
+            let times = LatencyHistogram::decode(text)?;
+            merged.entry(name.clone()).or_default().merge(&times);
+        }
+        Ok(merged)
+    }
+}
+
+fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Result<T> {
+    let context = || format!("cannot read {}", path.display());
+    serde_json::from_slice(&fs::read(path).with_context(context)?).with_context(context)
 }
 
 /// The directory for broker data during a run. Creating it removes the leftovers of an interrupted run, and fails if
@@ -164,7 +216,7 @@ pub(crate) struct Scratch {
 const MARK: &str = "made-by-tailwater-perf";
 
 impl Scratch {
-    pub(crate) fn new(out: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn new(out: &Path) -> Result<Self> {
         let path = out.join("tailwater-perf-scratch");
         let lock = fs::File::create(out.join("tailwater-perf.lock"))?;
         let operation = rustix::fs::FlockOperation::NonBlockingLockExclusive;
@@ -196,102 +248,69 @@ impl Drop for Scratch {
     }
 }
 
-/// The results of one scenario, merged over all rounds.
-#[derive(Clone, Debug)]
-pub(crate) struct MergedResult {
-    pub(crate) id: String,
-    pub(crate) suite: String,
-    pub(crate) title: String,
-    pub(crate) survives: String,
-    pub(crate) rounds: usize,
-    pub(crate) absent: Option<String>,
-    pub(crate) histograms: BTreeMap<String, LatencyHistogram>,
-    /// The values of each scalar metric, one per round.
-    pub(crate) facts: BTreeMap<String, Vec<f64>>,
-}
-
-/// Merges the rounds of each scenario by adding histograms. Percentiles are never averaged.
-pub(crate) fn merge(records: &[ScenarioResult]) -> anyhow::Result<Vec<MergedResult>> {
-    let mut rows: Vec<MergedResult> = Vec::new();
-    for record in records {
-        if rows.last().is_none_or(|row| row.id != record.id) {
-            rows.push(MergedResult {
-                id: record.id.clone(),
-                suite: record.suite.clone(),
-                title: record.title.clone(),
-                survives: record.survives.clone(),
-                rounds: 0,
-                absent: None,
-                histograms: BTreeMap::new(),
-                facts: BTreeMap::new(),
-            });
-        }
-        let Some(row) = rows.last_mut() else { continue };
-        row.rounds += usize::from(record.absent.is_none());
-        if let Some(reason) = &record.absent {
-            row.absent = Some(reason.clone());
-        }
-        for (name, text) in &record.histograms {
-            row.histograms
-                .entry(name.clone())
-                .or_default()
-                .merge(&LatencyHistogram::decode(text)?);
-        }
-        for (name, value) in &record.facts {
-            row.facts.entry(name.clone()).or_default().push(*value);
-        }
-    }
-    Ok(rows)
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
+pub(crate) mod tests {
+    use tempfile::TempDir;
 
-    fn configuration() -> Configuration {
-        Configuration {
-            suite: "quick".into(),
-            against: "here".into(),
-            build: String::new(),
-            generator: String::new(),
-            kind: "other".into(),
-            broker_cpu: 0,
-            client_cpus: vec![1],
-            rounds: 2,
-            slice_ms: 1,
+    use super::*;
+    use crate::deployment::System::Tailwater;
+    use crate::sample::{LATENCY, P50};
+    use crate::scenarios::Group;
+    use crate::scenarios::tests::settings_of;
+
+    fn open(dir: &TempDir, group: Group, commit: &str) -> Result<ResultStore> {
+        let configuration = Configuration {
+            settings: settings_of(group),
+            ..Configuration::default()
+        };
+        let mut machine = Machine::describe(dir.path())?;
+        machine.commit = commit.to_owned();
+        ResultStore::open(dir.path(), configuration, machine)
+    }
+
+    pub(crate) fn store_of(group: Group) -> (TempDir, ResultStore) {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(&dir, group, "first").unwrap();
+        (dir, store)
+    }
+
+    pub(crate) fn put_rounds(
+        store: &mut ResultStore,
+        id: &str,
+        system: System,
+        outcomes: impl IntoIterator<Item = Outcome>,
+    ) {
+        for (round, outcome) in outcomes.into_iter().enumerate() {
+            let result = Measurement {
+                id: id.to_owned(),
+                system,
+                round,
+                outcome,
+                load_before: String::new(),
+            };
+            store.put(result).unwrap();
         }
     }
 
-    fn record(round: usize, ns: u64) -> ScenarioResult {
+    fn latency(ns: u64) -> Outcome {
         let mut times = LatencyHistogram::default();
         times.record(ns);
-        ScenarioResult {
-            id: "row".into(),
-            suite: "suite".into(),
-            title: "title".into(),
-            survives: "nothing".into(),
-            round,
-            work: String::new(),
-            absent: None,
-            facts: BTreeMap::from([("records/s".to_owned(), ns as f64)]),
-            histograms: BTreeMap::from([("latency".to_owned(), times.encode().unwrap())]),
-            load_before: String::new(),
-        }
+        Ok(Sample::of_latency(&times))
     }
 
     #[test]
     fn resumes_same_run_and_rejects_different_configuration() {
-        let dir = tempfile::tempdir().unwrap();
-        let machine = Machine::describe(dir.path()).unwrap();
-        let (store, _) = ResultStore::open(dir.path(), &configuration(), &machine).unwrap();
-        store.put(&record(0, 1000)).unwrap();
-        let (again, _) = ResultStore::open(dir.path(), &configuration(), &machine).unwrap();
-        assert!(again.has("row", 0) && !again.has("row", 1));
-        let other = Configuration {
-            against: "there".into(),
-            ..configuration()
-        };
-        assert!(ResultStore::open(dir.path(), &other, &machine).is_err());
+        let (dir, mut store) = store_of(Group::Run);
+        put_rounds(
+            &mut store,
+            "a/b",
+            Tailwater,
+            [latency(1), Err(String::new())],
+        );
+        let again = open(&dir, Group::Run, "first").unwrap();
+        let is_done = [0, 1, 2].map(|round| again.has("a/b", Tailwater, round));
+        assert_eq!(is_done, [true, false, false]);
+        assert!(open(&dir, Group::Tune, "first").is_err());
     }
 
     #[test]
@@ -316,30 +335,20 @@ mod tests {
 
     #[test]
     fn resumed_run_keeps_original_machine_description() {
-        let dir = tempfile::tempdir().unwrap();
-        let now = Machine::describe(dir.path()).unwrap();
-        let then = Machine {
-            commit: "the one before".into(),
-            ..now.clone()
-        };
-        ResultStore::open(dir.path(), &configuration(), &then).unwrap();
-        let (_, stored) = ResultStore::open(dir.path(), &configuration(), &now).unwrap();
-        assert_eq!(stored.commit, "the one before");
+        let (dir, _) = store_of(Group::Run);
+        let resumed = open(&dir, Group::Run, "second").unwrap();
+        assert_eq!(resumed.machine.commit, "first");
     }
 
     #[test]
     fn rounds_are_merged_into_one_histogram() {
-        let dir = tempfile::tempdir().unwrap();
-        let machine = Machine::describe(dir.path()).unwrap();
-        let (store, _) = ResultStore::open(dir.path(), &configuration(), &machine).unwrap();
-        store.put(&record(1, 9000)).unwrap();
-        store.put(&record(0, 1000)).unwrap();
-        let rows = merge(&store.records().unwrap()).unwrap();
-        let [row] = rows.as_slice() else {
-            panic!("one row")
-        };
-        assert_eq!((row.rounds, row.histograms["latency"].len()), (2, 2));
-        assert_eq!(row.facts["records/s"], [1000.0, 9000.0]);
-        assert!(row.histograms["latency"].ns(0.5) < 1010);
+        let (_dir, mut store) = store_of(Group::Run);
+        put_rounds(&mut store, "row", Tailwater, [latency(2000), latency(1000)]);
+        let merged = &store.histograms("row", Tailwater).unwrap()[LATENCY];
+        assert_eq!((merged.len(), merged.ns(0.5)), (2, 1000));
+        assert_eq!(
+            store.rounds(&MetricKey::new("row", Tailwater, P50)),
+            [2.0, 1.0]
+        );
     }
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use tailwater_shards::{PollMode, RunConfig};
 
 use crate::histogram::LatencyHistogram;
-use crate::poller::WaitMode;
+use crate::load::WaitMode;
 
 /// A runtime benchmark, passed to the subprocess as JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -2,19 +2,15 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use tailwater_client::{
     Client, ConfigChange, NewTopic as Topic, OffsetQuery, RemoteStatus, Thread, block_on,
 };
 
-use crate::frames::{FETCH, PRODUCE};
-use crate::security::ClientSecurity;
-
-/// Timeout for a new topic to become available.
-const SERVED_MAX: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+use crate::clock::wait_until;
+use crate::load::ClientSecurity;
+use crate::load::frames::{FETCH, PRODUCE};
 
 /// ListOffsets key and version. The request succeeds only once a partition's leader is serving.
 const LIST_OFFSETS: (i16, i16) = (2, 1);
@@ -65,6 +61,17 @@ impl ControlClient {
         Ok(())
     }
 
+    /// Returns whether a broker reports an unoptimized build. Only Tailwater does, and only to a user who may describe
+    /// its configuration.
+    pub(crate) fn is_unoptimized(&mut self) -> anyhow::Result<bool> {
+        const KEY: &str = "build.optimized";
+        let brokers = block_on(self.client.describe(Some(&[])))?.brokers;
+        Ok(brokers.into_keys().any(|id| {
+            let values = block_on(self.client.broker_configs(id, &[KEY])).unwrap_or_default();
+            values.get(KEY).is_some_and(|value| value == "false")
+        }))
+    }
+
     /// Creates a topic and waits until all its partitions are available.
     pub(crate) fn create(&mut self, topic: &NewTopic<'_>) -> anyhow::Result<()> {
         let own = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
@@ -77,34 +84,28 @@ impl ControlClient {
         block_on(self.client.create_topic(&new, false))?;
         // The `discard` sink does not support ListOffsets, and accepts records immediately.
         let tells = self.supports_api(LIST_OFFSETS)?;
-        let began = Instant::now();
-        while self.leaders(topic.name)? < topic.partitions || tells && !self.is_served(topic) {
-            let name = topic.name;
-            ensure!(
-                began.elapsed() < SERVED_MAX,
-                "timed out waiting for topic {name}"
-            );
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
+        let (name, partitions) = (topic.name, topic.partitions);
+        // Kafka advertises leaders before they are ready to serve.
+        wait_until("the topic is available", || {
+            Ok(self.leaders(name)? >= partitions
+                && (!tells || self.log_ends(name, partitions).is_ok()))
+        })
     }
 
     /// Returns the number of the topic's partitions that have a leader.
-    pub(crate) fn leaders(&mut self, topic: &str) -> anyhow::Result<usize> {
+    fn leaders(&mut self, topic: &str) -> anyhow::Result<usize> {
         let cluster = block_on(self.client.describe(Some(&[topic])))?;
         let partitions = cluster.topics.get(topic).map(|topic| &topic.partitions);
         let partitions = partitions.into_iter().flatten();
         Ok(partitions.filter(|one| one.leader.is_some()).count())
     }
 
-    /// Returns whether ListOffsets succeeds for all partitions. Kafka advertises leaders before they are ready to
-    /// serve.
-    fn is_served(&mut self, topic: &NewTopic<'_>) -> bool {
-        let name: Arc<str> = Arc::from(topic.name);
-        let partitions = i32::try_from(topic.partitions).unwrap_or(0);
-        let places = (0..partitions).map(|at| (Arc::clone(&name), at, OffsetQuery::Latest));
-        let places: Vec<_> = places.collect();
-        block_on(self.client.offsets(&places)).is_ok()
+    /// Returns the sum of the partitions' end offsets.
+    pub(crate) fn log_ends(&mut self, topic: &str, partitions: usize) -> anyhow::Result<i64> {
+        let place = |index| (Arc::from(topic), index, OffsetQuery::Latest);
+        let places: Vec<_> = (0..i32::try_from(partitions)?).map(place).collect();
+        let offsets = block_on(self.client.offsets(&places))?;
+        Ok(offsets.into_iter().flatten().sum())
     }
 
     /// Returns the log start offset of the topic's partition 0.
@@ -133,20 +134,5 @@ impl ControlClient {
     /// Deletes a topic.
     pub(crate) fn delete(&mut self, topic: &str) -> anyhow::Result<()> {
         Ok(block_on(self.client.delete_topic(topic))?)
-    }
-}
-
-/// Retries until the broker responds to ApiVersions and returns the time since `began`.
-pub(crate) fn wait_for_first_response(
-    addr: SocketAddr,
-    began: Instant,
-    at_most: Duration,
-) -> anyhow::Result<Duration> {
-    loop {
-        match ControlClient::open(addr) {
-            Ok(_) => return Ok(began.elapsed()),
-            Err(error) if began.elapsed() > at_most => return Err(error),
-            Err(_) => std::thread::sleep(Duration::from_micros(200)),
-        }
     }
 }

@@ -12,7 +12,7 @@ use tailwater_client::code_name;
 use tailwater_record::{BatchBuilder, NewRecord};
 
 use super::probe_state::{ProbeState, RETRY_NS};
-use super::requests::{BrokerClient, LONG_TIMEOUT};
+use super::requests::BrokerClient;
 use crate::clock::{now_ns, unix_ms};
 
 /// Produce connections per broker. The second serves new leaderships while the first waits for a failed follower.
@@ -31,12 +31,12 @@ struct Shared {
 
 /// Threads that write small acks=all records to all partitions of a topic. Each has its own connection, so a silent
 /// broker delays no other. They are not joined, because one may still be waiting for such a broker.
-pub(super) struct Prober(Arc<Shared>);
+pub(crate) struct Prober(Arc<Shared>);
 
 impl Prober {
-    /// Connects to `brokers`, and returns once every partition has acknowledged a record.
-    pub(super) fn start(
-        brokers: &[(i32, SocketAddr)],
+    /// Connects to `brokers`, whose IDs count from 1, and returns once every partition has acknowledged a record.
+    pub(crate) fn start(
+        brokers: &[SocketAddr],
         topic: &str,
         partitions: usize,
     ) -> anyhow::Result<Self> {
@@ -46,7 +46,7 @@ impl Prober {
             changed: Condvar::new(),
             is_stopped: AtomicBool::new(false),
         }));
-        for &(id, addr) in brokers {
+        for (id, &addr) in (1..).zip(brokers) {
             for _ in 0..CONNECTIONS {
                 let shared = Arc::clone(&prober.0);
                 std::thread::spawn(move || shared.produce(id, addr));
@@ -60,7 +60,7 @@ impl Prober {
     }
 
     /// Waits until every partition has acknowledged a record sent after this call, and returns when the last did.
-    pub(super) fn check(&self) -> anyhow::Result<u64> {
+    pub(crate) fn check(&self) -> anyhow::Result<u64> {
         let began = Instant::now();
         let mut state = self.0.state();
         state.begin_check(now_ns());
@@ -83,7 +83,7 @@ impl Prober {
 
     /// Writes to all partitions continuously during `fault`, and returns the longest time that any went without an
     /// acknowledgement, in nanoseconds.
-    pub(super) fn longest_stall_ns(
+    pub(crate) fn longest_stall_ns(
         self,
         fault: impl FnOnce(&Self) -> anyhow::Result<()>,
     ) -> anyhow::Result<u64> {
@@ -117,7 +117,7 @@ impl Shared {
     }
 
     fn produce(&self, broker: i32, addr: SocketAddr) {
-        let mut client = BrokerClient::new(addr, LONG_TIMEOUT);
+        let mut client = BrokerClient::new(addr);
         let record = NewRecord {
             timestamp: unix_ms(),
             value: Some(&[0; 100]),
@@ -147,7 +147,7 @@ impl Shared {
     }
 
     fn refresh_metadata(&self, addr: SocketAddr) {
-        let mut client = BrokerClient::new(addr, LONG_TIMEOUT);
+        let mut client = BrokerClient::new(addr);
         while !self.is_stopped.load(Ordering::Relaxed) {
             let is_active = self.state().is_active();
             if is_active && let Ok(partitions) = client.partitions(&self.topic) {

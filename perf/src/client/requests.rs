@@ -1,10 +1,9 @@
 //! Requests to one chosen broker, without the retries and routing of a client library.
 
-use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::create_topics_request::{
@@ -15,78 +14,125 @@ use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::metadata_response::MetadataResponsePartition;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{
-    BrokerId, CreateTopicsRequest, DeleteTopicsRequest, DescribeQuorumRequest, ElectLeadersRequest,
-    MetadataRequest, ProduceRequest, ResponseHeader, describe_quorum_request,
+    BrokerId, CreateTopicsRequest, DescribeQuorumRequest, ElectLeadersRequest,
+    FindCoordinatorRequest, MetadataRequest, ProduceRequest, ResponseHeader,
+    describe_quorum_request,
 };
 use kafka_protocol::protocol::{Decodable, HeaderVersion, Request, StrBytes};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tailwater_client::{code_name, frame_of, topic_name};
 
-use crate::frames::PRODUCE;
+use crate::load::Connection;
+use crate::load::frames::PRODUCE;
 
 /// The time for which a broker may hold a request. It is the Java client's default.
 const REQUEST_TIMEOUT_MS: i32 = 30_000;
-/// A socket timeout that outlasts [`REQUEST_TIMEOUT_MS`].
-pub(super) const LONG_TIMEOUT: Duration = Duration::from_secs(35);
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
 const METADATA_VERSION: i16 = 9;
 
 /// A blocking connection that is opened on first use, and again after an error.
-pub(super) struct BrokerClient {
+pub(crate) struct BrokerClient {
     addr: SocketAddr,
-    timeout: Duration,
-    stream: Option<TcpStream>,
+    /// The limit for sending or receiving one frame.
+    pub(crate) timeout: Duration,
+    /// Whether to busy-poll instead of sleeping.
+    pub(super) spins: bool,
+    connection: Option<Connection>,
 }
 
 impl BrokerClient {
-    /// Creates a client whose reads and writes each fail after `timeout`.
-    pub(super) fn new(addr: SocketAddr, timeout: Duration) -> Self {
+    /// Creates a client whose timeout outlasts [`REQUEST_TIMEOUT_MS`].
+    pub(crate) fn new(addr: SocketAddr) -> Self {
         Self {
             addr,
-            timeout,
-            stream: None,
+            timeout: Duration::from_secs(35),
+            spins: false,
+            connection: None,
         }
     }
 
-    fn connect(&self) -> anyhow::Result<TcpStream> {
-        let stream = TcpStream::connect_timeout(&self.addr, self.timeout)
-            .with_context(|| format!("cannot connect to {}", self.addr))?;
-        stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(self.timeout))?;
-        stream.set_write_timeout(Some(self.timeout))?;
-        Ok(stream)
+    fn take_connection(&mut self) -> Result<Connection> {
+        self.connection
+            .take()
+            .map_or_else(|| Connection::open(self.addr), Ok)
     }
 
-    fn call<Q: Request>(&mut self, version: i16, request: &Q) -> anyhow::Result<Q::Response> {
-        let mut stream = self.stream.take().map_or_else(|| self.connect(), Ok)?;
+    /// Returns the socket, for a poller.
+    pub(crate) fn socket(&mut self) -> Result<&TcpStream> {
+        let connection = self.take_connection()?;
+        Ok(&self.connection.insert(connection).stream)
+    }
+
+    fn wait(&self, connection: &Connection, event: PollFlags, began: Instant) -> Result<()> {
+        let left = self.timeout.checked_sub(began.elapsed());
+        let left = left.with_context(|| format!("timed out waiting for {}", self.addr))?;
+        if !self.spins {
+            let mut sockets = [PollFd::new(&connection.stream, event)];
+            poll(&mut sockets, Some(&Timespec::try_from(left)?))?;
+        }
+        Ok(())
+    }
+
+    /// Sends an encoded request, including its length prefix.
+    pub(crate) fn send_frame(&mut self, mut frame: &[u8]) -> Result<()> {
+        let (mut connection, began) = (self.take_connection()?, Instant::now());
+        while !frame.is_empty() {
+            match connection.write(frame)? {
+                0 => self.wait(&connection, PollFlags::OUT, began)?,
+                written => frame = &frame[written..],
+            }
+        }
+        self.connection = Some(connection);
+        Ok(())
+    }
+
+    /// Waits for the next response and returns it, starting with the correlation ID.
+    pub(crate) fn receive_frame(&mut self) -> Result<Bytes> {
+        let (mut connection, began) = (self.take_connection()?, Instant::now());
+        loop {
+            if let Some(frame) = connection.take().map(Bytes::copy_from_slice) {
+                self.connection = Some(connection);
+                return Ok(frame);
+            }
+            if !connection.fill()? {
+                self.wait(&connection, PollFlags::IN, began)?;
+            }
+        }
+    }
+
+    pub(crate) fn send<Q: Request>(&mut self, version: i16, request: &Q) -> Result<()> {
         let client_id = StrBytes::from_static_str("tailwater-perf");
-        stream
-            .write_all(&frame_of(version, 0, &client_id, request).map_err(anyhow::Error::msg)?)?;
-        let mut length = [0; 4];
-        stream
-            .read_exact(&mut length)
-            .with_context(|| format!("no response to API {} from {}", Q::KEY, self.addr))?;
-        let length = u32::from_be_bytes(length) as usize;
-        ensure!(length <= RESPONSE_BYTES_MAX, "response of {length} bytes");
-        let mut frame = vec![0; length];
-        stream.read_exact(&mut frame)?;
-        let mut frame = Bytes::from(frame);
+        self.send_frame(&frame_of(version, 0, &client_id, request).map_err(anyhow::Error::msg)?)
+    }
+
+    /// Waits for the response to a request of type `Q`.
+    pub(crate) fn receive<Q: Request>(&mut self, version: i16) -> Result<Q::Response> {
+        let mut frame = self.receive_frame()?;
         ResponseHeader::decode(&mut frame, Q::Response::header_version(version))?;
-        let response = Q::Response::decode(&mut frame, version)?;
-        self.stream = Some(stream);
-        Ok(response)
+        Q::Response::decode(&mut frame, version)
+    }
+
+    pub(crate) fn call<Q: Request>(&mut self, version: i16, request: &Q) -> Result<Q::Response> {
+        self.send(version, request)?;
+        self.receive::<Q>(version)
+    }
+
+    /// Waits for the coordinator of a group (`key_type` 0) or a transactional ID (1). The first such request makes
+    /// the broker create the coordinators' topic.
+    pub(crate) fn wait_for_coordinator(&mut self, key: &str, key_type: i8) -> Result<()> {
+        let request = FindCoordinatorRequest::default()
+            .with_key(text(key))
+            .with_key_type(key_type);
+        crate::clock::retry(|| check(self.call(1, &request)?.error_code, "FindCoordinator"))
     }
 
     /// Returns the number of unfenced brokers.
-    pub(super) fn live_brokers(&mut self) -> anyhow::Result<usize> {
+    pub(crate) fn live_brokers(&mut self) -> Result<usize> {
         let request = MetadataRequest::default().with_topics(Some(Vec::new()));
         Ok(self.call(METADATA_VERSION, &request)?.brokers.len())
     }
 
     /// Returns the partitions of a topic, of which there is at least one.
-    pub(super) fn partitions(
-        &mut self,
-        topic: &str,
-    ) -> anyhow::Result<Vec<MetadataResponsePartition>> {
+    pub(crate) fn partitions(&mut self, topic: &str) -> Result<Vec<MetadataResponsePartition>> {
         let wanted = MetadataRequestTopic::default().with_name(Some(topic_name(topic)));
         let request = MetadataRequest::default()
             .with_topics(Some(vec![wanted]))
@@ -98,7 +144,7 @@ impl BrokerClient {
     }
 
     /// Returns the ID of the active controller. Metadata responses name an arbitrary broker instead.
-    pub(super) fn controller(&mut self) -> anyhow::Result<i32> {
+    pub(crate) fn controller(&mut self) -> Result<i32> {
         let topic = describe_quorum_request::TopicData::default()
             .with_topic_name(topic_name("__cluster_metadata"))
             .with_partitions(vec![describe_quorum_request::PartitionData::default()]);
@@ -115,12 +161,12 @@ impl BrokerClient {
     }
 
     /// Creates a topic with the given replicas for each partition, unless it exists.
-    pub(super) fn create_topic(
+    pub(crate) fn create_topic(
         &mut self,
         topic: &str,
         replicas: &[[i32; 3]],
-        configs: &[(&'static str, &'static str)],
-    ) -> anyhow::Result<()> {
+        configs: &[(&str, &str)],
+    ) -> Result<()> {
         let assignments = replicas.iter().zip(0..).map(|(ids, index)| {
             CreatableReplicaAssignment::default()
                 .with_partition_index(index)
@@ -128,8 +174,8 @@ impl BrokerClient {
         });
         let configs = configs.iter().map(|(name, value)| {
             CreatableTopicConfig::default()
-                .with_name(StrBytes::from_static_str(name))
-                .with_value(Some(StrBytes::from_static_str(value)))
+                .with_name(text(name))
+                .with_value(Some(text(value)))
         });
         let topic = CreatableTopic::default()
             .with_name(topic_name(topic))
@@ -147,22 +193,8 @@ impl BrokerClient {
             .try_for_each(|code| check(code, "CreateTopics"))
     }
 
-    pub(super) fn delete_topic(&mut self, topic: &str) -> anyhow::Result<()> {
-        let request = DeleteTopicsRequest::default()
-            .with_topic_names(vec![topic_name(topic)])
-            .with_timeout_ms(REQUEST_TIMEOUT_MS);
-        let results = self.call(4, &request)?.responses;
-        results
-            .iter()
-            .try_for_each(|result| check(result.error_code, "DeleteTopics"))
-    }
-
     /// Requests preferred leader elections. The outcome for each partition shows in later metadata.
-    pub(super) fn elect_preferred(
-        &mut self,
-        topic: &str,
-        partitions: Vec<i32>,
-    ) -> anyhow::Result<()> {
+    pub(crate) fn elect_preferred(&mut self, topic: &str, partitions: Vec<i32>) -> Result<()> {
         let topic = TopicPartitions::default()
             .with_topic(topic_name(topic))
             .with_partitions(partitions);
@@ -173,12 +205,12 @@ impl BrokerClient {
     }
 
     /// Sends `batch` to each of `partitions` with acks=all, and returns each partition's error code.
-    pub(super) fn produce(
+    pub(crate) fn produce(
         &mut self,
         topic: &str,
         partitions: &[i32],
         batch: &Bytes,
-    ) -> anyhow::Result<Vec<(i32, i16)>> {
+    ) -> Result<Vec<(i32, i16)>> {
         let partitions = partitions.iter().map(|index| {
             PartitionProduceData::default()
                 .with_index(*index)
@@ -199,7 +231,13 @@ impl BrokerClient {
     }
 }
 
-fn check(code: i16, api: &str) -> anyhow::Result<()> {
+/// Copies a string into one of the protocol's string types.
+pub(crate) fn text<T: From<StrBytes>>(value: &str) -> T {
+    StrBytes::from_string(value.to_owned()).into()
+}
+
+/// Fails unless the error code of a response is 0.
+pub(crate) fn check(code: i16, api: &str) -> Result<()> {
     ensure!(code == 0, "{api} failed with {}", code_name(code));
     Ok(())
 }

@@ -1,330 +1,403 @@
-//! The brokers of one system under test: a standalone broker or a cluster of three.
+//! The running servers of one system, on one node or on three.
 
-use std::fs::{self, File};
-use std::net::{SocketAddr, TcpListener};
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+mod disk;
+mod node;
+pub(crate) mod process;
+pub(crate) mod s3_server;
+mod setup;
+mod testbed;
+
+use std::fs;
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
-use rustix::fs::{Advice, fadvise};
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
 use tailwater_client::security::tls::{ClientTls, Keystore, Secret};
 use tempfile::TempDir;
 
-use crate::cluster::{self, ClusterPlan, LocalCluster, balanced_replicas, sync_file_system};
-use crate::control::{ControlClient, NewTopic};
-use crate::machine;
-use crate::peers::{Paused, Peer, TailwaterPlan};
-use crate::security::ClientSecurity;
+use self::disk::FreezableDisk;
+use self::node::{Listeners, Node, NodePlan};
+use self::process::Process;
+pub(crate) use self::setup::{Placement, Setup, System};
+pub(crate) use self::testbed::Testbed;
+use crate::client::{BrokerClient, ControlClient, NewTopic, Prober};
+use crate::clock::{now_ns, retry, timed};
+use crate::load::ClientSecurity;
+use crate::{http, machine};
 
-/// Settings of both systems, because a measurement is shorter than their default delays.
-const SETTINGS: [&str; 2] = [
-    "log.retention.check.interval.ms=1000",
-    "group.initial.rebalance.delay.ms=0",
-];
-/// Settings that make Kafka start retention and remove deleted files promptly, which limits its disk space.
-const KAFKA_SETTINGS: [&str; 2] = [
-    "log.initial.task.delay.ms=1000",
-    "log.segment.delete.delay.ms=100",
-];
-/// Keeps the session of a standalone Kafka alive while it is suspended.
-const KAFKA_SUSPENDABLE: &str = "broker.session.timeout.ms=1000000000";
 /// The wait for brokers to remove the files of deleted topics.
 const DELETION_DELAY: Duration = Duration::from_millis(300);
+/// Slightly more than the time for which Tailwater reuses a page of metrics.
+pub(crate) const METRICS_REUSE: Duration = Duration::from_millis(1100);
 
-/// A system under test.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum System {
-    Tailwater,
-    /// The Tailwater binary of `--baseline`.
-    Baseline,
-    Kafka,
-}
-
-/// The options with which every system is started.
-pub(super) struct DeploymentPlan {
-    /// 1 or 3.
-    pub(super) nodes: usize,
-    pub(super) broker_flags: Vec<String>,
-    /// The CPU of a standalone broker. A cluster and its clients share all CPUs.
-    pub(super) broker_cpu: usize,
-    pub(super) client_cpu: usize,
-    pub(super) scratch: PathBuf,
-    /// The directory for the output of a cluster's nodes.
-    pub(super) log_dir: PathBuf,
-}
+/// Topic configuration keys and values.
+pub(crate) type TopicConfigs<'a> = &'a [(&'a str, &'a str)];
 
 /// A topic whose partitions all have the same leader, because a load connects to a single broker.
 #[derive(Clone)]
-pub(super) struct Topic {
-    pub(super) name: String,
-    pub(super) partitions: usize,
-    pub(super) leader: SocketAddr,
-    pub(super) security: ClientSecurity,
-    /// The CPU on which the topic's clients run.
-    pub(super) client_cpu: usize,
+pub(crate) struct Topic {
+    pub(crate) name: String,
+    pub(crate) partitions: usize,
+    pub(crate) leader: SocketAddr,
+    pub(crate) security: ClientSecurity,
+    pub(crate) client_cpus: Vec<usize>,
 }
 
-/// Topic configuration keys and values.
-pub(super) type TopicConfigs = &'static [(&'static str, &'static str)];
-
-/// Resource usage, summed over all nodes.
+/// Resource usage, summed over all nodes. It is NaN for a broker that the run did not start.
 #[derive(Clone, Copy)]
-pub(super) struct Usage {
-    pub(super) cpu_seconds: f64,
-    pub(super) read_bytes: f64,
-    pub(super) written_bytes: f64,
+pub(crate) struct Usage {
+    pub(crate) cpu_seconds: f64,
+    pub(crate) read_bytes: f64,
+    pub(crate) written_bytes: f64,
 }
 
-enum Brokers {
-    Standalone(Peer),
-    Cluster(LocalCluster),
-}
-
-/// Running brokers, which are killed on drop.
-pub(super) struct Deployment {
-    brokers: Brokers,
-    /// The TLS listener of a standalone Tailwater, and a client configuration that trusts it.
-    tls: Option<(SocketAddr, ClientSecurity)>,
-    /// The CPU for the clients of each node.
-    pub(super) client_cpus: Vec<usize>,
-    /// A topic that [`Deployment::delete_topics`] keeps, so that several measurements can read it.
-    pub(super) history: Option<Topic>,
+/// Running servers, which are killed on drop. In a cluster, every node is a broker and a voter.
+pub(crate) struct Deployment {
+    pub(crate) system: System,
+    /// The standard duration of a measurement.
+    pub(crate) duration: Duration,
+    pub(crate) broker_cpu: usize,
+    pub(crate) client_cpus: Vec<usize>,
+    /// The plaintext address of each node, in the order of their IDs.
+    pub(crate) addrs: Vec<SocketAddr>,
+    security: ClientSecurity,
+    /// The topics that [`Deployment::clean_up`] deletes.
     topics: Vec<String>,
-    topics_created: usize,
-    /// Declared after `brokers`, so that they have stopped when it is removed.
+    /// The keys of [`Deployment::prepare_once`].
+    prepared: Vec<&'static str>,
+    // Dropped in this order: a node cannot exit while its disk is frozen, and its files are removed last.
+    disk: Option<FreezableDisk>,
+    pub(crate) nodes: Vec<Node>,
     dir: TempDir,
+    pub(crate) testbed: Arc<Testbed>,
 }
 
 impl Deployment {
-    /// Starts empty brokers. `binary` is unused for Kafka.
-    pub(super) fn start(
-        system: System,
-        binary: &Path,
-        plan: &DeploymentPlan,
-    ) -> anyhow::Result<Self> {
-        let dir = tempfile::tempdir_in(&plan.scratch)?;
-        let mut flags = SETTINGS.map(|setting| format!("--set={setting}")).to_vec();
-        if !plan
-            .broker_flags
-            .iter()
-            .any(|flag| flag.starts_with("--memory"))
-        {
-            // The size of Kafka's heap.
-            flags.push("--memory=1GiB".to_owned());
-        }
-        flags.extend_from_slice(&plan.broker_flags);
-        let kafka_settings = [SETTINGS, KAFKA_SETTINGS].concat();
-        let (mut tls, mut client_cpus) = (None, vec![plan.client_cpu]);
-        let brokers = if plan.nodes > 1 {
-            let cpus = machine::usable_cpus()?;
-            client_cpus = cpus.into_iter().rev().cycle().take(plan.nodes).collect();
-            let cluster = ClusterPlan {
-                broker: binary.to_owned(),
-                broker_flags: flags,
-                kafka_configs: kafka_settings.into_iter().map(str::to_owned).collect(),
-                data_dir: dir.path().to_owned(),
-                log_dir: plan.log_dir.clone(),
-            };
-            let system = match system {
-                System::Kafka => cluster::System::Kafka,
-                System::Tailwater | System::Baseline => cluster::System::Tailwater,
-            };
-            Brokers::Cluster(LocalCluster::start(&cluster, system, false)?)
-        } else if system == System::Kafka {
-            let settings = [&kafka_settings[..], &[KAFKA_SUSPENDABLE]].concat();
-            Brokers::Standalone(Peer::kafka(dir.path(), plan.broker_cpu, &settings)?)
-        } else {
-            tls = Some(add_tls_listener(&mut flags, dir.path())?);
-            Brokers::Standalone(Peer::tailwater(&TailwaterPlan {
-                binary: binary.to_owned(),
-                data_dir: dir.path().join("data"),
-                cpus: vec![plan.broker_cpu],
-                shards: 1,
-                poll: "park".to_owned(),
-                flags,
-            })?)
+    /// Starts empty servers and waits until they respond.
+    pub(crate) fn start(testbed: &Arc<Testbed>, system: System, setup: &Setup) -> Result<Self> {
+        let settings = &testbed.settings;
+        let (broker, client) = (settings.broker_cpus.clone(), settings.client_cpus.clone());
+        let all = machine::usable_cpus()?;
+        let (cpus, client_cpus) = match setup.placement {
+            Placement::Separate => (broker, client),
+            Placement::Swapped => (client, vec![broker[0]]),
+            Placement::Shared => (all.clone(), all.into_iter().rev().collect()),
         };
-        Ok(Self {
-            brokers,
-            tls,
+        let mut deployment = Self {
+            system,
+            duration: settings.duration,
+            broker_cpu: cpus[0],
             client_cpus,
-            history: None,
+            addrs: Vec::new(),
+            security: ClientSecurity::default(),
             topics: Vec::new(),
-            topics_created: 0,
-            dir,
-        })
+            prepared: Vec::new(),
+            disk: None,
+            nodes: Vec::new(),
+            dir: testbed.temp_dir()?,
+            testbed: Arc::clone(testbed),
+        };
+        match settings.against {
+            Some(addr) if system == System::Tailwater => deployment.addrs.push(addr),
+            _ => deployment.spawn_nodes(setup, &cpus)?,
+        }
+        deployment.start_nodes()?;
+        Ok(deployment)
     }
 
-    /// Returns the client address of each node, in the order of their IDs.
-    pub(super) fn addrs(&self) -> Vec<SocketAddr> {
-        match &self.brokers {
-            Brokers::Standalone(peer) => vec![peer.addr],
-            Brokers::Cluster(cluster) => cluster
-                .brokers()
-                .into_iter()
-                .map(|(_, addr)| addr)
-                .collect(),
+    fn spawn_nodes(&mut self, setup: &Setup, cpus: &[usize]) -> Result<()> {
+        let node_dir = |id: usize| self.dir.path().join(format!("node-{id}"));
+        if setup.has_freezable_disk {
+            self.disk = Some(FreezableDisk::mount(&node_dir(setup.nodes))?);
+        }
+        let keystore = setup.has_tls.then(|| self.dir.path().join("broker.pem"));
+        if let Some(path) = &keystore {
+            self.security = create_keystore(path)?;
+        }
+        let members = (1..=setup.nodes).map(|id| Ok((id, Listeners::pick()?)));
+        let members = members.collect::<Result<Vec<_>>>()?;
+        let voters = members.iter().map(|(id, it)| format!("{id}@{}", it.quorum));
+        let voters = voters.collect::<Vec<_>>().join(",");
+        for (id, listeners) in members {
+            let plan = NodePlan {
+                testbed: &self.testbed,
+                system: self.system,
+                setup,
+                id,
+                listeners,
+                voters: &voters,
+                cpus,
+                keystore: keystore.as_deref(),
+                data_dir: node_dir(id).join("data"),
+            };
+            self.nodes.extend(plan.spawn()?);
+            self.addrs.push(listeners.clients);
+        }
+        Ok(())
+    }
+
+    /// Starts the nodes that were stopped, and waits until every node knows all of them.
+    pub(crate) fn start_nodes(&mut self) -> Result<()> {
+        for node in &mut self.nodes {
+            node.process.start()?;
+        }
+        for (node, addr) in self.nodes.iter_mut().zip(&self.addrs) {
+            node.process.retry(|| {
+                if self.system == System::Redis {
+                    return Ok(TcpStream::connect(addr).map(drop)?);
+                }
+                let live = BrokerClient::new(*addr).live_brokers()?;
+                ensure!(live >= self.addrs.len(), "{addr} knows {live} brokers");
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Returns the process of the node with this ID, from 1.
+    pub(crate) fn process(&mut self, id: i32) -> &mut Process {
+        &mut self.nodes[id as usize - 1].process
+    }
+
+    /// Stops a standalone broker with `signal` and starts it. Returns the milliseconds from exec to its first response.
+    pub(crate) fn restart(&mut self, signal: Signal) -> Result<f64> {
+        self.process(1).stop(signal)?;
+        Ok(timed(|| self.start_nodes())?.0)
+    }
+
+    /// Kills a standalone broker and removes its data. Returns the command that [`Deployment::start_nodes`] will run.
+    pub(crate) fn wipe(&mut self) -> Result<&mut Command> {
+        self.process(1).stop(Signal::KILL)?;
+        fs::remove_dir_all(&self.nodes[0].data_dir)?;
+        Ok(&mut self.process(1).command)
+    }
+
+    /// Replaces a standalone Tailwater with an empty one that has an admin API, which is otherwise off.
+    pub(crate) fn enable_admin(&mut self) -> Result<()> {
+        let flag = format!("--admin={}", self.nodes[0].listeners.admin);
+        self.wipe()?.arg(flag);
+        self.start_nodes()
+    }
+
+    /// Returns the `/metrics` pages of all nodes.
+    pub(crate) fn metrics(&self) -> Result<String> {
+        let page = |node: &Node| http::get(&format!("http://{}/metrics", node.listeners.admin));
+        self.nodes.iter().map(page).collect()
+    }
+
+    /// Suspends or resumes a standalone server. A cluster keeps running, or its nodes would be fenced.
+    pub(crate) fn set_suspended(&self, is_suspended: bool) -> Result<()> {
+        match self.nodes.as_slice() {
+            [node] if is_suspended => node.process.signal(Signal::STOP),
+            [node] => node.process.signal(Signal::CONT),
+            _ => Ok(()),
         }
     }
 
-    pub(super) fn pids(&self) -> anyhow::Result<Vec<u32>> {
-        match &self.brokers {
-            Brokers::Standalone(peer) => Ok(vec![peer.pid]),
-            Brokers::Cluster(cluster) => cluster.pids(),
+    /// Blocks all writes of the last node, or lets them continue.
+    pub(crate) fn set_frozen(&mut self, is_frozen: bool) -> Result<()> {
+        let disk = self.disk.as_mut().context("there is no freezable disk")?;
+        disk.set_frozen(is_frozen)
+    }
+
+    /// Returns the directory that holds the data of all nodes.
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Applies `--size-percent` to a count.
+    pub(crate) fn scaled(&self, count: usize) -> usize {
+        self.testbed.settings.scaled(count)
+    }
+
+    /// Returns the command `tailwater WORDS`, where spaces separate the words.
+    pub(crate) fn tailwater(&self, words: &str) -> Command {
+        let mut command = process::command(self.testbed.binary(self.system), &[]);
+        command.args(words.split(' '));
+        command
+    }
+
+    /// Runs `work` on the clients' first CPU.
+    pub(crate) fn as_client<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        machine::on_cpu(self.client_cpus[0], work)
+    }
+
+    pub(crate) fn client(&self) -> BrokerClient {
+        BrokerClient::new(self.addrs[0])
+    }
+
+    pub(crate) fn control(&self) -> Result<ControlClient> {
+        ControlClient::open(self.addrs[0])
+    }
+
+    /// Runs `prepare` unless it has run under this key, for data that several measurements read.
+    pub(crate) fn prepare_once(
+        &mut self,
+        key: &'static str,
+        prepare: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<()> {
+        if !self.prepared.contains(&key) {
+            prepare(self)?;
+            self.prepared.push(key);
+        }
+        Ok(())
+    }
+
+    /// Describes an existing topic that is led by the node at `index`.
+    pub(crate) fn topic(&self, name: &str, partitions: usize, index: usize) -> Topic {
+        Topic {
+            name: name.to_owned(),
+            partitions,
+            leader: match self.security.tls {
+                Some(_) => self.nodes[index].listeners.tls,
+                None => self.addrs[index],
+            },
+            security: self.security.clone(),
+            client_cpus: match self.addrs.len() {
+                1 => self.client_cpus.clone(),
+                _ => vec![self.client_cpus[index % self.client_cpus.len()]],
+            },
         }
     }
 
-    /// Suspends a standalone broker, unless it has exited. A cluster keeps running, or its nodes would be fenced.
-    pub(super) fn suspend(&self) -> Option<Paused> {
-        match &self.brokers {
-            Brokers::Standalone(peer) => peer.paused().ok(),
-            Brokers::Cluster(_) => None,
-        }
+    /// Creates a topic that lasts as long as this standalone broker.
+    pub(crate) fn create_named(
+        &self,
+        name: &str,
+        partitions: usize,
+        configs: TopicConfigs<'_>,
+    ) -> Result<Topic> {
+        self.control()?.create(&NewTopic {
+            name,
+            partitions,
+            configs,
+        })?;
+        Ok(self.topic(name, partitions, 0))
     }
 
-    /// Creates one topic for each node, with `partitions` partitions in total.
-    pub(super) fn create_topics(
+    /// Creates topics for the current measurement: one for each node, with `partitions` partitions in total.
+    pub(crate) fn create_topics(
         &mut self,
         partitions: usize,
-        configs: TopicConfigs,
-    ) -> anyhow::Result<Vec<Topic>> {
-        let addrs = self.addrs();
-        let partitions = partitions / addrs.len();
+        configs: TopicConfigs<'_>,
+    ) -> Result<Vec<Topic>> {
+        let leaders = self.addrs.len().min(partitions);
         let mut topics = Vec::new();
-        for (node, replicas) in balanced_replicas(addrs.len()).into_iter().enumerate() {
-            topics.push(Topic {
-                name: self.create_topic(&vec![replicas; partitions], configs)?,
-                partitions,
-                leader: addrs[node],
-                security: ClientSecurity::default(),
-                client_cpu: self.client_cpus[node],
-            });
+        for (index, replicas) in balanced_replicas(leaders).into_iter().enumerate() {
+            let name = self.create_assigned(&vec![replicas; partitions / leaders], configs)?;
+            topics.push(self.topic(&name, partitions / leaders, index));
         }
         Ok(topics)
     }
 
-    /// Creates a topic with a partition for each item of `replicas`, and returns its name. Only a cluster uses the
-    /// node IDs.
-    pub(super) fn create_topic(
+    /// Creates a topic for the current measurement with a partition for each item of `replicas`, and returns its name.
+    /// Only a cluster uses the node IDs. It waits until each partition has a full ISR and its first replica as leader.
+    pub(crate) fn create_assigned(
         &mut self,
         replicas: &[[i32; 3]],
-        configs: TopicConfigs,
-    ) -> anyhow::Result<String> {
-        self.topics_created += 1;
-        let name = format!("workload-{}", self.topics_created);
+        configs: TopicConfigs<'_>,
+    ) -> Result<String> {
+        let name = format!("perf-{}", now_ns());
         self.topics.push(name.clone());
-        match &mut self.brokers {
-            Brokers::Standalone(peer) => ControlClient::open(peer.addr)?.create(&NewTopic {
-                name: &name,
-                partitions: replicas.len(),
-                configs,
-            })?,
-            Brokers::Cluster(cluster) => cluster.prepare_topic(&name, replicas, configs)?,
+        if self.addrs.len() == 1 {
+            return Ok(self.create_named(&name, replicas.len(), configs)?.name);
         }
+        let configs = [&[("min.insync.replicas", "2")], configs].concat();
+        retry(|| self.client().create_topic(&name, replicas, &configs))?;
+        for addr in &self.addrs {
+            retry(|| restore_leaders(*addr, &name))?;
+        }
+        // Kafka advertises leaders before they are ready to serve.
+        Prober::start(&self.addrs, &name, replicas.len())?;
+        // A follower that was still creating its replicas may have left the ISR during those writes.
+        retry(|| restore_leaders(self.addrs[0], &name))?;
         Ok(name)
     }
 
-    /// Returns `topic` as seen through the TLS listener.
-    pub(super) fn over_tls(&self, topic: &Topic) -> anyhow::Result<Topic> {
-        let (leader, security) = self.tls.clone().context("the broker has no TLS listener")?;
-        Ok(Topic {
-            leader,
-            security,
-            ..topic.clone()
-        })
-    }
-
-    /// Deletes all topics except [`Deployment::history`]. Fails if the brokers do not respond.
-    pub(super) fn delete_topics(&mut self) -> anyhow::Result<()> {
-        let mut control = ControlClient::open(self.addrs()[0])?;
-        for name in self.topics.drain(..) {
-            if self.history.as_ref().is_none_or(|kept| kept.name != name) {
-                control.delete(&name)?;
-            }
+    /// Deletes the topics of the last measurement.
+    pub(crate) fn clean_up(&mut self) -> Result<()> {
+        if !self.topics.is_empty() {
+            let mut control = self.control()?;
+            self.topics
+                .drain(..)
+                .try_for_each(|name| control.delete(&name))?;
+            std::thread::sleep(DELETION_DELAY);
         }
-        std::thread::sleep(DELETION_DELAY);
         Ok(())
     }
 
-    /// Runs `work`, and returns its result with the resources that the brokers used meanwhile.
-    pub(super) fn usage_during<T>(
-        &self,
-        work: impl FnOnce() -> anyhow::Result<T>,
-    ) -> anyhow::Result<(T, Usage)> {
-        let pids = self.pids()?;
-        let counters: [fn(u32) -> u64; 3] = [
+    /// Sums a statistic of a process over all running nodes. Returns NaN if there are none.
+    pub(crate) fn total(&self, statistic: impl Fn(u32) -> u64) -> f64 {
+        let pids = self.nodes.iter().filter_map(|node| node.process.pid().ok());
+        let values = pids.map(|pid| statistic(pid) as f64);
+        values.reduce(|sum, value| sum + value).unwrap_or(f64::NAN)
+    }
+
+    /// Returns a field of /proc/PID/status, such as `VmRSS`, summed over all nodes, in MB.
+    pub(crate) fn memory_mb(&self, field: &str) -> f64 {
+        self.total(|pid| machine::status_bytes(pid, field)) / 1e6
+    }
+
+    /// Runs `work`, and returns its result with the resources that the servers used meanwhile.
+    pub(crate) fn usage_during<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<(T, Usage)> {
+        let counters = [
             machine::cpu_ns,
             machine::disk_read_bytes,
             machine::disk_write_bytes,
         ];
-        let totals = || counters.map(|counter| pids.iter().copied().map(counter).sum::<u64>());
-        let before = totals();
+        let before = counters.map(|counter| self.total(counter));
         let result = work()?;
-        let after = totals();
-        let [cpu_ns, read_bytes, written_bytes] =
-            std::array::from_fn(|at| after[at].saturating_sub(before[at]) as f64);
-        Ok((
-            result,
-            Usage {
-                cpu_seconds: cpu_ns / 1e9,
-                read_bytes,
-                written_bytes,
-            },
-        ))
-    }
-
-    /// Returns the disk space that all nodes occupy.
-    pub(super) fn stored_bytes(&self) -> u64 {
-        let files = files_below(self.dir.path());
-        let blocks = files
-            .iter()
-            .filter_map(|path| Some(fs::metadata(path).ok()?.blocks()));
-        blocks.sum::<u64>() * 512
-    }
-
-    /// Writes back the brokers' segment files and evicts them from the page cache.
-    pub(super) fn evict_page_cache(&self) -> anyhow::Result<()> {
-        sync_file_system(self.dir.path())?;
-        let files = files_below(self.dir.path());
-        let segments = files
-            .iter()
-            .filter(|path| path.extension().is_some_and(|it| it == "log"));
-        for file in segments.filter_map(|path| File::open(path).ok()) {
-            fadvise(&file, 0, None, Advice::DontNeed)?;
-        }
-        Ok(())
+        let used = |index: usize| self.total(counters[index]) - before[index];
+        let usage = Usage {
+            cpu_seconds: used(0) / 1e9,
+            read_bytes: used(1),
+            written_bytes: used(2),
+        };
+        Ok((result, usage))
     }
 }
 
-/// Adds the flags for a TLS listener with a new certificate in `dir`. Returns its address and a client configuration.
-fn add_tls_listener(
-    flags: &mut Vec<String>,
-    dir: &Path,
-) -> anyhow::Result<(SocketAddr, ClientSecurity)> {
+/// Returns an assignment that spreads leaders, and the successors of each leader, evenly over three nodes.
+pub(crate) fn balanced_replicas(partitions: usize) -> Vec<[i32; 3]> {
+    let orders = [
+        [1, 2, 3],
+        [2, 3, 1],
+        [3, 1, 2],
+        [1, 3, 2],
+        [2, 1, 3],
+        [3, 2, 1],
+    ];
+    orders.into_iter().cycle().take(partitions).collect()
+}
+
+/// Succeeds if all ISRs are full and all leaders are the preferred ones. Requests elections if only those are missing.
+fn restore_leaders(addr: SocketAddr, topic: &str) -> Result<()> {
+    let mut client = BrokerClient::new(addr);
+    let mut partitions = client.partitions(topic)?;
+    let is_replicated = partitions.iter().all(|one| one.isr_nodes.len() == 3);
+    ensure!(is_replicated, "{topic} is under-replicated");
+    partitions.retain(|one| one.replica_nodes.first() != Some(&one.leader_id));
+    if partitions.is_empty() {
+        return Ok(());
+    }
+    let moved = partitions.iter().map(|one| one.partition_index);
+    client.elect_preferred(topic, moved.collect())?;
+    anyhow::bail!("partitions of {topic} lack their preferred leader")
+}
+
+/// Writes a new key and certificate to `path`, and returns a client configuration that trusts it.
+fn create_keystore(path: &Path) -> Result<ClientSecurity> {
     let identity = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()])?;
-    let path = dir.join("broker.pem");
-    fs::write(
-        &path,
-        identity.signing_key.serialize_pem() + &identity.cert.pem(),
-    )?;
-    let addr = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    flags.push(format!("--listen=PLAINTEXT://127.0.0.1:0,SSL://{addr}"));
-    flags.push(format!("--tls-cert={}", path.display()));
+    let certificate = identity.cert.pem();
+    fs::write(path, identity.signing_key.serialize_pem() + &certificate)?;
     let client = ClientTls {
-        trust: Some(Keystore::Text(Secret(identity.cert.pem()))),
+        trust: Some(Keystore::Text(Secret(certificate))),
         ..ClientTls::default()
     };
     let tls = Some(client.load().map_err(anyhow::Error::msg)?);
-    Ok((addr, ClientSecurity { tls, sasl: None }))
-}
-
-/// Returns the files below `dir`. Skips what it cannot read, because the brokers delete files meanwhile.
-fn files_below(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let files = entries.flat_map(|entry| match entry.file_type() {
-        Ok(kind) if kind.is_dir() => files_below(&entry.path()),
-        _ => vec![entry.path()],
-    });
-    files.collect()
+    Ok(ClientSecurity { tls, sasl: None })
 }

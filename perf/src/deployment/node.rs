@@ -1,185 +1,195 @@
-//! One process of a cluster.
+//! One server of a deployment, and the command line of each system.
 
-use std::fs::{self, OpenOptions};
-use std::net::{SocketAddr, TcpListener};
+use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
-use anyhow::{Context, bail};
-use rustix::process::{Pid, Signal, kill_process};
+use anyhow::Result;
 
-use super::{ClusterPlan, System};
-use crate::{machine, metrics_page, peers};
+use super::process::{Process, command, cpu_list, free_addr, script};
+use super::{Placement, Setup, System, Testbed};
 
-/// The addresses of a node's listeners.
+/// Settings of Tailwater and Kafka, because a measurement is shorter than their default delays.
+const SETTINGS: [&str; 2] = [
+    "log.retention.check.interval.ms=1000",
+    "group.initial.rebalance.delay.ms=0",
+];
+const KAFKA_SETTINGS: [&str; 5] = [
+    "process.roles=broker,controller",
+    "controller.listener.names=CONTROLLER",
+    "group.consumer.min.heartbeat.interval.ms=1000",
+    // Prompt retention and removal of deleted files limit the disk space.
+    "log.initial.task.delay.ms=1000",
+    "log.segment.delete.delay.ms=100",
+];
+const STANDALONE_KAFKA_SETTINGS: [&str; 4] = [
+    "offsets.topic.replication.factor=1",
+    "transaction.state.log.replication.factor=1",
+    "transaction.state.log.min.isr=1",
+    // The session must survive while the process is suspended.
+    "broker.session.timeout.ms=1000000000",
+];
+
+/// The addresses reserved for a node.
 #[derive(Clone, Copy)]
-pub(super) struct Listeners {
-    pub(super) clients: SocketAddr,
+pub(crate) struct Listeners {
+    pub(crate) clients: SocketAddr,
+    pub(crate) tls: SocketAddr,
     /// Tailwater's cluster listener, or Kafka's controller listener.
-    pub(super) quorum: SocketAddr,
-    admin: SocketAddr,
+    pub(crate) quorum: SocketAddr,
+    pub(crate) admin: SocketAddr,
 }
 
 impl Listeners {
-    /// Picks free ports from `ports`.
-    pub(super) fn pick(ports: &mut impl Iterator<Item = u16>) -> anyhow::Result<Self> {
-        let addrs = ports.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let mut free = addrs.filter(|addr| TcpListener::bind(addr).is_ok());
-        let mut next = || free.next().context("no port is free");
+    pub(super) fn pick() -> Result<Self> {
         Ok(Self {
-            clients: next()?,
-            quorum: next()?,
-            admin: next()?,
+            clients: free_addr()?,
+            tls: free_addr()?,
+            quorum: free_addr()?,
+            admin: free_addr()?,
         })
     }
 }
 
-/// A Tailwater or Kafka node that can be stopped and started again. It is killed on drop.
-pub(super) struct Node {
-    pub(super) id: i32,
+/// One server.
+pub(crate) struct Node {
+    pub(crate) listeners: Listeners,
+    pub(crate) data_dir: PathBuf,
+    pub(crate) process: Process,
+}
+
+/// Everything that determines a node's command line.
+pub(super) struct NodePlan<'a> {
+    pub(super) testbed: &'a Testbed,
+    pub(super) system: System,
+    pub(super) setup: &'a Setup,
+    /// The ID, from 1.
+    pub(super) id: usize,
     pub(super) listeners: Listeners,
-    command: Command,
-    log: PathBuf,
-    child: Option<Child>,
+    pub(super) voters: &'a str,
+    /// The CPUs of all nodes.
+    pub(super) cpus: &'a [usize],
+    /// The PEM file with the key and the certificate of the TLS listener.
+    pub(super) keystore: Option<&'a Path>,
+    pub(super) data_dir: PathBuf,
 }
 
-impl Node {
-    /// Prepares a node whose data is below `dir`, without starting it.
-    pub(super) fn new(
-        plan: &ClusterPlan,
-        system: System,
-        (id, listeners): (i32, Listeners),
-        voters: &str,
-        dir: &Path,
-    ) -> anyhow::Result<Self> {
-        fs::create_dir_all(dir)?;
-        let data = dir.join("data");
-        // The kernel then kills the node when the main thread exits, even on SIGKILL.
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "KILL"]).stdin(Stdio::null());
-        let Listeners {
-            clients,
-            quorum,
-            admin,
-        } = listeners;
-        if system == System::Kafka {
-            let config = dir.join("server.properties");
-            let lines = [
-                "process.roles=broker,controller".to_owned(),
-                format!("node.id={id}"),
-                format!("controller.quorum.voters={voters}"),
-                format!("listeners=PLAINTEXT://{clients},CONTROLLER://{quorum}"),
-                "controller.listener.names=CONTROLLER".to_owned(),
-                format!("log.dirs={}", data.display()),
-            ];
-            fs::write(
-                &config,
-                [&lines[..], &plan.kafka_configs].concat().join("\n"),
-            )?;
-            command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/kafka-node"));
-            command.arg(config).arg(data);
-        } else {
-            let cpus = machine::usable_cpus()?;
-            let defaults = [
-                ("--node-id", id.to_string()),
-                ("--voters", voters.to_owned()),
-                ("--listen", clients.to_string()),
-                ("--admin", admin.to_string()),
-                ("--data-dir", data.display().to_string()),
-                ("--shards", "1".to_owned()),
-                (
-                    "--cpus",
-                    cpus[usize::try_from(id - 1)? % cpus.len()].to_string(),
-                ),
-                // The size of Kafka's heap.
-                ("--memory", "1GiB".to_owned()),
-            ];
-            command
-                .arg(&plan.broker)
-                .arg("serve")
-                .args(&plan.broker_flags);
-            for (name, value) in defaults {
-                if !plan
-                    .broker_flags
-                    .iter()
-                    .any(|flag| flag.split('=').next() == Some(name))
-                {
-                    command.arg(name).arg(value);
-                }
-            }
+impl NodePlan<'_> {
+    /// Starts the node without waiting for it. Returns `None` if the system needs no process.
+    pub(super) fn spawn(self) -> Result<Option<Node>> {
+        fs::create_dir_all(&self.data_dir)?;
+        let command = match self.system {
+            System::Host => return Ok(None),
+            System::Tailwater | System::Repeat | System::Baseline => self.tailwater(),
+            System::Kafka | System::KafkaFsync => self.kafka()?,
+            System::Discard => self.discard()?,
+            System::Redis => self.redis(),
+        };
+        let name = format!("{:?}-{}", self.system, self.id);
+        Ok(Some(Node {
+            process: self.testbed.spawn(&name, command)?,
+            listeners: self.listeners,
+            data_dir: self.data_dir,
+        }))
+    }
+
+    fn client_listeners(&self) -> String {
+        let Listeners { clients, tls, .. } = self.listeners;
+        match self.keystore {
+            Some(_) => format!("PLAINTEXT://{clients},SSL://{tls}"),
+            None => format!("PLAINTEXT://{clients}"),
         }
-        Ok(Self {
-            id,
-            listeners,
-            command,
-            log: plan
-                .log_dir
-                .join(format!("{system:?}-{id}.log").to_lowercase()),
-            child: None,
-        })
     }
 
-    /// Starts the process, unless it was started and has not been reaped by [`Node::has_exited`].
-    pub(super) fn start(&mut self) -> anyhow::Result<()> {
-        if self.child.is_none() {
-            let log = OpenOptions::new()
-                .create(true)
-                .append(true)
-                .open(&self.log)?;
-            let command = self.command.stdout(log.try_clone()?).stderr(log);
-            let child = command.spawn().context("cannot run setpriv")?;
-            peers::set_running(child.id(), true);
-            self.child = Some(child);
+    fn tailwater(&self) -> Command {
+        let cpus = match self.setup.shards {
+            1 => &[self.cpus[(self.id - 1) % self.cpus.len()]],
+            _ => self.cpus,
+        };
+        let mut defaults = vec![
+            format!("--listen={}", self.client_listeners()),
+            format!("--data-dir={}", self.data_dir.display()),
+            format!("--shards={}", self.setup.shards),
+            format!("--cpus={}", cpu_list(cpus)),
+        ];
+        defaults.extend(SETTINGS.map(|setting| format!("--set={setting}")));
+        if let Some(path) = self.keystore {
+            defaults.push(format!("--tls-cert={}", path.display()));
         }
-        Ok(())
-    }
-
-    pub(super) fn pid(&self) -> anyhow::Result<u32> {
-        Ok(self.child.as_ref().context("the node is stopped")?.id())
-    }
-
-    pub(super) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        let pid = Pid::from_raw(i32::try_from(self.pid()?)?).context("invalid process id")?;
-        Ok(kill_process(pid, signal)?)
-    }
-
-    /// Returns whether the process has exited, in which case it can be started again.
-    pub(super) fn has_exited(&mut self) -> anyhow::Result<bool> {
-        if let Some(child) = &mut self.child
-            && child.try_wait()?.is_some()
-        {
-            peers::set_running(child.id(), false);
-            self.child = None;
+        if self.setup.matches_kafka_heap {
+            defaults.push("--memory=1GiB".to_owned());
         }
-        Ok(self.child.is_none())
-    }
-
-    /// Fails if the process has exited.
-    pub(super) fn ensure_running(&mut self) -> anyhow::Result<()> {
-        if self.has_exited()? {
-            bail!("node {} exited; see {}", self.id, self.log.display());
+        if self.setup.nodes > 1 {
+            defaults.push(format!("--node-id={}", self.id));
+            defaults.push(format!("--voters={}", self.voters));
+            defaults.push(format!("--admin={}", self.listeners.admin));
         }
-        Ok(())
+        let flags = [&self.setup.flags[..], &self.testbed.settings.broker_flags].concat();
+        defaults.retain(|default| flags.iter().all(|flag| key(flag) != key(default)));
+        let mut command = command(self.testbed.binary(self.system), &[]);
+        command.arg("serve").args(defaults).args(flags);
+        command
     }
 
-    /// Returns the output of all processes that had this node's ID in this run.
-    pub(super) fn log(&self) -> anyhow::Result<String> {
-        Ok(fs::read_to_string(&self.log)?)
+    fn kafka(&self) -> Result<Command> {
+        let (clients, quorum) = (self.client_listeners(), self.listeners.quorum);
+        let mut own = vec![
+            format!("node.id={}", self.id),
+            format!("controller.quorum.voters={}", self.voters),
+            format!("listeners={clients},CONTROLLER://{quorum}"),
+            format!("log.dirs={}", self.data_dir.display()),
+        ];
+        let mut lines = [&SETTINGS[..], &KAFKA_SETTINGS].concat();
+        if let Some(path) = self.keystore {
+            own.push(format!("ssl.keystore.location={}", path.display()));
+            lines.push("ssl.keystore.type=PEM");
+            lines.push(
+                "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SSL:SSL",
+            );
+        }
+        if self.setup.nodes == 1 {
+            lines.extend(STANDALONE_KAFKA_SETTINGS);
+        }
+        if self.system == System::KafkaFsync {
+            lines.push("log.flush.interval.messages=1");
+        }
+        lines.extend(own.iter().map(String::as_str));
+        let flags = self.setup.flags.iter();
+        lines.extend(flags.filter_map(|flag| flag.strip_prefix("--set=")));
+        let config = self.data_dir.with_extension("properties");
+        fs::write(&config, lines.join("\n"))?;
+        let mut command = self.pinned(&script("peers/kafka"));
+        command.arg("node").arg(config).arg(&self.data_dir);
+        Ok(command)
     }
 
-    /// Returns the text of a Tailwater node's `/metrics` page.
-    pub(super) fn metrics(&self) -> anyhow::Result<String> {
-        metrics_page::get(self.listeners.admin)
+    fn discard(&self) -> Result<Command> {
+        let mut command = self.pinned(&std::env::current_exe()?);
+        let listen = format!("--listen={}", self.listeners.clients);
+        command.args(["discard", "--wait=spin", &listen]);
+        Ok(command)
+    }
+
+    fn redis(&self) -> Command {
+        let mut command = self.pinned(Path::new("redis-server"));
+        let port = self.listeners.clients.port().to_string();
+        command.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]);
+        command.args(["--appendonly", "yes", "--appendfsync", "always"]);
+        command.arg("--dir").arg(&self.data_dir);
+        command
+    }
+
+    /// Returns the command for a server that does not pin itself.
+    fn pinned(&self, program: &Path) -> Command {
+        match self.setup.placement {
+            Placement::Shared => command(program, &[]),
+            Placement::Separate | Placement::Swapped => command(program, &self.cpus[..1]),
+        }
     }
 }
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            // The process may already have exited.
-            let _ = child.kill();
-            peers::set_running(child.id(), false);
-            let _ = child.wait();
-        }
-    }
+/// Returns a flag without its value.
+fn key(flag: &str) -> &str {
+    flag.rsplit_once('=').map_or(flag, |(key, _)| key)
 }

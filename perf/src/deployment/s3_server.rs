@@ -1,103 +1,125 @@
-//! A SeaweedFS server, plain downloads from it, and a proxy that adds latency.
+//! A SeaweedFS server with S3 and an Iceberg catalog, and a proxy that adds latency.
 
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
-use anyhow::{Context, ensure};
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tempfile::TempDir;
 
-use crate::parts::PartsPlan;
+use super::Testbed;
+use super::process::{Process, command, free_addr, script};
+use crate::http;
 
-/// The script that installs and starts the server. It also defines the bucket and the credentials.
-const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/tiered/stores.py");
-pub const BUCKET: &str = "tiered";
+pub(crate) const BUCKET: &str = "tiered";
+const USER: &str = "tailwater";
+const SECRET: &str = "dGFpbHdhdGVy";
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// A running server with a bucket that anyone may read.
-pub struct S3Server {
-    pub addr: SocketAddr,
-    /// The script, which stops the server and removes its files when this process exits.
-    _script: Child,
+/// A running server, which also accepts anonymous requests.
+pub(crate) struct S3Server {
+    pub(crate) addr: SocketAddr,
+    pub(crate) catalog_url: String,
+    /// The files that SeaweedFS leaves outside its directory.
+    sockets: Vec<String>,
+    process: Process,
+    _dir: TempDir,
 }
 
 impl S3Server {
-    /// Returns the server. All benchmarks share it, because it delays writes in its first 15 seconds.
-    pub fn shared(plan: &PartsPlan) -> &'static Self {
-        static SERVER: OnceLock<S3Server> = OnceLock::new();
-        SERVER.get_or_init(|| Self::start(plan).expect("the S3 server starts"))
+    /// Starts the server on the clients' CPUs, and creates [`BUCKET`] and the catalog's warehouse.
+    pub(super) fn start(testbed: &Testbed) -> Result<Self> {
+        let dir = testbed.temp_dir()?;
+        let actions = ["Admin", "Read", "List", "Write"];
+        let config = json!({"identities": [
+            {"name": USER, "credentials": [{"accessKey": USER, "secretKey": SECRET}], "actions": actions},
+            {"name": "anonymous", "actions": actions},
+        ]});
+        fs::write(dir.path().join("s3.json"), config.to_string())?;
+        let (addr, filer, catalog) = (free_addr()?, free_addr()?, free_addr()?);
+        let mut weed = command(script("peers/seaweedfs"), &testbed.settings.client_cpus);
+        weed.current_dir(&dir)
+            .arg(format!("-s3.port.iceberg={}", catalog.port()));
+        let mut sockets = Vec::new();
+        for (part, addr) in [
+            ("master", free_addr()?),
+            ("volume", free_addr()?),
+            ("filer", filer),
+            ("s3", addr),
+        ] {
+            let grpc = free_addr()?.port();
+            weed.arg(format!("-{part}.port={}", addr.port()));
+            weed.arg(format!("-{part}.port.grpc={grpc}"));
+            sockets.push(format!("/tmp/seaweedfs-{part}-grpc-{grpc}.sock"));
+        }
+        let mut server = Self {
+            addr,
+            catalog_url: format!("http://{catalog}"),
+            sockets,
+            process: testbed.spawn("seaweedfs", weed)?,
+            _dir: dir,
+        };
+        let process = &mut server.process;
+        process.retry(|| {
+            http::send(
+                "POST",
+                &format!("http://{filer}/buckets/{BUCKET}/"),
+                &[],
+                &[],
+            )
+        })?;
+        process.retry(|| http::get(&format!("http://{addr}/{BUCKET}?list-type=2")))?;
+        process.retry(|| http::get(&format!("http://{catalog}/v1/config")))?;
+        let headers = [
+            ("X-Amz-Target", "S3Tables.CreateTableBucket"),
+            ("Content-Type", "application/x-amz-json-1.1"),
+        ];
+        let warehouse = br#"{"name":"warehouse"}"#;
+        http::send("POST", &format!("http://{addr}/"), &headers, warehouse)?;
+        Ok(server)
     }
 
-    /// Starts the server on the clients' CPU, at the lowest priority so that it does not delay them.
-    fn start(plan: &PartsPlan) -> anyhow::Result<Self> {
-        let mut command = Command::new("nice");
-        command.args(["-n", "19", SCRIPT]).arg(&plan.dir);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut script = plan.as_client(|| command.spawn())?;
-        let mut line = String::new();
-        BufReader::new(script.stdout.take().expect("piped")).read_line(&mut line)?;
-        Ok(Self {
-            addr: line.trim().parse().context("SeaweedFS did not start")?,
-            _script: script,
-        })
-    }
-
-    /// Returns the names of the objects under an `s3://` URL that end with `suffix`.
-    pub fn objects(&self, url: &str, suffix: &str) -> anyhow::Result<Vec<String>> {
-        let prefix = url.rsplit('/').next().unwrap_or_default();
-        let page = io::read_to_string(get(self.addr, &format!("?list-type=2&prefix={prefix}/"))?)?;
-        ensure!(
-            !page.contains("<IsTruncated>true"),
-            "the listing has several pages"
-        );
-        let names = page
+    /// Returns the URL paths of the objects under `prefix` that end with `suffix`. There is at least one.
+    pub(crate) fn objects(&self, prefix: &str, suffix: &str) -> Result<Vec<String>> {
+        let url = format!("http://{}/{BUCKET}?list-type=2&prefix={prefix}/", self.addr);
+        let page = http::get(&url)?;
+        ensure!(!page.contains("<IsTruncated>true"), "{url} has more pages");
+        let paths: Vec<_> = page
             .split("<Key>")
-            .filter_map(|rest| Some(rest.split_once("</Key>")?.0));
-        Ok(names
-            .filter(|name| name.ends_with(suffix))
-            .map(str::to_owned)
-            .collect())
+            .filter_map(|rest| Some(format!("/{BUCKET}/{}", rest.split_once("</Key>")?.0)))
+            .filter(|path| path.ends_with(suffix))
+            .collect();
+        ensure!(!paths.is_empty(), "{url} lists no {suffix}");
+        Ok(paths)
     }
 }
 
-/// Returns the environment with which a broker uses the server or proxy at `endpoint`.
-pub fn environment(endpoint: SocketAddr) -> [(String, String); 5] {
+impl Drop for S3Server {
+    fn drop(&mut self) {
+        for path in &self.sockets {
+            // The server may not have created it.
+            let _ = fs::remove_file(path);
+        }
+    }
+}
+
+/// Returns the environment with which a client uses the server or proxy at `endpoint`.
+pub(crate) fn environment(endpoint: SocketAddr) -> [(&'static str, String); 5] {
     [
-        ("AWS_ENDPOINT_URL", format!("http://{endpoint}").as_str()),
-        ("AWS_ALLOW_HTTP", "true"),
-        ("AWS_REGION", "us-east-1"),
-        ("AWS_ACCESS_KEY_ID", "tailwater"),
-        ("AWS_SECRET_ACCESS_KEY", "dGFpbHdhdGVy"),
+        ("AWS_ENDPOINT_URL", format!("http://{endpoint}")),
+        ("AWS_ALLOW_HTTP", "true".to_owned()),
+        ("AWS_REGION", "us-east-1".to_owned()),
+        ("AWS_ACCESS_KEY_ID", USER.to_owned()),
+        ("AWS_SECRET_ACCESS_KEY", SECRET.to_owned()),
     ]
-    .map(|(name, value)| (name.to_owned(), value.to_owned()))
-}
-
-/// Downloads and discards an object, and returns its size.
-pub fn download(endpoint: SocketAddr, name: &str) -> anyhow::Result<u64> {
-    Ok(io::copy(&mut get(endpoint, name)?, &mut io::sink())?)
-}
-
-/// Sends an HTTP/1.0 request, whose response is never chunked, and returns the body.
-fn get(endpoint: SocketAddr, path: &str) -> anyhow::Result<BufReader<TcpStream>> {
-    let mut stream = TcpStream::connect(endpoint)?;
-    stream.set_read_timeout(Some(tailwater_kit::DEADLINE))?;
-    let request = format!("GET /{BUCKET}/{path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n");
-    stream.write_all(request.as_bytes())?;
-    let mut response = BufReader::with_capacity(BUFFER_BYTES, stream);
-    let mut head = String::new();
-    while response.read_line(&mut head)? > "\r\n".len() {}
-    ensure!(
-        head.split(' ').nth(1) == Some("200"),
-        "GET {path} failed: {head}"
-    );
-    Ok(response)
 }
 
 /// Starts a proxy that delays each HTTP/1 request, and returns its address. It runs until the process exits.
-pub fn start_proxy(server: SocketAddr, delay: Duration) -> anyhow::Result<SocketAddr> {
+pub(crate) fn start_proxy(server: SocketAddr, delay: Duration) -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let addr = listener.local_addr()?;
     thread::spawn(move || -> io::Result<()> {

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use rustls::ClientConnection;
 use tailwater_client::{Thread, block_on};
 
-use crate::security::ClientSecurity;
+use super::security::ClientSecurity;
 
 /// Initial size of the receive buffer. It grows for larger responses.
 const INBOX_BYTES: usize = 64 << 10;

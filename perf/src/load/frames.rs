@@ -4,6 +4,8 @@
 //! overwritten. Every record value starts with a timestamp ("stamp"): the *scheduled* send time of its request in
 //! nanoseconds, as eight big-endian bytes.
 
+use std::ops::Range;
+
 use anyhow::{Context, ensure};
 use tailwater_client::Frame;
 use tailwater_record::{BatchBuilder, HEADER_BYTES, NewRecord, RecordIter, computed_crc};
@@ -190,17 +192,19 @@ pub(crate) fn next_offset(records: &[u8]) -> Option<i64> {
 pub(crate) struct FetchFrame {
     bytes: Vec<u8>,
     offsets: Vec<usize>,
+    isolation_at: usize,
 }
 
 impl FetchFrame {
-    /// Encodes a fetch of `partitions` partitions that waits up to `wait_ms` for one byte. `bytes_max` limits both the
+    /// Encodes a fetch of `partitions` that waits up to `wait_ms` for one byte. `bytes_max` limits both the
     /// response and each partition.
-    pub(crate) fn new(topic: &str, partitions: usize, wait_ms: i32, bytes_max: i32) -> Self {
+    pub(crate) fn new(topic: &str, partitions: Range<usize>, wait_ms: i32, bytes_max: i32) -> Self {
         let frame = request(FETCH).i32(-1).i32(wait_ms).i32(1).i32(bytes_max);
+        let isolation_at = frame.at();
         let frame = frame.i8(0).i32(0).i32(-1).count(1);
-        let mut frame = frame.text(topic).count(partitions);
+        let mut frame = frame.text(topic).count(partitions.len());
         let mut offsets = Vec::new();
-        for index in 0..partitions {
+        for index in partitions {
             frame = frame.count(index).i32(-1);
             offsets.push(frame.at());
             frame = frame.i64(0).i64(-1).i32(bytes_max);
@@ -209,10 +213,16 @@ impl FetchFrame {
         Self {
             bytes: frame.end(),
             offsets,
+            isolation_at,
         }
     }
 
-    /// Sets the fetch offset of a partition.
+    /// Sets the isolation level to `read_committed`.
+    pub(crate) fn set_read_committed(&mut self) {
+        self.bytes[self.isolation_at] = 1;
+    }
+
+    /// Sets the fetch offset of a partition, counted from the first in the request.
     pub(crate) fn set_offset(&mut self, partition: usize, offset: i64) {
         put(
             &mut self.bytes,
@@ -306,7 +316,7 @@ mod tests {
 
     #[test]
     fn fetch_request_carries_configured_offsets() {
-        let mut frame = FetchFrame::new("topic", 3, 500, 1 << 20);
+        let mut frame = FetchFrame::new("topic", 0..3, 500, 1 << 20);
         frame.set_offset(2, 42);
         frame.stamp(5);
         let whole = Bytes::copy_from_slice(&frame.bytes()[4..]);

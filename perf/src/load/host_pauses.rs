@@ -8,10 +8,10 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
+use super::schedule::Window;
 use crate::clock::now_ns;
 use crate::histogram::LatencyHistogram;
 use crate::machine;
-use crate::schedule::Window;
 
 /// Sleep time of a watcher thread. A pause may start up to this long before it is observed.
 const TICK_NS: u64 = 4_000_000;

@@ -1,22 +1,35 @@
 //! The load generator: open- or closed-loop producer connections and consumer connections, driven by threads pinned to
 //! the client's cores.
 
+mod connection;
+pub(crate) mod frames;
+mod host_pauses;
+mod poller;
+mod producer;
+mod reader;
+mod recorder;
+pub(crate) mod responses;
+mod schedule;
+mod security;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use anyhow::{Context, ensure};
 
+pub(crate) use self::connection::Connection;
+pub(crate) use self::frames::RequestShape;
+use self::host_pauses::HostPauses;
+pub(crate) use self::poller::{Poller, WaitMode};
+use self::producer::Producer;
+pub(crate) use self::reader::{ReadMode, Reader, ReaderPlan};
+use self::recorder::Shared;
+pub(crate) use self::recorder::{LoadRecorder, LoadResult};
+pub(crate) use self::schedule::{Schedule, Window};
+pub(crate) use self::security::{ClientSecurity, SecurityArgs};
 use crate::clock::{self, SECOND_NS};
-use crate::frames::RequestShape;
-use crate::host_pauses::HostPauses;
 use crate::machine;
-use crate::poller::{Poller, WaitMode};
-use crate::producer::Producer;
-use crate::reader::{ReadMode, Reader, ReaderPlan};
-use crate::recorder::{LoadRecorder, LoadResult, Shared};
-use crate::schedule::{Schedule, Window};
-use crate::security::ClientSecurity;
 
 /// The rule that decides when requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

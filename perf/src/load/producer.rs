@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 
 use anyhow::ensure;
 
+use super::Load;
+use super::connection::Connection;
+use super::frames::ProduceFrame;
+use super::recorder::LoadRecorder;
+use super::{frames, responses};
 use crate::clock;
-use crate::connection::Connection;
-use crate::frames::ProduceFrame;
-use crate::load::Load;
-use crate::recorder::LoadRecorder;
-use crate::{frames, responses};
 
 /// A producer connection. Requests are sent in schedule order, and responses arrive in the same order.
 ///

@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, ensure};
 
+use super::connection::Connection;
+use super::frames::{self, FetchFrame};
+use super::recorder::LoadRecorder;
+use super::responses;
+use super::security::ClientSecurity;
 use crate::clock;
-use crate::connection::Connection;
-use crate::frames::{self, FetchFrame};
-use crate::recorder::LoadRecorder;
-use crate::responses;
-use crate::security::ClientSecurity;
 
 /// The access pattern of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl Reader {
         } else {
             BULK_BYTES_MAX
         };
-        let frame = FetchFrame::new(&plan.topic, plan.partitions, WAIT_MS, bytes_max);
+        let frame = FetchFrame::new(&plan.topic, 0..plan.partitions, WAIT_MS, bytes_max);
         Ok(Self {
             connection: Connection::open_with_security(addr, security)?,
             written: frame.bytes().len(),

@@ -4,10 +4,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use super::host_pauses::HostPauses;
+use super::schedule::Window;
 use crate::clock::SECOND_NS;
 use crate::histogram::LatencyHistogram;
-use crate::host_pauses::HostPauses;
-use crate::schedule::Window;
 
 /// The results of a load. A request counts if its scheduled send time is in the measurement window.
 #[derive(Clone, Debug, Default)]
@@ -34,8 +34,6 @@ pub(crate) struct LoadResult {
     /// Time from the start of the load until its last produce response.
     pub(crate) last_response_ns: u64,
     pub(crate) duration_ns: u64,
-    /// CPU time of the broker during the load, including warm-up, if known.
-    pub(crate) broker_cpu_ns: Option<u64>,
     /// Counts of the records that tail consumers should receive.
     pub(crate) sent: RecordCounts,
     /// Counts of the records that tail consumers received.

@@ -9,10 +9,10 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::{WARM_UP, with_spinning_client};
 use crate::clock;
-use crate::frames::SplitMix64;
 use crate::histogram::LatencyHistogram;
+use crate::load::Schedule;
+use crate::load::frames::SplitMix64;
 use crate::machine;
-use crate::schedule::Schedule;
 
 const BLOCK: usize = 4096;
 const FILE_BYTES: u64 = 64 << 20;

@@ -10,8 +10,8 @@ use anyhow::ensure;
 
 use crate::clock;
 use crate::histogram::LatencyHistogram;
+use crate::load::WaitMode;
 use crate::machine;
-use crate::poller::WaitMode;
 
 pub(crate) use disk::{RawDisk, bulk_writes};
 

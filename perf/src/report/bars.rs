@@ -15,7 +15,7 @@ pub(crate) struct BarChart {
 
 /// One workload of a [`BarChart`].
 pub(crate) struct BarRow {
-    pub(crate) name: &'static str,
+    pub(crate) name: String,
     /// For each column, the value of each system, if it was measured.
     pub(crate) cells: Vec<[Option<f64>; 2]>,
 }
@@ -75,7 +75,7 @@ impl BarChart {
             svg,
             format_args!("<path d=\"M{MARGIN} {top}H{right}\" stroke=\"#ddd\"/>"),
         );
-        text(svg, (MARGIN, top + ROW_HEIGHT / 2.0 + 4.0), "", row.name);
+        text(svg, (MARGIN, top + ROW_HEIGHT / 2.0 + 4.0), "", &row.name);
         for (column, pair) in row.cells.iter().enumerate() {
             let Some(longest) = pair.iter().flatten().copied().reduce(f64::max) else {
                 continue;

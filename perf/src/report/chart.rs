@@ -8,8 +8,6 @@ use super::{escape, number};
 pub(crate) enum Axis {
     /// Named categories at positions 0, 1, 2 and so on.
     Names(Vec<String>),
-    /// A logarithmic scale. Values must be positive.
-    Logarithmic,
     /// A linear scale from zero.
     Linear,
 }
@@ -24,7 +22,7 @@ pub(crate) struct Line {
 pub(crate) struct Chart {
     pub(crate) title: String,
     /// Unit of the vertical axis.
-    pub(crate) unit: &'static str,
+    pub(crate) unit: String,
     pub(crate) x_title: String,
     pub(crate) x: Axis,
     pub(crate) lines: Vec<Line>,
@@ -49,7 +47,7 @@ impl Chart {
             "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" font-size=\"12\">\
              <rect width=\"100%\" height=\"100%\" fill=\"#fff\"/><text x=\"{LEFT}\" y=\"22\" font-size=\"15\">{}, {}</text>",
             escape(&self.title),
-            escape(self.unit)
+            escape(&self.unit)
         );
         let (low, high) = self.decades();
         for value in grid_values(low, high) {
@@ -119,7 +117,7 @@ impl Chart {
                     point.1,
                     escape(&line.name),
                     number(value),
-                    escape(self.unit)
+                    escape(&self.unit)
                 ),
             );
         }
@@ -163,15 +161,6 @@ impl Chart {
                 .enumerate()
                 .map(|(at, name)| (at as f64, name.clone()))
                 .collect(),
-            Axis::Logarithmic => {
-                let mut values: Vec<f64> = self.xs().collect();
-                values.sort_by(f64::total_cmp);
-                values.dedup();
-                values
-                    .into_iter()
-                    .map(|value| (value, number(value)))
-                    .collect()
-            }
             Axis::Linear => (0..=5)
                 .map(|step| self.x_max() * f64::from(step) / 5.0)
                 .map(|value| (value, number(value)))
@@ -195,15 +184,6 @@ impl Chart {
         let part = match &self.x {
             Axis::Names(names) => value / (names.len().max(2) - 1) as f64,
             Axis::Linear => value / self.x_max(),
-            Axis::Logarithmic => {
-                let least = self.xs().fold(f64::INFINITY, f64::min).ln();
-                let most = self.xs().fold(f64::NEG_INFINITY, f64::max).ln();
-                if most > least {
-                    (value.ln() - least) / (most - least)
-                } else {
-                    0.5
-                }
-            }
         };
         LEFT + 30.0 + part * width
     }

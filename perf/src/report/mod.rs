@@ -1,72 +1,140 @@
-//! The report of a run: one self-contained HTML page, and its charts as SVG files.
+//! The report of a run: Markdown, one self-contained HTML page, and its charts as SVG files.
 
 mod bars;
+pub(crate) mod builds;
 mod chart;
 mod page;
+mod recommendation;
+mod section;
 
 use std::fs;
 
-use crate::histogram::{LatencyHistogram, QUANTILES};
-use crate::machine::Machine;
-use crate::store::{self, Configuration, MergedResult, ResultStore, ScenarioResult};
-use crate::suite::Scenario;
+use anyhow::Result;
 
-pub(crate) use bars::{BarChart, BarRow};
-pub(crate) use chart::{Axis, Chart, Line};
-pub(crate) use page::{Page, escape};
+use self::page::{Page, escape};
+use self::section::Section;
+use crate::deployment::System;
+use crate::scenarios::{self, Scenario};
+use crate::statistics::{ROUNDS_MIN, Ratio, median, range, ratio};
+use crate::store::{Outcome, ResultStore};
 
-/// The id and section title of each suite, in report order.
-const SUITES: [(&str, &str); 17] = [
-    ("reference", "Baselines: disk, loopback and client"),
-    ("wait", "One client in a closed loop"),
-    ("rate", "Latency against rate"),
-    ("acks", "acks 0, 1 and all"),
-    ("size", "Record size"),
-    ("partitions", "Partition count"),
-    ("connections", "Connection count"),
-    ("batched", "Large batches"),
-    ("keys", "Keys: small batches"),
-    ("tail", "Tail consumers"),
-    ("consume", "One consumer, no producer"),
-    ("backfill", "Backfill reads during steady produce load"),
-    ("backlog", "Draining a backlog while producing"),
-    ("rolls", "Segment rolls, WAL recycling and retention"),
-    (
-        "placement",
-        "CPU placement relative to disk interrupts, with blocking and busy-polling clients",
-    ),
-    (
-        "shards",
-        "Sixteen shards on one device against one (correctness and contention, not speed)",
-    ),
-    ("restart", "Restart after kill -9"),
-];
-/// The final section, with Kafka's results.
-const KAFKA: (&str, &str) = ("kafka", "Apache Kafka on the same machine, in the same run");
-
-/// Formats one result as a progress line.
-pub(crate) fn line(record: &ScenarioResult) -> anyhow::Result<String> {
-    if let Some(reason) = &record.absent {
-        return Ok(format!("skipped: {reason}"));
+/// Writes `report.md`, `report.html` and the charts to the results directory, and returns the Markdown.
+pub(crate) fn write(store: &ResultStore) -> Result<String> {
+    let settings = &store.configuration.settings;
+    let table = scenarios::table(settings);
+    let rows: Vec<_> = table.iter().filter(|it| store.has_any(&it.id)).collect();
+    let mut page = Page::new(&format!("tailwater-perf {}", settings.group.name()));
+    for warning in &store.configuration.warnings {
+        page.text(warning);
     }
-    let mut words = Vec::new();
-    for (name, text) in &record.histograms {
-        let times = LatencyHistogram::decode(text)?;
-        words.push(format!("{name} us {}", percentiles(&times)));
-    }
-    words.extend(
-        record
-            .facts
-            .iter()
-            .map(|(name, value)| format!("{name} {}", number(*value))),
+    page.text(&format!("Machine: {}.", store.machine.line()));
+    let broker = match settings.against {
+        Some(addr) => format!("{addr} ({:?})", settings.kind),
+        None => format!("{} {:?}", settings.broker.display(), settings.broker_flags),
+    };
+    page.text(&format!(
+        "Broker: {broker} on CPUs {:?}, clients on {:?}. Measurements of {:?}, at {}% of the standard data sizes.",
+        settings.broker_cpus, settings.client_cpus, settings.duration, settings.size_percent
+    ));
+    page.text(
+        "Values are medians of the rounds, with their range. A ratio is the first system's median over that in the \
+         column before. Tailwater fsyncs before it acknowledges a record, unless a scenario says otherwise.",
     );
-    Ok(words.join("; "))
+    for rows in rows.chunk_by(|a, b| a.section() == b.section()) {
+        Section { rows, store }.write(&mut page)?;
+    }
+    write_targets(&mut page, &rows, &table, store);
+    for advice in recommendation::all(&rows, store) {
+        page.text(&advice);
+    }
+    fs::write(store.dir.join("report.md"), &page.markdown)?;
+    let path = store.dir.join("report.html");
+    fs::write(&path, page.html)?;
+    Ok(format!(
+        "{}\nWith charts: {}\n",
+        page.markdown,
+        path.display()
+    ))
 }
 
-/// Formats p50, p99 and p99.9 in microseconds, such as `50.1 / 99.9 / 150`.
-pub(crate) fn percentiles(times: &LatencyHistogram) -> String {
-    let cell = |part| number(times.us(part));
-    format!("{} / {} / {}", cell(0.5), cell(0.99), cell(0.999))
+fn write_targets(page: &mut Page, rows: &[&Scenario], table: &[Scenario], store: &ResultStore) {
+    let spread = |ratio: Ratio| {
+        let text = summary(&[ratio.least, ratio.median, ratio.most]);
+        match ratio.rounds {
+            ROUNDS_MIN.. => format!(
+                "{text}, 95% interval {}–{}",
+                number(ratio.low),
+                number(ratio.high)
+            ),
+            _ => text,
+        }
+    };
+    let mut lines = Vec::new();
+    for row in rows {
+        for target in &row.targets {
+            let (result, verdict) = target.evaluate(row, table, store);
+            let reference = target
+                .reference(row, table)
+                .map(|key| format!("{} ({})", key.id, label(store, key.system)));
+            let [again, own] =
+                [System::Repeat, row.systems[0]].map(|it| row.key(it, target.metric));
+            let (again, own) = store.paired(&again, Some(&own));
+            lines.push(vec![
+                row.id.clone(),
+                target.metric.to_owned(),
+                reference.unwrap_or_default(),
+                result.map(spread).unwrap_or_default(),
+                result.map_or(0, |it| it.rounds).to_string(),
+                target.goal.map(|it| it.to_string()).unwrap_or_default(),
+                verdict,
+                ratio(&again, &own).map(spread).unwrap_or_default(),
+            ]);
+        }
+    }
+    if !lines.is_empty() {
+        page.heading("Targets");
+        let head = [
+            "Scenario",
+            "Metric",
+            "Divided by",
+            "Result",
+            "Rounds",
+            "Target",
+            "Verdict",
+            "Noise (A/A)",
+        ];
+        page.table(&head, &lines);
+    }
+}
+
+/// Returns the name of a system in this run.
+fn label(store: &ResultStore, system: System) -> &'static str {
+    match store.configuration.settings.against {
+        Some(_) if system == System::Tailwater => "running broker",
+        _ => system.label(),
+    }
+}
+
+/// Formats one outcome as a progress line.
+pub(crate) fn line(outcome: &Outcome) -> String {
+    match outcome {
+        Ok(sample) => {
+            let values = sample.values.iter();
+            let values = values.map(|(name, value)| format!("{name}: {}", number(*value)));
+            values.collect::<Vec<_>>().join("; ")
+        }
+        Err(error) => format!("failed: {error}"),
+    }
+}
+
+/// Formats the median, followed by the range if the values differ.
+fn summary(values: &[f64]) -> String {
+    let (least, most) = range(values);
+    match [median(values), least, most].map(number) {
+        _ if values.is_empty() => String::new(),
+        [middle, least, most] if least == most => middle,
+        [middle, least, most] => format!("{middle} ({least}–{most})"),
+    }
 }
 
 /// Formats a number with three significant digits, or as an integer from 100 up.
@@ -91,282 +159,33 @@ fn thousands(value: f64) -> String {
     out
 }
 
-/// Returns the median. For an even count, it is the mean of the two middle values.
-pub(crate) fn median(values: &[f64]) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    match (sorted.len(), sorted.len() / 2) {
-        (0, _) => f64::NAN,
-        (count, half) if count % 2 == 1 => sorted[half],
-        (_, half) => f64::midpoint(sorted[half - 1], sorted[half]),
-    }
-}
-
-/// Writes `report.html` and the charts to the results directory.
-pub(crate) fn write(
-    store: &ResultStore,
-    configuration: &Configuration,
-    machine: &Machine,
-) -> anyhow::Result<()> {
-    let rows = store::merge(&store.records()?)?;
-    let mut page = Page::new("Benchmark results");
-    page.facts(&[
-        ("machine", machine.line()),
-        (
-            "suite",
-            format!(
-                "{}, {} rounds of {} ms per scenario",
-                configuration.suite, configuration.rounds, configuration.slice_ms
-            ),
-        ),
-        (
-            "broker",
-            format!("{} ({})", configuration.against, configuration.kind),
-        ),
-        (
-            "cores",
-            format!(
-                "broker {}, client {:?}",
-                configuration.broker_cpu, configuration.client_cpus
-            ),
-        ),
-        (
-            "generator",
-            format!("tailwater-perf {}", env!("CARGO_PKG_VERSION")),
-        ),
-    ]);
-    page.text(
-        "Latencies are in microseconds from the scheduled send time, with the histograms of all rounds merged. Other \
-         metrics are the median of the rounds, with their range. During each measurement, all other brokers that the \
-         run started are paused (SIGSTOP) and their writes are flushed to disk. Kafka runs with a longer \
-         broker.session.timeout.ms to allow that, and otherwise with its defaults.",
-    );
-    for (suite, title) in SUITES.iter().chain([&KAFKA]) {
-        let of: Vec<&MergedResult> = rows.iter().filter(|row| row.suite == *suite).collect();
-        if of.is_empty() {
-            continue;
-        }
-        page.heading(title);
-        if let Some(chart) = chart_of(suite, title, &of) {
-            let svg = chart.svg();
-            fs::write(store.dir().join(format!("{suite}.svg")), &svg)?;
-            page.chart(&svg);
-        }
-        page.table(&HEAD, &of.iter().map(|row| cells(row)).collect::<Vec<_>>());
-    }
-    let path = store.dir().join("report.html");
-    fs::write(&path, page.end())?;
-    println!("{}", path.display());
-    Ok(())
-}
-
-/// Column headers for [`cells`].
-pub(crate) const HEAD: [&str; 11] = [
-    "",
-    "acknowledged writes survive",
-    "p50",
-    "p90",
-    "p99",
-    "p99.9",
-    "p99.99",
-    "max",
-    "requests",
-    "send delay p50 / p99 / p99.9; produce to consume",
-    "other metrics",
-];
-
-/// Formats one scenario as a table row.
-pub(crate) fn cells(row: &MergedResult) -> Vec<String> {
-    let mut cells = vec![row.title.clone(), row.survives.clone()];
-    match row.histograms.get("latency") {
-        Some(times) => {
-            cells.extend(QUANTILES.map(|(_, part)| number(times.us(part))));
-            cells.extend([number(times.max_us()), times.len().to_string()]);
-        }
-        None => cells.extend(std::iter::repeat_n(String::new(), 7)),
-    }
-    let others = row.histograms.iter().filter(|(name, _)| *name != "latency");
-    cells.push(
-        others
-            .map(|(name, times)| format!("{name} {}", percentiles(times)))
-            .collect::<Vec<_>>()
-            .join("; "),
-    );
-    let mut results: Vec<String> = row
-        .facts
-        .iter()
-        .map(|(name, values)| format!("{name} {}", range(values)))
-        .collect();
-    if let Some(reason) = &row.absent {
-        let which = if row.rounds == 0 {
-            "skipped"
-        } else {
-            "skipped in some rounds"
-        };
-        results.push(format!("{which}: {reason}"));
-    }
-    cells.push(results.join("; "));
-    cells
-}
-
-/// Formats the median, followed by the range if the values differ.
-fn range(values: &[f64]) -> String {
-    let least = values.iter().copied().fold(f64::INFINITY, f64::min);
-    let most = values.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-    match number(least) == number(most) {
-        true => number(least),
-        false => format!(
-            "{} ({} to {})",
-            number(median(values)),
-            number(least),
-            number(most)
-        ),
-    }
-}
-
-/// Charts latency against rate for the `rate` suite, and each scenario's percentiles for the others.
-fn chart_of(suite: &str, title: &str, rows: &[&MergedResult]) -> Option<Chart> {
-    if suite == "rate" {
-        return rates(title, rows);
-    }
-    let is_drawn =
-        |row: &&&MergedResult| suite == "placement" || Scenario::has_default_layout(&row.id);
-    let lines: Vec<Line> = rows
-        .iter()
-        .filter(is_drawn)
-        .filter_map(|row| {
-            let times = row
-                .histograms
-                .get("latency")
-                .or_else(|| row.histograms.get("produce to consume"))?;
-            let points = QUANTILES
-                .iter()
-                .enumerate()
-                .map(|(at, (_, part))| (at as f64, times.us(*part)));
-            let last = (QUANTILES.len() as f64, times.max_us());
-            Some(Line {
-                name: row.title.clone(),
-                points: points.chain([last]).collect(),
-            })
-        })
-        .collect();
-    let names = QUANTILES
-        .iter()
-        .map(|(name, _)| (*name).to_owned())
-        .chain(["max".to_owned()]);
-    let x = Axis::Names(names.collect());
-    (!lines.is_empty()).then(|| Chart {
-        title: title.to_owned(),
-        unit: "us",
-        x_title: String::new(),
-        x,
-        lines,
-    })
-}
-
-fn rates(title: &str, rows: &[&MergedResult]) -> Option<Chart> {
-    let line = |(name, part): (&str, f64)| {
-        let points = rows.iter().filter_map(|row| {
-            let rate: f64 = row.id.rsplit('-').next()?.parse().ok()?;
-            Some((rate, row.histograms.get("latency")?.us(part)))
-        });
-        Line {
-            name: name.to_owned(),
-            points: points.collect(),
-        }
-    };
-    let lines: Vec<Line> = QUANTILES
-        .into_iter()
-        .map(line)
-        .filter(|line| !line.points.is_empty())
-        .collect();
-    let x_title = "records/s".to_owned();
-    (!lines.is_empty()).then(|| Chart {
-        title: title.to_owned(),
-        unit: "us",
-        x_title,
-        x: Axis::Logarithmic,
-        lines,
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use super::*;
-    use crate::suite::{self, BrokerKind, SuiteSize};
+    use crate::histogram::LatencyHistogram;
+    use crate::sample::Sample;
+    use crate::scenarios::Group;
+    use crate::store::tests::{put_rounds, store_of};
 
     #[test]
-    fn every_suite_has_a_report_section() {
-        for row in suite::rows(SuiteSize::Full, BrokerKind::Tailwater, true) {
-            assert!(
-                SUITES
-                    .iter()
-                    .chain([&KAFKA])
-                    .any(|(suite, _)| *suite == row.suite),
-                "{}",
-                row.suite
-            );
-        }
-    }
-
-    #[test]
-    fn report_is_self_contained_and_lists_skipped_scenarios() {
-        let dir = tempfile::tempdir().unwrap();
-        let machine = Machine::describe(dir.path()).unwrap();
-        let configuration = Configuration {
-            suite: "quick".into(),
-            against: "<here>".into(),
-            build: String::new(),
-            generator: String::new(),
-            kind: "other".into(),
-            broker_cpu: 0,
-            client_cpus: vec![1],
-            rounds: 1,
-            slice_ms: 1,
-        };
-        let (store, _) = ResultStore::open(dir.path(), &configuration, &machine).unwrap();
+    fn report_is_self_contained_and_lists_failures_and_warnings() {
+        let (dir, mut store) = store_of(Group::Run);
+        store.configuration.warnings = vec!["<unoptimized>".to_owned()];
         let mut times = LatencyHistogram::default();
-        (1..=1000).for_each(|ns| times.record(ns * 1000));
-        let record = |id: &str, suite: &str, absent: Option<&str>| ScenarioResult {
-            id: id.into(),
-            suite: suite.into(),
-            title: id.into(),
-            survives: "power loss".into(),
-            round: 0,
-            work: String::new(),
-            absent: absent.map(str::to_owned),
-            facts: BTreeMap::from([("records/s".to_owned(), 1234.5)]),
-            histograms: match absent {
-                None => BTreeMap::from([("latency".to_owned(), times.encode().unwrap())]),
-                Some(_) => BTreeMap::new(),
-            },
-            load_before: String::new(),
-        };
-        store.put(&record("rate-001000", "rate", None)).unwrap();
-        store
-            .put(&record(
-                "reference-redis",
-                "reference",
-                Some("no redis-server"),
-            ))
-            .unwrap();
-        write(&store, &configuration, &machine).unwrap();
-        let page = fs::read_to_string(dir.path().join("report.html")).unwrap();
-        assert!(page.contains("no redis-server") && page.contains("power loss"));
-        assert!(page.contains("&lt;here&gt;") && page.contains("<svg"));
+        (1..=1000).for_each(|us| times.record(us * 1000));
+        let (sample, error) = (Sample::of_latency(&times), "no redis-server".to_owned());
+        put_rounds(&mut store, "rate/1000", System::Tailwater, [Ok(sample)]);
+        put_rounds(&mut store, "disk/redis", System::Redis, [Err(error)]);
+        let markdown = write(&store).unwrap();
+        let html = fs::read_to_string(dir.path().join("report.html")).unwrap();
+        for text in ["no redis-server", "power loss", "unoptimized", "990"] {
+            assert!(html.contains(text) && markdown.contains(text), "{text}");
+        }
+        assert!(html.contains("&lt;unoptimized&gt;") && html.contains("<svg"));
         for outside in ["src=", "href=", "@import", "url("] {
-            assert!(
-                !page.contains(outside),
-                "{outside} would load an external resource"
-            );
+            assert!(!html.contains(outside), "{outside} would load a resource");
         }
         assert!(dir.path().join("rate.svg").exists());
-        assert!(
-            page.contains("990") || page.contains("991"),
-            "p99 of 1 to 1000 us"
-        );
     }
 
     #[test]

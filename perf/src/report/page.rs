@@ -1,69 +1,72 @@
-//! A builder for self-contained HTML pages.
+//! A document that is built as Markdown and as self-contained HTML at the same time.
 
-/// An HTML page under construction.
-pub(crate) struct Page(String);
+use comfy_table::{Table, presets};
 
 const STYLE: &str = "body{font:15px/1.5 sans-serif;max-width:70em;margin:2em auto;padding:0 1em;color:#222}\
-table{border-collapse:collapse;font-size:13px;display:block;overflow-x:auto}\
-td,th{border-bottom:1px solid #ddd;padding:.3em .6em;text-align:right;vertical-align:top}\
-td:first-child,th:first-child,td:nth-child(2),td:nth-child(10),td:nth-child(11){text-align:left}\
-dt{font-weight:bold;float:left;clear:left;width:7em}dd{margin-left:8em}svg{max-width:60em;width:100%}";
+table{border-collapse:collapse;font-size:13px;display:block;overflow-x:auto;margin:1em 0}\
+td,th{border-bottom:1px solid #ddd;padding:.3em .6em;text-align:left;vertical-align:top}\
+svg{max-width:60em;width:100%}";
 
 /// Escapes text for HTML and SVG.
-pub(crate) fn escape(text: &str) -> String {
+pub(super) fn escape(text: &str) -> String {
     text.replace('&', "&amp;")
         .replace('<', "&lt;")
         .replace('>', "&gt;")
         .replace('"', "&quot;")
 }
 
+fn element(tag: &str, text: &str) -> String {
+    format!("<{tag}>{}</{tag}>", escape(text))
+}
+
+/// A document in both formats. Only the HTML has charts.
+pub(super) struct Page {
+    pub(super) markdown: String,
+    pub(super) html: String,
+}
+
 impl Page {
-    pub(crate) fn new(title: &str) -> Self {
-        let title = escape(title);
-        Self(format!(
-            "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{title}</title><style>{STYLE}</style><h1>{title}</h1>"
-        ))
-    }
-
-    pub(crate) fn heading(&mut self, text: &str) {
-        self.0.push_str(&format!("<h2>{}</h2>", escape(text)));
-    }
-
-    pub(crate) fn text(&mut self, text: &str) {
-        self.0.push_str(&format!("<p>{}</p>", escape(text)));
-    }
-
-    pub(crate) fn facts(&mut self, facts: &[(&str, String)]) {
-        let of = |(name, value): &(&str, String)| {
-            format!("<dt>{}</dt><dd>{}</dd>", escape(name), escape(value))
-        };
-        self.0.push_str(&format!(
-            "<dl>{}</dl>",
-            facts.iter().map(of).collect::<String>()
-        ));
-    }
-
-    /// Appends an SVG chart without escaping it.
-    pub(crate) fn chart(&mut self, svg: &str) {
-        self.0.push_str(svg);
-    }
-
-    pub(crate) fn table(&mut self, head: &[&str], rows: &[Vec<String>]) {
-        let cells = |tag: &str, cells: &mut dyn Iterator<Item = &str>| {
-            let each = cells.map(|cell| format!("<{tag}>{}</{tag}>", escape(cell)));
-            format!("<tr>{}</tr>", each.collect::<String>())
-        };
-        self.0.push_str("<table>");
-        self.0.push_str(&cells("th", &mut head.iter().copied()));
-        for row in rows {
-            self.0
-                .push_str(&cells("td", &mut row.iter().map(String::as_str)));
+    pub(super) fn new(title: &str) -> Self {
+        let [head, heading] = ["title", "h1"].map(|tag| element(tag, title));
+        Self {
+            markdown: format!("# {title}\n"),
+            html: format!(
+                "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\">{head}<style>{STYLE}</style>{heading}"
+            ),
         }
-        self.0.push_str("</table>");
     }
 
-    pub(crate) fn end(mut self) -> String {
-        self.0.push_str("</html>\n");
-        self.0
+    pub(super) fn heading(&mut self, text: &str) {
+        self.markdown += &format!("\n## {text}\n");
+        self.html += &element("h2", text);
+    }
+
+    pub(super) fn text(&mut self, text: &str) {
+        self.markdown += &format!("\n{text}\n");
+        self.html += &element("p", text);
+    }
+
+    /// Appends a table without its empty columns, unless it has no rows.
+    pub(super) fn table(&mut self, head: &[&str], rows: &[Vec<String>]) {
+        if rows.is_empty() {
+            return;
+        }
+        let is_used = |column: &usize| rows.iter().any(|row| !row[*column].is_empty());
+        let columns = (0..head.len()).filter(is_used);
+        let head = columns.clone().map(|column| head[column]);
+        let mut table = Table::new();
+        table
+            .load_style(presets::ASCII_MARKDOWN)
+            .set_header(head.clone());
+        self.html += "<table><tr>";
+        self.html.extend(head.map(|cell| element("th", cell)));
+        for row in rows {
+            let cells = columns.clone().map(|column| &row[column]);
+            table.add_row(cells.clone());
+            self.html += "<tr>";
+            self.html.extend(cells.map(|cell| element("td", cell)));
+        }
+        self.html += "</table>";
+        self.markdown += &format!("\n{table}\n");
     }
 }

@@ -5,34 +5,38 @@
 
 use std::fmt;
 
-use crate::compare::statistics::{is_clearly_above, range};
-use crate::report::{median, number};
+use super::summary;
+use crate::deployment::System;
+use crate::sample::{P50, RECORD_RATE};
+use crate::scenarios::{Group, Scenario};
+use crate::statistics::is_clearly_above;
+use crate::store::ResultStore;
 
 /// Fewer rounds give no usable estimate of the noise.
 const ROUNDS_MIN: usize = 3;
 
 /// One value of a flag and its result in each round.
-pub(super) struct Candidate {
-    pub(super) value: &'static str,
-    pub(super) rounds: Vec<f64>,
+struct Candidate<'a> {
+    value: &'a str,
+    rounds: Vec<f64>,
 }
 
 /// The CPUs of a run.
 #[derive(Clone, Copy)]
-pub(super) struct CpuCounts {
+struct CpuCounts {
     /// The broker's CPUs that it did not share with the load generator.
-    pub(super) broker: usize,
-    pub(super) client: usize,
+    broker: usize,
+    client: usize,
 }
 
 /// A value to use, with the reason.
-pub(super) struct Recommendation {
+struct Recommendation<'a> {
     /// `None` if the measurements do not justify a change from the default.
-    value: Option<&'static str>,
+    value: Option<&'a str>,
     reason: String,
 }
 
-impl Recommendation {
+impl Recommendation<'_> {
     fn keep_default(reason: String) -> Self {
         Self {
             value: None,
@@ -41,7 +45,7 @@ impl Recommendation {
     }
 }
 
-impl fmt::Display for Recommendation {
+impl fmt::Display for Recommendation<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.value {
             Some(value) => write!(f, "use {value}. {}", self.reason),
@@ -50,8 +54,38 @@ impl fmt::Display for Recommendation {
     }
 }
 
+/// Returns the recommendations for those of `--shards` and `--poll` that were swept.
+pub(super) fn all(rows: &[&Scenario], store: &ResultStore) -> Vec<String> {
+    let settings = &store.configuration.settings;
+    let is_dedicated = |cpu: &&usize| !settings.client_cpus.contains(cpu);
+    let cpus = CpuCounts {
+        broker: settings.broker_cpus.iter().filter(is_dedicated).count(),
+        client: settings.client_cpus.len(),
+    };
+    let rules = [
+        ("shards", "unbatched", RECORD_RATE, shards as Rule),
+        ("poll", "durable", P50, poll),
+        ("poll", "cached", P50, poll),
+    ];
+    let mut lines = Vec::new();
+    for (flag, load, metric, rule) in rules {
+        let candidates = Vec::from_iter(rows.iter().filter_map(|row| {
+            let value = row.id.strip_prefix(&format!("{flag}/{load}/"))?;
+            let rounds = store.rounds(&row.key(System::Tailwater, metric));
+            Some(Candidate { value, rounds })
+        }));
+        if settings.group == Group::Tune && !candidates.is_empty() {
+            let advice = rule(&candidates, cpus);
+            lines.push(format!("Recommendation for --{flag} ({load}): {advice}"));
+        }
+    }
+    lines
+}
+
+type Rule = for<'a> fn(&[Candidate<'a>], CpuCounts) -> Recommendation<'a>;
+
 /// Recommends a shard count. `candidates` are in ascending order and hold records per second.
-pub(super) fn shards(candidates: &[Candidate], cpus: CpuCounts) -> Recommendation {
+fn shards<'a>(candidates: &[Candidate<'a>], cpus: CpuCounts) -> Recommendation<'a> {
     let fits = |one: &&Candidate| {
         one.value
             .parse()
@@ -78,7 +112,7 @@ pub(super) fn shards(candidates: &[Candidate], cpus: CpuCounts) -> Recommendatio
 }
 
 /// Recommends a polling mode. `candidates` are in ascending order of CPU use and hold the p50 in µs.
-pub(super) fn poll(candidates: &[Candidate], cpus: CpuCounts) -> Recommendation {
+fn poll<'a>(candidates: &[Candidate<'a>], cpus: CpuCounts) -> Recommendation<'a> {
     if cpus.broker == 0 {
         return Recommendation::keep_default(
             "There are too few CPUs to tell: the broker shared its CPU with the load generator."
@@ -96,11 +130,11 @@ pub(super) fn poll(candidates: &[Candidate], cpus: CpuCounts) -> Recommendation 
 }
 
 /// Chooses the first candidate for which `beats` holds for no other.
-fn cheapest_unbeaten(
-    candidates: &[Candidate],
+fn cheapest_unbeaten<'a>(
+    candidates: &[Candidate<'a>],
     metric: &str,
     beats: fn(&[f64], &[f64]) -> bool,
-) -> Recommendation {
+) -> Recommendation<'a> {
     if let Some(short) = candidates.iter().find(|one| one.rounds.len() < ROUNDS_MIN) {
         return Recommendation::keep_default(format!(
             "Telling a difference from noise needs {ROUNDS_MIN} rounds, and the value {} has results for {}.",
@@ -108,11 +142,7 @@ fn cheapest_unbeaten(
             short.rounds.len()
         ));
     }
-    let describe = |one: &Candidate| {
-        let (least, most) = range(&one.rounds);
-        let [middle, least, most] = [median(&one.rounds), least, most].map(number);
-        format!("{middle} ({least}–{most}) with {}", one.value)
-    };
+    let describe = |one: &Candidate| format!("{} with {}", summary(&one.rounds), one.value);
     let results: Vec<String> = candidates.iter().map(describe).collect();
     let results = format!("{metric}: {}.", results.join(", "));
     let is_beaten = |one: &Candidate| {
@@ -143,7 +173,7 @@ mod tests {
     }
 
     /// Returns candidates with three rounds each, `spread` apart.
-    fn sweep(values: [&'static str; 3], medians: [f64; 3], spread: f64) -> Vec<Candidate> {
+    fn sweep(values: [&'static str; 3], medians: [f64; 3], spread: f64) -> Vec<Candidate<'static>> {
         let candidate = |(value, median): (&'static str, f64)| Candidate {
             value,
             rounds: vec![median - spread, median, median + spread],

@@ -16,9 +16,9 @@ use anyhow::Context;
 use bytes::Bytes;
 
 use crate::clock;
-use crate::connection::Connection;
+use crate::load::Connection;
+use crate::load::{Poller, WaitMode};
 use crate::machine;
-use crate::poller::{Poller, WaitMode};
 use responses::Topics;
 
 /// Configuration of a sink.

@@ -22,7 +22,8 @@ use tailwater_wire::{
 };
 use uuid::Uuid;
 
-use crate::{clock, frames};
+use crate::clock;
+use crate::load::frames;
 
 /// The APIs that a producer needs.
 const SUPPORTED_APIS: [ApiKey; 6] = [

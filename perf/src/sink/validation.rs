@@ -3,11 +3,11 @@
 
 use super::*;
 use crate::clock::SECOND_NS;
-use crate::frames::RequestShape;
 use crate::histogram::LatencyHistogram;
+use crate::load::ClientSecurity;
+use crate::load::LoadResult;
+use crate::load::frames::RequestShape;
 use crate::load::{self, Load, LoadMode};
-use crate::recorder::LoadResult;
-use crate::security::ClientSecurity;
 
 const STALL: Stall = Stall {
     after_ns: SECOND_NS / 2,

@@ -11,14 +11,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use rdkafka::ClientConfig;
 use rdkafka::client::ClientContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer, ProducerContext};
 
-use crate::peers;
-use crate::suite::Client;
+use crate::deployment::Deployment;
+use crate::deployment::process::{command, script};
+use crate::machine::cpu_ns;
+use crate::sample::{RECORD_CPU, RECORD_RATE, Sample};
 
 /// Partition count of the target topic.
 pub(crate) const PARTITIONS: usize = 16;
@@ -45,49 +47,55 @@ impl ProducerThroughput {
     }
 }
 
-/// Runs a producer on core `cpu`. Calls `at` at the start and at the end of the measurement window.
-pub(crate) fn run(
-    client: Client,
-    addr: SocketAddr,
-    topic: &str,
-    duration: Duration,
-    cpu: usize,
-    at: impl FnMut(),
-) -> anyhow::Result<ProducerThroughput> {
-    let mut command = Command::new("taskset");
-    command.args(["-c", &cpu.to_string()]);
-    let warm_up = match client {
-        Client::Librdkafka => {
-            command.arg(std::env::current_exe()?).arg("librdkafka");
-            WARM_UP
-        }
-        Client::Java => {
-            command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/java"));
-            JAVA_WARM_UP
-        }
-    };
-    command.args([addr.to_string(), topic.to_owned()]);
-    command.args([warm_up, duration].map(|time| time.as_millis().to_string()));
-    let child = command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .context("cannot run taskset")?;
-    peers::set_running(child.id(), true);
-    let mut process = Process(child);
-    let reported = process.listen(at);
-    match reported {
-        Ok(reached) => Ok(reached),
-        Err(error) => bail!("{client:?}: {error:#}{}", process.error_output()),
+/// A third-party producer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Client {
+    Librdkafka,
+    Java,
+}
+
+impl Client {
+    /// Measures the producer's maximum throughput, and the broker's CPU time.
+    pub(crate) fn measure(self, deployment: &mut Deployment) -> anyhow::Result<Sample> {
+        let topic = &deployment.create_topics(PARTITIONS, &[])?[0];
+        let cpu = &topic.client_cpus[..1];
+        let (mut command, warm_up) = match self {
+            Self::Librdkafka => {
+                let mut own = command(std::env::current_exe()?, cpu);
+                own.arg("librdkafka");
+                (own, WARM_UP)
+            }
+            Self::Java => (java("Produce", cpu), JAVA_WARM_UP),
+        };
+        command.arg(topic.leader.to_string()).arg(&topic.name);
+        command.args([warm_up, deployment.duration].map(|time| time.as_millis().to_string()));
+        let (mut process, mut spent_ns) = (ClientProcess::spawn(&mut command)?, Vec::new());
+        let reached = process
+            .listen(|| spent_ns.push(deployment.total(cpu_ns)))
+            .with_context(|| format!("{self:?} failed{}", process.error_output()))?;
+        let cpu_us = (spent_ns[1] - spent_ns[0]) / 1e3 / reached.records as f64;
+        Ok(Sample::of(RECORD_RATE, reached.per_second()).with(RECORD_CPU, cpu_us))
     }
 }
 
-/// A client subprocess, killed on drop.
-struct Process(Child);
+/// Returns the command for a Java class in `perf/drivers`.
+pub(super) fn java(class: &str, cpus: &[usize]) -> Command {
+    let mut java = command(script("peers/kafka"), cpus);
+    java.arg("client")
+        .arg(script(&format!("drivers/{class}.java")));
+    java
+}
 
-impl Process {
-    /// Reads the client's two output lines: `begin`, then `end RECORDS NANOSECONDS`.
+/// A client subprocess whose output is read, killed on drop.
+pub(super) struct ClientProcess(pub(super) Child);
+
+impl ClientProcess {
+    pub(super) fn spawn(command: &mut Command) -> anyhow::Result<Self> {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        Ok(Self(command.spawn()?))
+    }
+
+    /// Reads the client's two output lines: `begin`, then `end RECORDS NANOSECONDS`. Calls `at` after each.
     fn listen(&mut self, mut at: impl FnMut()) -> anyhow::Result<ProducerThroughput> {
         let output = self.0.stdout.take().context("stdout is piped")?;
         let mut lines = BufReader::new(output).lines();
@@ -106,7 +114,7 @@ impl Process {
     }
 
     /// Returns the last line that a failed client wrote to stderr, after giving it time to exit.
-    fn error_output(&mut self) -> String {
+    pub(super) fn error_output(&mut self) -> String {
         let began = Instant::now();
         while began.elapsed() < EXIT_TIMEOUT && matches!(self.0.try_wait(), Ok(None)) {
             std::thread::sleep(Duration::from_millis(10));
@@ -119,9 +127,8 @@ impl Process {
     }
 }
 
-impl Drop for Process {
+impl Drop for ClientProcess {
     fn drop(&mut self) {
-        peers::set_running(self.0.id(), false);
         // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -163,7 +170,7 @@ pub(crate) fn librdkafka(
     let producer: BaseProducer<Deliveries> = ClientConfig::new()
         .set("bootstrap.servers", addr.to_string())
         .create_with_context(deliveries.clone())?;
-    let mut noise = crate::frames::SplitMix64::new(1);
+    let mut noise = crate::load::frames::SplitMix64::new(1);
     let value: Vec<u8> = (0..VALUE_BYTES).map(|_| noise.next() as u8).collect();
     let began = Instant::now();
     let mut counted: Option<(Instant, u64)> = None;
@@ -226,7 +233,7 @@ mod tests {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let (mut process, mut times) = (Process(child), 0);
+        let (mut process, mut times) = (ClientProcess(child), 0);
         let reached = process.listen(|| times += 1);
         let reached =
             reached.map_err(|error| anyhow::anyhow!("{error}{}", process.error_output()))?;
@@ -259,7 +266,7 @@ mod tests {
         let sink = crate::sink::Sink::start(crate::sink::SinkPlan {
             listen: SocketAddr::from(([127, 0, 0, 1], 0)),
             cpu: None,
-            wait: crate::poller::WaitMode::Park,
+            wait: crate::load::WaitMode::Park,
             stall: None,
         })
         .unwrap();

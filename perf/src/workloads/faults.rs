@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Result, ensure};
 use rustix::process::Signal;
 
-use super::local_cluster::{FREEZABLE_NODE, LocalCluster, balanced_replicas, next_node};
-use super::prober::Prober;
-use super::requests::LONG_TIMEOUT;
-use crate::clock::now_ns;
+use crate::client::Prober;
+use crate::clock::{now_ns, retry, wait_until};
+use crate::deployment::{Deployment, balanced_replicas};
+use crate::sample::{ELAPSED, Sample};
 
+const PARTITIONS: usize = 1000;
+const FREEZABLE_NODE: i32 = 3;
 /// The time for which a disk stays frozen after producers have resumed, to catch a second stall.
 const FROZEN_AFTER_RECOVERY: Duration = Duration::from_secs(2);
 /// The time that a cluster gets to finish its recovery from the previous fault.
@@ -19,89 +21,90 @@ const NEW_LEADER_GRACE: Duration = Duration::from_secs(1);
 
 /// A way for a node to fail.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum NodeFault {
+pub(crate) enum NodeFault {
     Pause,
     KillBroker,
     KillController,
     ControlledShutdown,
 }
 
-/// Injects `fault` into a healthy cluster, and returns the length of the interruption in milliseconds.
-///
-/// Every partition is affected, because the failed node is either its leader or a member of its ISR.
-pub(super) fn failover_ms(
-    cluster: &mut LocalCluster,
-    fault: NodeFault,
-    partitions: usize,
-) -> anyhow::Result<f64> {
-    const TOPIC: &str = "failover";
-    cluster.prepare_topic(TOPIC, &balanced_replicas(partitions), &[])?;
-    let prober = Prober::start(&cluster.brokers(), TOPIC, partitions)?;
-    std::thread::sleep(SETTLE);
-    let controller = cluster.controller()?;
-    let victim = match fault {
-        NodeFault::KillController => controller,
-        _ => next_node(controller),
-    };
-    let interruption_ns = if fault == NodeFault::ControlledShutdown {
-        prober.longest_stall_ns(|_| {
-            cluster.node(victim).signal(Signal::TERM)?;
-            cluster.wait_for_exit(victim)
-        })?
-    } else {
-        let is_pause = fault == NodeFault::Pause;
+impl NodeFault {
+    /// Injects the fault into a healthy cluster, and measures the interruption.
+    ///
+    /// Every partition is affected, because the failed node is either its leader or a member of its ISR.
+    pub(crate) fn measure(self, deployment: &mut Deployment) -> Result<Sample> {
+        let partitions = deployment.scaled(PARTITIONS);
+        let topic = deployment.create_assigned(&balanced_replicas(partitions), &[])?;
+        let prober = Prober::start(&deployment.addrs, &topic, partitions)?;
+        std::thread::sleep(SETTLE);
+        let controller = controller(deployment)?;
+        let victim = deployment.process(match self {
+            Self::KillController => controller,
+            _ => controller % 3 + 1,
+        });
         let began_ns = now_ns();
-        cluster
-            .node(victim)
-            .signal(if is_pause { Signal::STOP } else { Signal::KILL })?;
-        let recovered_ns = prober.check()?;
-        if is_pause {
-            cluster.node(victim).signal(Signal::CONT)?;
-        } else {
-            cluster.wait_for_exit(victim)?;
-        }
-        recovered_ns - began_ns
-    };
-    Ok(interruption_ns as f64 / 1e6)
+        let interruption_ns = match self {
+            Self::ControlledShutdown => prober.longest_stall_ns(|_| victim.stop(Signal::TERM))?,
+            Self::Pause => {
+                victim.signal(Signal::STOP)?;
+                let recovered_ns = prober.check();
+                victim.signal(Signal::CONT)?;
+                recovered_ns? - began_ns
+            }
+            Self::KillBroker | Self::KillController => {
+                victim.signal(Signal::KILL)?;
+                let recovered_ns = prober.check()?;
+                victim.stop(Signal::KILL)?;
+                recovered_ns - began_ns
+            }
+        };
+        deployment.start_nodes()?;
+        Ok(Sample::of(ELAPSED, interruption_ns as f64 / 1e6))
+    }
 }
 
-/// Freezes the disk of a node that is only a follower, and returns the longest producer stall in milliseconds.
-pub(super) fn disk_hang_ms(cluster: &mut LocalCluster) -> anyhow::Result<f64> {
-    const TOPIC: &str = "disk-hang";
+fn controller(deployment: &Deployment) -> Result<i32> {
+    let mut client = deployment.client();
+    // The request may be forwarded to a paused node.
+    client.timeout = Duration::from_secs(2);
+    retry(|| client.controller())
+}
+
+/// Freezes the disk of a node that is only a follower, and measures the longest producer stall.
+pub(crate) fn disk_hang(deployment: &mut Deployment) -> Result<Sample> {
+    if controller(deployment)? == FREEZABLE_NODE {
+        deployment.process(FREEZABLE_NODE).signal(Signal::STOP)?;
+        wait_until("another node is the controller", || {
+            Ok(controller(deployment)? != FREEZABLE_NODE)
+        })?;
+        deployment.process(FREEZABLE_NODE).signal(Signal::CONT)?;
+        deployment.start_nodes()?;
+    }
     let replicas = [[1, 2, FREEZABLE_NODE], [2, 1, FREEZABLE_NODE]];
-    cluster.move_controller_from(FREEZABLE_NODE)?;
-    cluster.prepare_topic(TOPIC, &replicas, &[])?;
+    let topic = deployment.create_assigned(&replicas, &[])?;
     std::thread::sleep(NEW_LEADER_GRACE + SETTLE);
-    let prober = Prober::start(&cluster.brokers(), TOPIC, replicas.len())?;
-    let before = in_sync_partitions(cluster, TOPIC)?;
+    let prober = Prober::start(&deployment.addrs, &topic, replicas.len())?;
     ensure!(
-        before == replicas.len(),
+        in_sync_partitions(deployment, &topic)? == replicas.len(),
         "the follower left the ISR before its disk was frozen"
     );
-    let disk = cluster
-        .disk
-        .as_mut()
-        .context("the cluster has no freezable disk")?;
     let stall_ns = prober.longest_stall_ns(|prober| {
-        disk.set_frozen(true)?;
+        deployment.set_frozen(true)?;
         prober.check()?;
         std::thread::sleep(FROZEN_AFTER_RECOVERY);
         Ok(())
     })?;
     ensure!(
-        in_sync_partitions(cluster, TOPIC)? == 0,
+        in_sync_partitions(deployment, &topic)? == 0,
         "records were acknowledged while a follower with a frozen disk stayed in the ISR"
     );
-    cluster
-        .disk
-        .as_mut()
-        .map_or(Ok(()), |disk| disk.set_frozen(false))?;
-    Ok(stall_ns as f64 / 1e6)
+    deployment.set_frozen(false)?;
+    Ok(Sample::of(ELAPSED, stall_ns as f64 / 1e6))
 }
 
 /// Returns the number of partitions that have [`FREEZABLE_NODE`] in their ISR.
-fn in_sync_partitions(cluster: &mut LocalCluster, topic: &str) -> anyhow::Result<usize> {
-    let partitions = cluster.retry(1, LONG_TIMEOUT, |client| client.partitions(topic))?;
+fn in_sync_partitions(deployment: &Deployment, topic: &str) -> Result<usize> {
+    let partitions = retry(|| deployment.client().partitions(topic))?;
     let members = partitions.iter().flat_map(|one| &one.isr_nodes);
     Ok(members.filter(|id| id.0 == FREEZABLE_NODE).count())
 }

@@ -1,73 +1,63 @@
-//! Measures an idle broker: CPU use with long-polling fetches, and memory use with and without partitions.
+//! The cost of connections and partitions that carry no traffic.
 
 use std::fs;
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::thread::sleep;
 use std::time::Duration;
 
-use super::blocking_connection::BlockingConnection;
-use super::target::Target;
-use super::{PartsPlan, frames, options, responses, start};
-use crate::machine;
-use crate::report::number;
-use crate::table::Table;
+use anyhow::{Result, ensure};
+use rustix::process::Signal;
+use rustls::ClientConnection;
+use rustls::client::Resumption;
 
-const FETCHES: usize = 1000;
-const RECORD_BYTES: usize = 100;
-const PARTITIONS: i32 = 100;
+use super::startup;
+use crate::client::SyncConsumer;
+use crate::clock::timed;
+use crate::deployment::Deployment;
+use crate::sample::{RESIDENT, Sample};
+
+pub(crate) const CPU_SHARE: &str = "CPU use, % of a core";
+pub(crate) const PARTITION_MEMORY: [&str; 3] = [
+    "per empty partition, KiB",
+    "per partition with a record, KiB",
+    "per partition after a restart, KiB",
+];
+pub(crate) const CONNECTION_CPU: &str = "broker CPU per connection, us";
+pub(crate) const CONNECTION_RATE: &str = "connections/s";
+const PARTITIONS: usize = 100;
 const SETTLE: Duration = Duration::from_secs(3);
 
-const TWO_SHARDS: [(&str, &str); 1] = [("--shards", "2")];
+/// Measures CPU use with `count` idle connections.
+pub(crate) fn connections(deployment: &mut Deployment, count: usize) -> Result<Sample> {
+    deployment.create_topics(PARTITIONS, &[])?;
+    let connections = (0..count).map(|_| TcpStream::connect(deployment.addrs[0]));
+    let _open = connections.collect::<Result<Vec<_>, _>>()?;
+    cpu_use(deployment)
+}
 
-/// Measures CPU use with no connections, with idle connections and with long-polling fetches.
-pub fn measure(plan: &PartsPlan) {
-    let duration = plan.duration(10);
-    let mut target = Target::start(plan, &TWO_SHARDS);
-    target.topic("idle", PARTITIONS, &[]);
-    println!(
-        "\ntwo shards, park mode, over {} s each",
-        duration.as_secs()
-    );
-    let mut table = Table::new(&["", "% of a core", "context switches/s", "goal %"]);
-    let mut row = |name: &str, goal: &str| {
-        std::thread::sleep(SETTLE);
-        let (cpu, switches) = (target.cpu_ns(), switches(target.id()));
-        std::thread::sleep(duration);
-        let seconds = duration.as_secs_f64();
-        let percent = (target.cpu_ns() - cpu) as f64 / 1e9 / seconds * 100.0;
-        let switches = (self::switches(target.id()) - switches) as f64 / seconds;
-        table.row(&[
-            name.into(),
-            format!("{percent:.3}"),
-            number(switches),
-            goal.into(),
-        ]);
-    };
-    row("no connections", "");
-    let open = |_| {
-        BlockingConnection::open(target.broker.addr)
-            .expect("the broker accepts the connection or request")
-    };
-    let mut connections: Vec<BlockingConnection> = (0..FETCHES).map(open).collect();
-    row(&format!("{FETCHES} idle connections"), "");
-    for (index, connection) in connections.iter_mut().enumerate() {
-        let partition = i32::try_from(index).expect("index fits in i32") % PARTITIONS;
-        let mut frame = frames::fetch("idle", partition, 0, 120_000);
-        connection
-            .send(&mut frame)
-            .expect("the broker accepts the connection or request");
-    }
-    row(&format!("{FETCHES} long-polling fetches"), "1");
-    // Check that the fetches were really waiting: a new record must complete those on its partition.
-    let mut producer = BlockingConnection::open(target.broker.addr)
-        .expect("the broker accepts the connection or request");
-    let frame = frames::produce("idle", &[0], &frames::batch(RECORD_BYTES));
-    responses::produced(&producer.call(frame).expect("the broker responds"));
-    let woken = connections[0]
-        .receive()
-        .expect("the waiting fetch completes");
-    assert!(
-        woken.len() > RECORD_BYTES,
-        "the fetch response must contain the record"
-    );
+/// Measures CPU use with `count` long-polling fetches.
+pub(crate) fn fetches(deployment: &mut Deployment, count: usize) -> Result<Sample> {
+    let topic = &deployment.create_topics(PARTITIONS, &[])?[0];
+    let open = |index| SyncConsumer::new(topic.leader, &topic.name, index % PARTITIONS, 120_000);
+    let mut consumers: Vec<_> = (0..count).map(open).collect();
+    consumers.iter_mut().try_for_each(SyncConsumer::send)?;
+    let sample = cpu_use(deployment)?;
+    startup::touch(topic)?;
+    ensure!(consumers[0].receive()?, "the fetches were not waiting");
+    Ok(sample)
+}
+
+fn cpu_use(deployment: &Deployment) -> Result<Sample> {
+    sleep(SETTLE);
+    let (duration, before) = (deployment.duration * 5, deployment.total(switches));
+    let (switched, usage) = deployment.usage_during(|| {
+        sleep(duration);
+        Ok(deployment.total(switches) - before)
+    })?;
+    let seconds = duration.as_secs_f64();
+    Ok(Sample::of(CPU_SHARE, usage.cpu_seconds / seconds * 100.0)
+        .with("context switches per second", switched / seconds))
 }
 
 /// Returns the voluntary and involuntary context switches of all threads of a process.
@@ -82,70 +72,55 @@ fn switches(pid: u32) -> u64 {
     tasks.flatten().flatten().map(of).sum()
 }
 
-/// Measures resident memory when idle and per partition.
-pub fn memory(plan: &PartsPlan) {
-    let mut target = Target::start(plan, &TWO_SHARDS);
-    std::thread::sleep(SETTLE);
-    let id = target.id();
-    println!("\ntwo shards, KiB");
-    let mut table = Table::new(&[
-        "",
-        "resident",
-        "anonymous",
-        "locked",
-        "pinned",
-        "open files",
-        "goal",
-    ]);
-    let mut row = |name: &str, goal: &str| {
-        let of = |field| machine::status_kib(id, field);
-        let files = open_files(id).to_string();
-        let cells = [of("VmRSS"), of("RssAnon"), of("VmLck"), of("VmPin")];
-        let [resident, private, locked, pinned] = cells.map(|kib| number(kib as f64));
-        table.row(&[
-            name.into(),
-            resident,
-            private,
-            locked,
-            pinned,
-            files,
-            goal.into(),
-        ]);
-        of("VmRSS")
-    };
-    let idle = row("just started", "30,720");
-    let topics: Vec<(String, i32)> = (0..10)
-        .map(|index| (format!("memory-{index}"), 1000))
-        .collect();
-    for (name, partitions) in &topics {
-        target.topic(name, *partitions, &[]);
-    }
-    std::thread::sleep(SETTLE);
-    let empty = row("10,000 empty partitions", "");
-    start::fill(target.broker.addr, &topics);
-    std::thread::sleep(SETTLE);
-    let filled = row("one record per partition", "");
-    let (data, _scratch) = (target.data(), target.scratch);
-    target.broker.stop_cleanly();
-    let again = options(&data, &TWO_SHARDS).start();
-    std::thread::sleep(SETTLE);
-    let restarted = again.resident_bytes() >> 10;
-    drop(table);
-    println!(
-        "\nafter a restart with these partitions: {} KiB resident",
-        number(restarted as f64)
+/// Measures resident memory after startup, and its growth with 10,000 partitions.
+pub(crate) fn memory(deployment: &mut Deployment) -> Result<Sample> {
+    sleep(SETTLE);
+    let mut sample = startup::memory(deployment);
+    let (idle_mb, topics) = (
+        sample.values[RESIDENT],
+        startup::create_partitions(deployment)?,
     );
-    let mut table = Table::new(&["KiB per partition (of 10,000)", "", "goal"]);
-    for (name, kib) in [
-        ("empty", empty),
-        ("with a record", filled),
-        ("restarted", restarted),
-    ] {
-        let each = kib.saturating_sub(idle) as f64 / 10_000.0;
-        table.row(&[name.into(), format!("{each:.2}"), "4".into()]);
-    }
+    let partitions: usize = topics.iter().map(|topic| topic.partitions).sum();
+    let kib_each = |deployment: &Deployment| {
+        sleep(SETTLE);
+        (deployment.memory_mb("VmRSS") - idle_mb) * 1e6 / 1024.0 / partitions as f64
+    };
+    let [empty, filled, restarted] = PARTITION_MEMORY;
+    sample = sample.with(empty, kib_each(deployment));
+    topics.iter().try_for_each(startup::touch)?;
+    sample = sample.with(filled, kib_each(deployment));
+    let files = fs::read_dir(format!("/proc/{}/fd", deployment.process(1).pid()?))?.count();
+    deployment.restart(Signal::TERM)?;
+    Ok(sample
+        .with(restarted, kib_each(deployment))
+        .with("open files with records", files as f64))
 }
 
-fn open_files(pid: u32) -> usize {
-    fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count)
+/// Opens and closes connections one after another. With TLS, each has a full handshake.
+pub(crate) fn handshakes(deployment: &mut Deployment) -> Result<Sample> {
+    const CONNECTIONS: u32 = 400;
+    let topic = &deployment.create_topics(1, &[])?[0];
+    let mut tls = topic.security.tls.clone();
+    if let Some(config) = &mut tls {
+        Arc::make_mut(config).resumption = Resumption::disabled();
+    }
+    let connect = |_| {
+        let mut stream = TcpStream::connect(topic.leader)?;
+        stream.set_nodelay(true)?;
+        stream.set_read_timeout(Some(Duration::from_secs(30)))?;
+        if let Some(config) = &tls {
+            ClientConnection::new(Arc::clone(config), topic.leader.ip().into())?
+                .complete_io(&mut stream)?;
+        }
+        Ok(())
+    };
+    let (ms, usage) = deployment.usage_during(|| {
+        let (ms, ()) = deployment.as_client(|| timed(|| (0..CONNECTIONS).try_for_each(connect)))?;
+        // The broker has yet to close the last ones.
+        sleep(Duration::from_millis(100));
+        Ok(ms)
+    })?;
+    let count = f64::from(CONNECTIONS);
+    Ok(Sample::of(CONNECTION_RATE, count * 1e3 / ms)
+        .with(CONNECTION_CPU, usage.cpu_seconds * 1e6 / count))
 }

@@ -1,15 +1,12 @@
 //! Runs Kafka's own `ProducerPerformance` and `ConsumerPerformance`, with the clients' default settings.
 
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use anyhow::{Context, Result, ensure};
 
-use anyhow::{Context, ensure};
-
-use super::catalog::PARTITIONS;
-use super::deployment::Deployment;
-use super::metric::{self, Sample};
+use super::bulk::PARTITIONS;
 use super::traffic::RECORD_BYTES;
-use crate::cluster::balanced_replicas;
+use crate::deployment::process::{command, output, script};
+use crate::deployment::{Deployment, balanced_replicas};
+use crate::sample::{GIGABYTE_CPU, P99, READ_RATE, Sample, WRITE_RATE};
 
 /// The tools take a record count instead of a duration. This many are sent for each second of `--seconds`.
 const RECORDS_PER_SECOND: f64 = 50_000.0;
@@ -18,67 +15,58 @@ const RECORDS_MAX: u64 = 2_000_000;
 /// The time after which a tool is killed.
 const TIMEOUT_SECONDS: &str = "600";
 
-/// Produces to a new topic, then consumes it.
-pub(super) fn measure(deployment: &mut Deployment, duration: Duration) -> anyhow::Result<Sample> {
-    let topic = deployment.create_topic(&balanced_replicas(PARTITIONS), &[])?;
-    let measured = ((RECORDS_PER_SECOND * duration.as_secs_f64()) as u64).min(RECORDS_MAX);
-    let warm_up = measured / 3;
-    let records = measured + warm_up;
-    let common = format!(
-        "--bootstrap-server {} --topic {topic} --num-records {records}",
-        deployment.addrs()[0]
-    );
-    let run = |command: String| deployment.usage_during(|| run_tool(deployment, &command));
-
-    let (output, producing) = run(format!(
-        "ProducerPerformance {common} --warmup-records {warm_up} --record-size {RECORD_BYTES} --throughput -1"
-    ))?;
-    let (produce_rate, p99_ms) = parse_producer(&output, measured)?;
-    let (output, consuming) = run(format!("ConsumerPerformance {common} --timeout 60000"))?;
-    let consume_rate = parse_consumer(&output, records)?;
-
-    let mb = |records: f64| records * RECORD_BYTES as f64 / 1e6;
-    let gb = mb(records as f64) / 1e3;
-    Ok(vec![
-        (metric::PRODUCE_RATE, mb(produce_rate)),
-        (metric::P99, p99_ms),
-        (metric::PRODUCE_CPU, producing.cpu_seconds / gb),
-        (metric::CONSUME_RATE, mb(consume_rate)),
-        (metric::CONSUME_CPU, consuming.cpu_seconds / gb),
-    ])
+/// Measures the producer on a new topic.
+pub(crate) fn producer(deployment: &mut Deployment) -> Result<Sample> {
+    let topic = deployment.create_assigned(&balanced_replicas(PARTITIONS), &[])?;
+    produce(deployment, &topic)
 }
 
-/// Runs a tool on the clients' CPUs and returns its output. `command` is a class name and its arguments.
-fn run_tool(deployment: &Deployment, command: &str) -> anyhow::Result<String> {
-    let cpus: Vec<String> = deployment
-        .client_cpus
-        .iter()
-        .map(usize::to_string)
-        .collect();
-    let output = Command::new("timeout")
-        .args([
-            "--foreground",
-            TIMEOUT_SECONDS,
-            "taskset",
-            "-c",
-            &cpus.join(","),
-        ])
-        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/kafka-tool"))
-        .args(command.split(' '))
-        .stdin(Stdio::null())
-        .output()
-        .context("cannot run timeout")?;
-    ensure!(
-        output.status.success(),
-        "{command} failed with {}: {}",
-        output.status,
-        String::from_utf8_lossy(&output.stderr).trim()
+/// Measures the consumer on a topic that the producer has just written.
+pub(crate) fn consumer(deployment: &mut Deployment) -> Result<Sample> {
+    let topic = deployment.create_assigned(&balanced_replicas(PARTITIONS), &[])?;
+    produce(deployment, &topic)?;
+    let (printed, sample) = run_tool(deployment, &topic, "ConsumerPerformance --timeout 60000")?;
+    let rate = parse_consumer(&printed, records(deployment))?;
+    Ok(sample.with(READ_RATE, megabytes(rate)))
+}
+
+fn produce(deployment: &Deployment, topic: &str) -> Result<Sample> {
+    let warm_up = records(deployment) / 4;
+    let tool = format!(
+        "ProducerPerformance --warmup-records {warm_up} --record-size {RECORD_BYTES} --throughput -1"
     );
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    let (printed, sample) = run_tool(deployment, topic, &tool)?;
+    let (rate, p99_ms) = parse_producer(&printed, records(deployment) - warm_up)?;
+    Ok(sample
+        .with(WRITE_RATE, megabytes(rate))
+        .with(P99, p99_ms * 1e3))
+}
+
+/// Returns the number of records, of which the first quarter is the producer's warm-up.
+fn records(deployment: &Deployment) -> u64 {
+    ((RECORDS_PER_SECOND * deployment.duration.as_secs_f64()) as u64).min(RECORDS_MAX) * 4 / 3
+}
+
+fn megabytes(records: f64) -> f64 {
+    records * RECORD_BYTES as f64 / 1e6
+}
+
+/// Runs a class with its arguments on the clients' CPUs. Returns its output and the brokers' CPU time.
+fn run_tool(deployment: &Deployment, topic: &str, tool: &str) -> Result<(String, Sample)> {
+    let (addr, records) = (deployment.addrs[0], records(deployment));
+    let words = format!(
+        "client org.apache.kafka.tools.{tool} --bootstrap-server {addr} --topic {topic} --num-records {records}"
+    );
+    let mut tool = command("timeout", &deployment.client_cpus);
+    tool.args(["--foreground", TIMEOUT_SECONDS]);
+    tool.arg(script("peers/kafka")).args(words.split(' '));
+    let (printed, usage) = deployment.usage_during(|| output(&mut tool))?;
+    let cost = usage.cpu_seconds * 1e3 / megabytes(records as f64);
+    Ok((printed, Sample::of(GIGABYTE_CPU, cost)))
 }
 
 /// Returns the records per second and the p99 in ms after the warm-up. Fails unless `records` were acknowledged.
-fn parse_producer(output: &str, records: u64) -> anyhow::Result<(f64, f64)> {
+fn parse_producer(output: &str, records: u64) -> Result<(f64, f64)> {
     let field = |label: &str| {
         let summary = output
             .lines()
@@ -96,7 +84,7 @@ fn parse_producer(output: &str, records: u64) -> anyhow::Result<(f64, f64)> {
 }
 
 /// Returns the records per second, without the time to join the group. Fails unless `records` were consumed.
-fn parse_consumer(output: &str, records: u64) -> anyhow::Result<f64> {
+fn parse_consumer(output: &str, records: u64) -> Result<f64> {
     let column = |name: &str| {
         let header = output.lines().find(|line| line.starts_with("start.time"));
         let index = header.and_then(|line| line.split(", ").position(|column| column == name));

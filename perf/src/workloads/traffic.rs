@@ -1,118 +1,286 @@
-//! The producers and consumers from which the workloads are built. All producers use `acks=all`.
+//! Loads from the generator, on the topics of a deployment.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Result, ensure};
 
-use super::deployment::{Deployment, Topic};
-use super::metric::{self, Sample};
-use crate::clock::now_ns;
-use crate::frames::RequestShape;
+use super::consumer::Consumer;
+use crate::clock::nanos;
+use crate::deployment::{Deployment, System, Topic, TopicConfigs};
 use crate::histogram::LatencyHistogram;
-use crate::load::{self, Load, LoadMode};
-use crate::machine::{self, in_parallel};
-use crate::poller::{Poller, WaitMode};
-use crate::reader::{ReadMode, Reader, ReaderPlan};
-use crate::recorder::{LoadRecorder, LoadResult};
-use crate::schedule::Window;
+use crate::load::{self, Load, LoadMode, LoadResult, ReadMode, ReaderPlan, RequestShape, WaitMode};
+use crate::machine::{files_below, in_parallel};
+use crate::sample::{self, Sample};
+use crate::settings::BrokerKind;
 
 pub(super) const RECORD_BYTES: usize = 1024;
-pub(super) const MIB: f64 = 1024.0 * 1024.0;
-
-/// A closed loop runs in steps of at most this length, between which its disk space is checked.
-const STEP: Duration = Duration::from_secs(2);
-/// The disk space at which a closed loop ends early. One more step at 3 GB/s stays below 10 GB.
-const STORED_BYTES_MAX: u64 = 3_500_000_000;
 /// The unmeasured load that opens the files of a new topic.
-const RAMP_UP: Duration = Duration::from_millis(300);
+const RAMP_UP: Duration = Duration::from_millis(500);
+/// A saturating load runs in steps of at most this length, between which its disk space is checked.
+const STEP: Duration = Duration::from_secs(2);
+/// The disk space at which a saturating load ends early. One more step at 3 GB/s stays below 10 GB.
+const STORED_BYTES_MAX: u64 = 3_500_000_000;
 /// The wait after a load, so that its cost includes work that a broker defers.
 const DEFERRED_WORK: Duration = Duration::from_secs(1);
-/// More than the tail cache of a Tailwater node with `--memory 1GiB`.
-const TAIL_CACHE_BYTES: f64 = 400.0 * MIB;
+/// The share of a cold reader's bytes that must come from the disk. Below it, the result would describe a cache.
+const FROM_DISK_MIN: f64 = 0.75;
+/// The share of an offered rate that a broker must acknowledge for the rate to count as sustained.
+const SUSTAINED: f64 = 0.95;
 
-/// Identical producers, each with one connection to every node.
-#[derive(Clone, Copy)]
-pub(super) struct Producers {
-    pub(super) count: usize,
-    pub(super) shape: RequestShape,
-    /// The rate of an open loop is the total for all nodes.
-    pub(super) mode: LoadMode,
+/// A consumer of old data, with the size of that data in MiB.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Background {
+    /// Reads a separate topic from its start, again and again.
+    Backfill(usize),
+    /// The same, but fails unless the broker reads the data from the disk.
+    ColdBackfill(usize),
+    /// Drains the records with which the main topic begins.
+    Backlog(usize),
 }
 
-impl Producers {
-    /// Returns `count` producers whose requests have one batch of `records` records of 1 KiB.
-    pub(super) const fn new(count: usize, records: usize, mode: LoadMode) -> Self {
-        let shape = RequestShape {
-            value_bytes: RECORD_BYTES,
-            key_bytes: 0,
-            records,
-            batches: 1,
-        };
-        Self { count, shape, mode }
+/// Identical producers, each with one connection to every node, and their consumers. Unless changed, a request has
+/// one record of 1 KiB for one partition with acks=all, and the clients busy-poll.
+#[derive(Clone, Copy)]
+pub(crate) struct Traffic {
+    connections: usize,
+    /// The rate of an open loop is the total for all nodes.
+    pub(super) mode: LoadMode,
+    pub(crate) wait: WaitMode,
+    shape: RequestShape,
+    acks: i16,
+    partitions: usize,
+    configs: TopicConfigs<'static>,
+    consumers: usize,
+    background: Option<Background>,
+    duration_factor: u32,
+}
+
+impl Traffic {
+    /// Returns a closed loop with `depth` requests in flight on each connection.
+    pub(crate) const fn closed(connections: usize, depth: usize) -> Self {
+        Self {
+            connections,
+            mode: LoadMode::Closed { depth },
+            wait: WaitMode::Spin,
+            shape: RequestShape {
+                value_bytes: RECORD_BYTES,
+                key_bytes: 0,
+                records: 1,
+                batches: 1,
+            },
+            acks: -1,
+            partitions: 1,
+            configs: &[],
+            consumers: 0,
+            background: None,
+            duration_factor: 1,
+        }
     }
 
-    /// Returns the size of the keys and values of `records` records.
-    pub(super) fn bytes(self, records: u64) -> f64 {
-        records as f64 * (self.shape.key_bytes + self.shape.value_bytes) as f64
+    /// Returns an open loop of `rate` requests per second.
+    pub(crate) const fn open(connections: usize, rate: u64) -> Self {
+        Self {
+            mode: LoadMode::Open { rate },
+            ..Self::closed(connections, 1)
+        }
+    }
+
+    /// Makes the clients sleep, as they must when they share their CPU.
+    pub(crate) const fn parked(mut self) -> Self {
+        self.wait = WaitMode::Park;
+        self
+    }
+
+    /// Sets the number of records in a batch.
+    pub(crate) const fn records(mut self, records: usize) -> Self {
+        self.shape.records = records;
+        self
+    }
+
+    /// Sets the size of a record's value.
+    pub(crate) const fn bytes(mut self, bytes: usize) -> Self {
+        self.shape.value_bytes = bytes;
+        self
+    }
+
+    /// Adds keys, which scatter each request over this many partitions.
+    pub(crate) const fn keyed(mut self, batches: usize) -> Self {
+        (self.shape.key_bytes, self.shape.batches) = (16, batches);
+        self
+    }
+
+    pub(crate) const fn acks(self, acks: i16) -> Self {
+        Self { acks, ..self }
+    }
+
+    pub(crate) const fn partitions(self, partitions: usize) -> Self {
+        Self { partitions, ..self }
+    }
+
+    pub(crate) const fn configs(self, configs: TopicConfigs<'static>) -> Self {
+        Self { configs, ..self }
+    }
+
+    pub(crate) const fn cached(self) -> Self {
+        self.configs(&[("write.caching", "true")])
+    }
+
+    /// Adds consumers that long-poll for the new records.
+    pub(crate) const fn consumers(self, consumers: usize) -> Self {
+        Self { consumers, ..self }
+    }
+
+    pub(crate) const fn during(mut self, background: Background) -> Self {
+        self.background = Some(background);
+        self
+    }
+
+    /// Multiplies the standard duration.
+    pub(crate) const fn longer(mut self, factor: u32) -> Self {
+        self.duration_factor = factor;
+        self
+    }
+
+    pub(crate) fn has_config(&self, key: &str) -> bool {
+        self.configs.iter().any(|(name, _)| *name == key)
+    }
+
+    /// Returns the failures that an acknowledged write survives, as text for the report.
+    pub(crate) fn survives(&self, system: System, kind: BrokerKind) -> &'static str {
+        const KILL: &str = "kill -9, not power loss";
+        match (system, kind) {
+            _ if self.acks == 0 => "nothing is acknowledged",
+            (System::Discard, _) => "nothing is stored",
+            (System::KafkaFsync, _) => "power loss",
+            (System::Kafka, _) | (_, BrokerKind::Kafka) => KILL,
+            (_, BrokerKind::Other) => "depends on the broker's configuration",
+            _ if self.acks == 1 || self.has_config("write.caching") => KILL,
+            _ => "power loss",
+        }
+    }
+
+    pub(super) fn create_topics(&self, deployment: &mut Deployment) -> Result<Vec<Topic>> {
+        deployment.create_topics(self.partitions, self.configs)
+    }
+
+    /// Returns the size of the keys and values that were acknowledged.
+    pub(super) fn produced_bytes(&self, result: &LoadResult) -> f64 {
+        result.handled as f64 * (self.shape.key_bytes + self.shape.value_bytes) as f64
+    }
+
+    pub(super) fn load(&self, topic: &Topic, duration: Duration) -> Load {
+        Load {
+            addr: topic.leader,
+            security: topic.security.clone(),
+            topic: topic.name.clone(),
+            partitions: topic.partitions,
+            acks: self.acks,
+            shape: self.shape,
+            connections: self.connections,
+            mode: self.mode,
+            wait: self.wait,
+            readers: vec![reader(topic, ReadMode::Tail); self.consumers],
+            cpus: topic.client_cpus.clone(),
+            warm_up_ns: 0,
+            duration_ns: nanos(duration),
+        }
     }
 
     /// Produces to all `topics` at the same time, and returns the merged results.
-    pub(super) fn run(self, topics: &[Topic], duration: Duration) -> anyhow::Result<LoadResult> {
-        let duration_ns = u64::try_from(duration.as_nanos())?;
-        let mode = match self.mode {
-            LoadMode::Open { rate } => LoadMode::Open {
-                rate: rate.div_ceil(topics.len() as u64),
-            },
-            closed => closed,
-        };
-        let results = in_parallel(topics, |topic| {
-            load::run(&Load {
-                addr: topic.leader,
-                security: topic.security.clone(),
-                topic: topic.name.clone(),
-                partitions: topic.partitions,
-                acks: -1,
-                shape: self.shape,
-                connections: self.count,
-                mode,
-                // Clients share their CPU with each other, and in a cluster with the brokers.
-                wait: WaitMode::Park,
-                readers: Vec::new(),
-                cpus: vec![topic.client_cpu],
-                warm_up_ns: 0,
-                duration_ns,
-            })
-        })?;
-        let mut merged = LoadResult {
-            duration_ns,
-            ..LoadResult::default()
-        };
+    pub(super) fn run(mut self, topics: &[Topic], duration: Duration) -> Result<LoadResult> {
+        if let LoadMode::Open { rate } = &mut self.mode {
+            *rate = rate.div_ceil(topics.len() as u64);
+        }
+        let mut results = in_parallel(topics, |topic| load::run(&self.load(topic, duration)))?;
+        let mut merged = results.swap_remove(0);
         results.iter().for_each(|result| merged.merge(result));
         ensure!(merged.handled > 0, "no record was acknowledged");
         Ok(merged)
     }
 
-    /// Writes at least `bytes`, spread evenly over `topics`.
-    fn write(self, topics: &[Topic], bytes: f64) -> anyhow::Result<()> {
+    /// Writes at least `mib` MiB, spread evenly over `topics`.
+    fn write(self, topics: &[Topic], mib: usize) -> Result<()> {
         let write_share = |topic: &[Topic]| {
             let mut written = 0.0;
-            while written < bytes / topics.len() as f64 {
-                written += self.bytes(self.run(topic, Duration::from_millis(100))?.handled);
+            while written < ((mib << 20) / topics.len()) as f64 {
+                written += self.produced_bytes(&self.run(topic, Duration::from_millis(100))?);
             }
             Ok(())
         };
         in_parallel(topics.chunks(1), write_share).map(drop)
     }
 
-    /// Runs a closed loop for `duration` or until [`STORED_BYTES_MAX`], and returns its throughput, latency and cost.
-    pub(super) fn saturate(
+    /// Runs the load on a new topic with one leader, and returns its latency, rate and cost per record.
+    pub(crate) fn measure(&self, deployment: &mut Deployment) -> Result<Sample> {
+        let reads = self.consumers > 0 || self.background.is_some();
+        deployment.control()?.check_versions(reads)?;
+        let topics = self.create_topics(deployment)?;
+        ensure!(topics.len() == 1, "this load needs a single leader");
+        let duration = deployment.duration * self.duration_factor;
+        let mut load = self.load(&topics[0], duration);
+        load.warm_up_ns = nanos(RAMP_UP);
+        match self.background {
+            None => {}
+            Some(Background::Backfill(mib) | Background::ColdBackfill(mib)) => {
+                let old = deployment.create_topics(1, &[])?;
+                fill(&old, mib)?;
+                load.readers.push(reader(&old[0], ReadMode::Repeat));
+            }
+            Some(Background::Backlog(mib)) => {
+                fill(&topics, mib)?;
+                load.readers.push(reader(&topics[0], ReadMode::Backlog));
+                // Draining starts immediately, and must be measured in full.
+                load.warm_up_ns = 0;
+            }
+        }
+        let (result, usage) = deployment.usage_during(|| load::run(&load))?;
+        ensure!(
+            !self.has_config("retention.bytes")
+                || deployment.control()?.log_start(&load.topic)? > 0,
+            "retention deleted no segment; run for longer, with log.retention.check.interval.ms at about 1000"
+        );
+        let read_bytes = result.read_bytes as f64;
+        if let Some(Background::ColdBackfill(_)) = self.background {
+            ensure_cold(usage.read_bytes, read_bytes)?;
+        }
+        let backfill = self
+            .background
+            .filter(|it| !matches!(it, Background::Backlog(_)));
+        let is_acknowledged = self.acks != 0 && self.connections > 0;
+        Ok(latencies(&result)
+            .with(
+                sample::RECORD_RATE,
+                is_acknowledged.then(|| result.per_second()),
+            )
+            .with(
+                sample::RECORD_CPU,
+                usage.cpu_seconds * 1e6 / result.handled as f64,
+            )
+            .with(
+                sample::READ_RATE,
+                backfill.map(|_| read_bytes / 1e6 / duration.as_secs_f64()),
+            )
+            .with(
+                "drained after, s",
+                result.caught_up_ns.map(|ns| ns as f64 / 1e9),
+            ))
+    }
+
+    /// Runs a closed loop on new topics of all nodes, and returns its throughput, latency and cost per byte.
+    pub(crate) fn saturate(self, deployment: &mut Deployment) -> Result<Sample> {
+        let topics = self.create_topics(deployment)?;
+        self.saturate_topics(deployment, &topics, deployment.duration)
+    }
+
+    /// Does the same on existing topics, for `duration` or until [`STORED_BYTES_MAX`].
+    pub(super) fn saturate_topics(
         self,
         deployment: &Deployment,
         topics: &[Topic],
         duration: Duration,
-    ) -> anyhow::Result<Sample> {
+    ) -> Result<Sample> {
         self.run(topics, RAMP_UP)?;
         let (mut total, mut elapsed, mut stored_bytes) = (LoadResult::default(), Duration::ZERO, 0);
         let ((), usage) = deployment.usage_during(|| {
@@ -123,7 +291,7 @@ impl Producers {
                 total.merge(&result);
                 // The requests in flight at the end of a step count, and so does the time that they take.
                 elapsed += step.max(Duration::from_nanos(result.last_response_ns));
-                stored_bytes = deployment.stored_bytes().max(stored_bytes);
+                stored_bytes = disk_space_bytes(deployment).max(stored_bytes);
                 if stored_bytes >= STORED_BYTES_MAX {
                     break;
                 }
@@ -131,24 +299,59 @@ impl Producers {
             std::thread::sleep(DEFERRED_WORK);
             Ok(())
         })?;
-        let produced_bytes = self.bytes(total.handled);
-        Ok(vec![
-            (
-                metric::PRODUCE_RATE,
-                produced_bytes / 1e6 / elapsed.as_secs_f64(),
-            ),
-            (metric::P99, total.latency.us(0.99) / 1e3),
-            (
-                metric::PRODUCE_CPU,
-                usage.cpu_seconds * 1e9 / produced_bytes,
-            ),
-            (
-                metric::WRITE_AMPLIFICATION,
-                usage.written_bytes / produced_bytes / topics.len() as f64,
-            ),
-            (metric::DISK_SPACE, stored_bytes as f64 / 1e6),
-        ])
+        let bytes = self.produced_bytes(&total);
+        let replicated = bytes * deployment.addrs.len() as f64;
+        Ok(Sample::of_latency(&total.latency)
+            .with(sample::WRITE_RATE, bytes / 1e6 / elapsed.as_secs_f64())
+            .with(sample::GIGABYTE_CPU, usage.cpu_seconds * 1e9 / bytes)
+            .with(
+                sample::WRITE_AMPLIFICATION,
+                usage.written_bytes / replicated,
+            )
+            .with("disk space, MB", stored_bytes as f64 / 1e6))
     }
+}
+
+fn disk_space_bytes(deployment: &Deployment) -> u64 {
+    let files = files_below(deployment.dir());
+    files.iter().map(|(_, file)| file.blocks() * 512).sum()
+}
+
+pub(super) fn reader(topic: &Topic, reads: ReadMode) -> ReaderPlan {
+    ReaderPlan {
+        topic: topic.name.clone(),
+        partitions: topic.partitions,
+        reads,
+    }
+}
+
+/// Returns the histograms of a load, and what is needed to judge them.
+pub(super) fn latencies(result: &LoadResult) -> Sample {
+    let pauses = result.pauses.as_ref();
+    let unread = (result.consume.len() > 0).then_some(result.unread as f64);
+    Sample::of_latency(&result.latency)
+        .with_percentiles(sample::END_TO_END, &result.consume)
+        .with_histogram("send delay", &result.send_delay)
+        .with_histogram(
+            "latency excl. host pauses",
+            &result.latency_excluding_pauses(),
+        )
+        .with(sample::HOST_PAUSED, pauses.map(|it| it.total_ms()))
+        .with(
+            sample::HOST_PAUSE_PERIOD,
+            pauses.and_then(|it| it.period_ms()),
+        )
+        .with("requests without response", result.outstanding as f64)
+        .with("unread records", unread)
+}
+
+/// Fails unless most of the consumed bytes came from the disk.
+pub(super) fn ensure_cold(disk_bytes: f64, consumed_bytes: f64) -> Result<()> {
+    ensure!(
+        consumed_bytes > 0.0 && disk_bytes >= FROM_DISK_MIN * consumed_bytes,
+        "the reads were served from a cache: {consumed_bytes} bytes consumed, but only {disk_bytes} read from disk"
+    );
+    Ok(())
 }
 
 /// Returns the latency of the requests of an open loop that were due in `period`.
@@ -164,110 +367,86 @@ pub(super) fn latency_in(result: &LoadResult, period: &Range<u64>) -> LatencyHis
     latency
 }
 
-/// Writes at least `bytes` in large batches, spread evenly over `topics`.
-pub(super) fn fill(topics: &[Topic], bytes: f64) -> anyhow::Result<()> {
-    Producers::new(4, 200, LoadMode::Closed { depth: 2 }).write(topics, bytes)
+/// Writes at least `mib` MiB in large batches, spread evenly over `topics`.
+pub(super) fn fill(topics: &[Topic], mib: usize) -> Result<()> {
+    Traffic::closed(4, 2)
+        .parked()
+        .records(200)
+        .write(topics, mib)
 }
 
-/// Makes later reads of all existing records go to the disk. Newer records displace them from Tailwater's tail cache.
-pub(super) fn evict_caches(deployment: &mut Deployment) -> anyhow::Result<()> {
-    fill(&deployment.create_topics(3, &[])?, TAIL_CACHE_BYTES)?;
-    deployment.evict_page_cache()
+/// Measures an open loop of `rate` records per second.
+pub(crate) fn at_rate(deployment: &mut Deployment, rate: f64) -> Result<Sample> {
+    Traffic::open(16, rate as u64).measure(deployment)
 }
 
-/// Sends small requests, large requests and fetches, so that a JVM compiles the code for each.
-pub(super) fn warm_up_kafka(deployment: &mut Deployment, duration: Duration) -> anyhow::Result<()> {
-    let topics = deployment.create_topics(6, &[])?;
-    let closed = LoadMode::Closed { depth: 2 };
-    Producers::new(8, 1, closed).saturate(deployment, &topics, duration.mul_f64(0.6))?;
-    Producers::new(4, 64, closed).saturate(deployment, &topics, duration.mul_f64(0.25))?;
-    Consumer::REREADING.run(&topics, duration.mul_f64(0.15).max(STEP))?;
-    deployment.delete_topics()
-}
-
-/// Writes more than a default WAL holds, so that the one-time cost of initializing it is in no measurement.
-pub(super) fn warm_up_tailwater(deployment: &mut Deployment) -> anyhow::Result<()> {
-    // Batches of this size go through the WAL.
-    let producers = Producers::new(4, 32, LoadMode::Closed { depth: 8 });
-    producers.write(&deployment.create_topics(3, &[])?, 300.0 * MIB)?;
-    deployment.delete_topics()
-}
-
-/// A consumer that starts at the beginning of a topic and has one fetch of 1 MiB in flight.
-#[derive(Clone, Copy)]
-pub(super) struct Consumer {
-    pub(super) reads: ReadMode,
-    pub(super) wait: WaitMode,
-    pub(super) bytes_per_second_max: f64,
-}
-
-/// The amount that consumers read, and when.
-pub(super) struct Consumed {
-    pub(super) bytes: f64,
-    pub(super) period: Range<u64>,
-}
-
-impl Consumed {
-    pub(super) fn mb_per_second(&self) -> f64 {
-        self.bytes * 1e3 / (self.period.end - self.period.start) as f64
-    }
-}
-
-impl Consumer {
-    /// Reads a topic over and over, as fast as possible.
-    pub(super) const REREADING: Self = Self {
-        reads: ReadMode::Repeat,
-        wait: WaitMode::Park,
-        bytes_per_second_max: f64::INFINITY,
-    };
-
-    /// Reads a topic once, as fast as possible.
-    pub(super) const DRAINING: Self = Self {
-        reads: ReadMode::Backlog,
-        ..Self::REREADING
-    };
-
-    /// Runs one consumer for each of `topics`, for `duration` or until all have drained their backlog.
-    pub(super) fn run(self, topics: &[Topic], duration: Duration) -> anyhow::Result<Consumed> {
-        let window = Window::of(now_ns(), 0, u64::try_from(duration.as_nanos())?);
-        let bytes: u64 = in_parallel(topics, |topic| self.read(topic, window))?
-            .iter()
-            .sum();
-        ensure!(bytes > 0, "no record was consumed");
-        Ok(Consumed {
-            bytes: bytes as f64,
-            period: window.begin_ns..now_ns().min(window.end_ns),
-        })
-    }
-
-    fn read(self, topic: &Topic, window: Window) -> anyhow::Result<u64> {
-        machine::pin(topic.client_cpu)?;
-        let plan = ReaderPlan {
-            topic: topic.name.clone(),
-            partitions: topic.partitions,
-            reads: self.reads,
-        };
-        let mut reader = Reader::open(topic.leader, &topic.security, &plan)?;
-        let mut poller = Poller::new(self.wait, 1)?;
-        poller.add(&reader.connection.stream, 0)?;
-        let mut recorder = LoadRecorder::new(window, window.begin_ns, Arc::default(), false, false);
-        reader.send_request()?;
-        while now_ns() < window.end_ns && recorder.progress().caught_up_ns.is_none() {
-            // The reader sends its next fetch when it receives a response, so delaying that limits its rate.
-            let due_ns = recorder.progress().read_bytes as f64 * 1e9 / self.bytes_per_second_max;
-            let early_ns = (window.begin_ns + due_ns as u64).saturating_sub(now_ns());
-            std::thread::sleep(Duration::from_nanos(early_ns));
-            poller.ready(window.end_ns)?;
-            reader.pump()?;
-            reader.receive(&mut recorder)?;
+/// Doubles the rate from 250 to 8,000 records per second, and returns the highest that is sustained, or else the lowest.
+pub(crate) fn sustained_rate(deployment: &mut Deployment) -> Result<Sample> {
+    let mut best = 250.0;
+    for rate in [500.0, 1000.0, 2000.0, 4000.0, 8000.0] {
+        if at_rate(deployment, rate)?.values[sample::RECORD_RATE] < SUSTAINED * rate {
+            break;
         }
-        Ok(recorder.progress().read_bytes)
+        best = rate;
     }
+    Ok(Sample::of(sample::RECORD_RATE, best))
+}
+
+/// Pays the one-time costs of new brokers, so that they are in no measurement.
+pub(crate) fn warm_up(deployment: &mut Deployment) -> Result<()> {
+    let duration = deployment.testbed.settings.warm_up;
+    if duration.is_zero() || deployment.nodes.is_empty() {
+        return Ok(());
+    }
+    if deployment.system.is_kafka() {
+        // The JVM compiles the code for long polls, small requests, large requests and fetches.
+        let topics = deployment.create_topics(6, &[])?;
+        let followed = Traffic::closed(4, 4).parked().consumers(1);
+        followed.run(&topics, duration.mul_f64(0.3))?;
+        for (connections, records, share) in [(8, 1, 0.3), (4, 64, 0.25)] {
+            let traffic = Traffic::closed(connections, 2).parked().records(records);
+            traffic.saturate_topics(deployment, &topics, duration.mul_f64(share))?;
+        }
+        Consumer::REREADING.run(&topics, duration.mul_f64(0.15).max(STEP))?;
+    } else if deployment.system.is_tailwater() {
+        // This is more than a default WAL holds, in batches that go through the WAL.
+        let traffic = Traffic::closed(4, 8).parked().records(32);
+        traffic.write(&deployment.create_topics(3, &[])?, 300)?;
+    }
+    deployment.clean_up()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reads_served_from_memory_are_not_cold() {
+        let is_cold = [0.0, 700.0, 990.0, 5000.0].map(|disk| ensure_cold(disk, 1000.0).is_ok());
+        assert_eq!(is_cold, [false, false, true, true]);
+        assert!(ensure_cold(1.0, 0.0).is_err(), "nothing was consumed");
+    }
+
+    #[test]
+    fn durability_depends_on_broker_acks_and_topic_config() {
+        let plain = Traffic::closed(1, 1);
+        for (traffic, kind, expected) in [
+            (plain, BrokerKind::Tailwater, "power loss"),
+            (
+                plain.cached(),
+                BrokerKind::Tailwater,
+                "kill -9, not power loss",
+            ),
+            (plain, BrokerKind::Kafka, "kill -9, not power loss"),
+            (
+                plain.acks(0),
+                BrokerKind::Tailwater,
+                "nothing is acknowledged",
+            ),
+        ] {
+            assert_eq!(traffic.survives(System::Tailwater, kind), expected);
+        }
+    }
 
     #[test]
     fn request_counts_in_period_in_which_it_was_due() {

@@ -1,87 +1,15 @@
-//! Startup time and memory with a long remote history.
-//!
-//! Uploading 100,000 segments would take minutes, so their entries are added to the manifest of a `file://` bucket
-//! without objects, and `tailwater restore` creates the data directory.
+//! A long remote history. Uploading 100,000 segments would take minutes, so only their manifest entries are written.
 
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
-use tailwater_shards::RunConfig;
+use anyhow::{Context, Result};
 use tailwater_shards::object_store::DirectoryStore;
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Bucket, ManifestEdit, ManifestWriter, RemoteConfig, RemoteSegment};
 
-use super::broker::TieredBroker;
-use super::{RatioTable, interleave};
-use crate::compare::statistics::Goal;
-use crate::parts::PartsPlan;
-
-const TOPIC: &str = "history";
-const SEGMENTS: usize = 100_000;
-/// The time from startup until memory is measured, in which the broker loads the manifest.
-const SETTLE: Duration = Duration::from_millis(600);
-/// The largest ratio that counts as no difference.
-const UNCHANGED: Goal = Goal::AtMost(1.1);
-
-pub fn measure(plan: &PartsPlan) -> anyhow::Result<()> {
-    let (scratch, segments) = (plan.scratch(), plan.count(SEGMENTS));
-    let dir = scratch.path().canonicalize()?;
-    let sides = [
-        restored(plan, &dir.join("long"), segments)?,
-        restored(plan, &dir.join("short"), 1)?,
-    ];
-    let results = interleave(plan, sides, |broker| {
-        let began = Instant::now();
-        broker.restart();
-        broker.control()?.log_start(TOPIC)?;
-        let startup_ms = began.elapsed().as_secs_f64() * 1e3;
-        std::thread::sleep(SETTLE);
-        let resident_megabytes = broker.process.resident_bytes() as f64 / 1e6;
-        broker.stop();
-        Ok((startup_ms, resident_megabytes))
-    })?;
-    let [long, short]: [(Vec<f64>, Vec<f64>); 2] = results.map(|side| side.into_iter().unzip());
-    let mut table = RatioTable::new(&format!("{segments} remote segments"), "5");
-    table.row("exec to ListOffsets, ms", &long.0, &short.0, UNCHANGED);
-    table.row("resident memory, MB", &long.1, &short.1, UNCHANGED);
-    Ok(())
-}
-
-/// Returns a stopped broker whose topic has four uploaded segments and `added` more.
-fn restored(plan: &PartsPlan, bucket: &Path, added: usize) -> anyhow::Result<TieredBroker> {
-    std::fs::create_dir(bucket)?;
-    let url = format!("file://{}", bucket.display());
-    let mut broker = TieredBroker::start(plan, &url, &[], &[]);
-    broker.create_remote(TOPIC, 20)?;
-    broker.stop();
-    let root = bucket.to_owned();
-    tailwater_shards::run(RunConfig::new(vec![plan.broker_cpu]), move |_| {
-        let adding = add_segments(root.clone(), added as i64);
-        async move { adding.await.expect("the manifest is extended") }
-    })?
-    .join()?;
-    std::fs::remove_dir_all(&broker.options.data_dir)?;
-    let mut restore = Command::new(tailwater_kit::binary());
-    restore
-        .args(["restore", &url, "--data-dir"])
-        .arg(&broker.options.data_dir);
-    let (status, errors) = tailwater_kit::finish(restore);
-    ensure!(status.success(), "the restore failed: {errors}");
-    broker.restart();
-    let [segments] = broker.metrics(["tailwater_topic_remote_segments"])?;
-    ensure!(
-        segments > added as f64,
-        "the broker has only {segments} remote segments"
-    );
-    broker.stop();
-    Ok(broker)
-}
-
 /// Appends segments of one offset each to the only partition in a bucket. Only the last one has objects.
-async fn add_segments(root: PathBuf, count: i64) -> anyhow::Result<()> {
+pub(super) async fn add_segments(root: PathBuf, count: i64) -> Result<()> {
     let config = RemoteConfig::new(
         Arc::new(DirectoryStore::new(&root)),
         root.display().to_string(),

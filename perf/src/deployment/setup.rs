@@ -1,0 +1,93 @@
+//! The description of a deployment: which system runs, and how.
+
+use serde::{Deserialize, Serialize};
+
+/// A system under test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum System {
+    /// The binary of `--broker`, or the running broker of `--against`.
+    Tailwater,
+    /// A second measurement of the same brokers in each round (an A/A test), which shows the noise.
+    Repeat,
+    /// The binary of `--baseline`.
+    Baseline,
+    Kafka,
+    /// Kafka with an fsync for every message.
+    KafkaFsync,
+    /// The fake broker that drops all records, which shows a client's limit.
+    Discard,
+    /// Redis with `appendfsync always`.
+    Redis,
+    /// No server: the workload measures the machine itself.
+    Host,
+}
+
+impl System {
+    pub(crate) fn is_tailwater(self) -> bool {
+        matches!(self, Self::Tailwater | Self::Repeat | Self::Baseline)
+    }
+
+    pub(crate) fn is_kafka(self) -> bool {
+        matches!(self, Self::Kafka | Self::KafkaFsync)
+    }
+
+    /// Returns the name in reports.
+    pub(crate) fn label(self) -> &'static str {
+        match self {
+            Self::Tailwater => "Tailwater",
+            Self::Repeat => "same broker again",
+            Self::Baseline => "baseline",
+            Self::Kafka => "Kafka without fsync",
+            Self::KafkaFsync => "Kafka with fsync",
+            Self::Discard => "discard",
+            Self::Redis => "Redis with fsync",
+            Self::Host => "no broker",
+        }
+    }
+}
+
+/// The division of CPUs between servers and clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Placement {
+    /// As `--broker-cpus` and `--client-cpus` say.
+    #[default]
+    Separate,
+    /// The other way round.
+    Swapped,
+    /// Both use all CPUs.
+    Shared,
+}
+
+/// The way a scenario's servers are started. Scenarios with equal setups use the same servers, unless those are fresh.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Setup {
+    /// 1 or 3.
+    pub(crate) nodes: usize,
+    pub(crate) shards: usize,
+    pub(crate) placement: Placement,
+    /// Flags of `tailwater serve`, each as `--name=value`. Kafka also gets the settings in `--set=KEY=VALUE`.
+    pub(crate) flags: Vec<String>,
+    /// Whether Tailwater's `--memory` defaults to the size of Kafka's heap.
+    pub(crate) matches_kafka_heap: bool,
+    /// Whether producers and consumers connect over TLS.
+    pub(crate) has_tls: bool,
+    /// Whether the last node's disk can be frozen.
+    pub(crate) has_freezable_disk: bool,
+    /// Whether every measurement gets new servers, without a warm-up.
+    pub(crate) is_fresh: bool,
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        Self {
+            nodes: 1,
+            shards: 1,
+            placement: Placement::Separate,
+            flags: Vec::new(),
+            matches_kafka_heap: false,
+            has_tls: false,
+            has_freezable_disk: false,
+            is_fresh: false,
+        }
+    }
+}

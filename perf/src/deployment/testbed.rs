@@ -1,0 +1,73 @@
+//! The resources that all deployments of a run share.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+
+use anyhow::Result;
+use tempfile::TempDir;
+
+use super::System;
+use super::process::Process;
+use super::s3_server::S3Server;
+use crate::clock::unix_ms;
+use crate::settings::Settings;
+use crate::store::Scratch;
+
+/// A run's settings, directories and S3 server.
+pub(crate) struct Testbed {
+    pub(crate) settings: Settings,
+    log_dir: PathBuf,
+    s3: OnceLock<S3Server>,
+    /// Declared last, so that the server has stopped when it is removed.
+    scratch: Scratch,
+}
+
+impl Testbed {
+    /// Creates the directories for data and logs in `out`. Fails if another run is using it.
+    pub(crate) fn open(settings: Settings, out: &Path) -> Result<Self> {
+        let out = std::path::absolute(out)?;
+        let log_dir = out.join("logs");
+        fs::create_dir_all(&log_dir)?;
+        Ok(Self {
+            settings,
+            log_dir,
+            s3: OnceLock::new(),
+            scratch: Scratch::new(&out)?,
+        })
+    }
+
+    /// Returns the Tailwater binary to use when measuring `system`.
+    pub(super) fn binary(&self, system: System) -> &Path {
+        match &self.settings.baseline {
+            Some(baseline) if system == System::Baseline => baseline,
+            _ => &self.settings.broker,
+        }
+    }
+
+    /// Starts a server, with a log file that outlasts the run.
+    pub(crate) fn spawn(&self, name: &str, command: Command) -> Result<Process> {
+        let log = format!("{}-{name}.log", unix_ms()).to_lowercase();
+        Process::spawn(command, self.log_dir.join(log))
+    }
+
+    /// Creates a directory on the file system under test.
+    pub(crate) fn temp_dir(&self) -> Result<TempDir> {
+        Ok(TempDir::with_prefix_in("data-", self.scratch.path())?)
+    }
+
+    /// Writes back dirty pages, so that one measurement does not pay for the previous one.
+    pub(crate) fn sync(&self) -> Result<()> {
+        Ok(rustix::fs::syncfs(fs::File::open(self.scratch.path())?)?)
+    }
+
+    /// Returns the S3 server, which is started only once because it delays writes in its first 15 seconds.
+    pub(crate) fn s3(&self) -> Result<&S3Server> {
+        if let Some(server) = self.s3.get() {
+            return Ok(server);
+        }
+        let server = S3Server::start(self)?;
+        Ok(self.s3.get_or_init(|| server))
+    }
+}

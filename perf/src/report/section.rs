@@ -1,0 +1,278 @@
+//! The tables and charts of the scenarios whose IDs have the same first part.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
+
+use super::bars::{BarChart, BarRow};
+use super::chart::{Axis, Chart, Line};
+use super::page::Page;
+use super::{label, number, summary};
+use crate::deployment::System;
+use crate::histogram::QUANTILES;
+use crate::sample::{CONDITIONS, END_TO_END, GIGABYTE_CPU, LATENCY, P99, READ_RATE, WRITE_RATE};
+use crate::scenarios::{ChartKind, Scenario, Workload};
+use crate::statistics::{is_clearly_above, median};
+use crate::store::ResultStore;
+
+/// One or more scenarios that have results.
+pub(super) struct Section<'a> {
+    pub(super) rows: &'a [&'a Scenario],
+    pub(super) store: &'a ResultStore,
+}
+
+impl Section<'_> {
+    /// Appends the section to `page`, and writes its charts to the results directory.
+    pub(super) fn write(&self, page: &mut Page) -> Result<()> {
+        let name = self.rows[0].section();
+        page.heading(name);
+        let svg = |chart: Chart| (!chart.lines.is_empty()).then(|| chart.svg());
+        let main = match self.rows[0].chart {
+            ChartKind::Percentiles => svg(self.percentiles()?),
+            ChartKind::Curve(metrics) => svg(self.curve(metrics)),
+            ChartKind::Bars => Some(self.bars().svg()),
+        };
+        let main = main.map(|svg| (name.to_owned(), svg));
+        let series = self
+            .time_series()
+            .into_iter()
+            .map(|it| (it.title.clone(), it.svg()));
+        for (name, svg) in main.into_iter().chain(series) {
+            page.html += &svg;
+            std::fs::write(self.store.dir.join(format!("{name}.svg")), svg + "\n")?;
+        }
+        self.write_values(page);
+        self.write_histograms(page)?;
+        for (row, system) in self.measurements() {
+            if let Some(error) = self.store.error(&row.id, system) {
+                page.text(&format!("{} failed: {error}", self.title(row, system)));
+            }
+        }
+        Ok(())
+    }
+
+    fn measurements(&self) -> impl Iterator<Item = (&Scenario, System)> {
+        let rows = self.rows.iter();
+        rows.flat_map(|row| row.systems.iter().map(|system| (*row, *system)))
+    }
+
+    fn title(&self, row: &Scenario, system: System) -> String {
+        format!("{} ({})", row.id, label(self.store, system))
+    }
+
+    fn median(&self, row: &Scenario, system: System, metric: &str) -> Option<f64> {
+        Some(median(&self.store.rounds(&row.key(system, metric)))).filter(|it| it.is_finite())
+    }
+
+    /// Writes a line for each metric. Another system's cell also compares the scenario's first system with it.
+    fn write_values(&self, page: &mut Page) {
+        let systems: BTreeSet<System> = self.measurements().map(|(_, system)| system).collect();
+        let mut head = vec!["Scenario", "Metric"];
+        for system in &systems {
+            head.extend([label(self.store, *system), "Ratio"]);
+        }
+        let mut lines = Vec::new();
+        for row in self.rows {
+            let samples = systems
+                .iter()
+                .flat_map(|it| self.store.samples(&row.id, *it));
+            let metrics: BTreeSet<_> = samples.flat_map(|it| it.values.keys()).collect();
+            let mut id = row.id.clone();
+            for metric in metrics {
+                let mut cells = vec![std::mem::take(&mut id), metric.clone()];
+                let ours = self.store.rounds(&row.key(row.systems[0], metric));
+                for system in &systems {
+                    let theirs = self.store.rounds(&row.key(*system, metric));
+                    let ratio =
+                        (*system != row.systems[0]).then(|| compare(metric, &ours, &theirs));
+                    cells.extend([summary(&theirs), ratio.unwrap_or_default()]);
+                }
+                lines.push(cells);
+            }
+        }
+        page.table(&head, &lines);
+    }
+
+    fn write_histograms(&self, page: &mut Page) -> Result<()> {
+        let mut head = vec!["Scenario", "All rounds, us"];
+        head.extend(QUANTILES.map(|(name, _)| name));
+        head.extend(["max", "count", "Acknowledged writes survive"]);
+        let (mut lines, kind) = (Vec::new(), self.store.configuration.settings.kind);
+        for (row, system) in self.measurements() {
+            let mut title = self.title(row, system);
+            let mut survives = match &row.workload {
+                Workload::Traffic(traffic) => traffic.survives(system, kind).to_owned(),
+                _ => String::new(),
+            };
+            for (name, times) in self.store.histograms(&row.id, system)? {
+                let mut cells = vec![std::mem::take(&mut title), name];
+                cells.extend(QUANTILES.map(|(_, quantile)| number(times.us(quantile))));
+                cells.extend([number(times.max_us()), times.len().to_string()]);
+                cells.push(std::mem::take(&mut survives));
+                lines.push(cells);
+            }
+        }
+        page.table(&head, &lines);
+        Ok(())
+    }
+
+    fn chart(&self, unit: &str, names: &[&str], lines: Vec<Line>) -> Chart {
+        Chart {
+            title: self.rows[0].section().to_owned(),
+            unit: unit.to_owned(),
+            x_title: String::new(),
+            x: Axis::Names(names.iter().map(|name| (*name).to_owned()).collect()),
+            lines,
+        }
+    }
+
+    fn percentiles(&self) -> Result<Chart> {
+        let (names, quantiles): (Vec<_>, Vec<_>) =
+            QUANTILES.into_iter().chain([("max", 1.0)]).unzip();
+        let mut lines = Vec::new();
+        for (row, system) in self.measurements() {
+            let histograms = self.store.histograms(&row.id, system)?;
+            if let Some(times) = histograms.get(LATENCY).or(histograms.get(END_TO_END)) {
+                let values = quantiles.iter().map(|quantile| times.us(*quantile));
+                lines.push(Line {
+                    name: self.title(row, system),
+                    points: (0..).map(f64::from).zip(values).collect(),
+                });
+            }
+        }
+        Ok(self.chart("us", &names, lines))
+    }
+
+    fn curve(&self, metrics: &[&str]) -> Chart {
+        let (mut values, mut lines) = (Vec::new(), BTreeMap::<String, Vec<_>>::new());
+        for (row, system) in self.measurements() {
+            let (load, value) = row.id.rsplit_once('/').unwrap_or_default();
+            let x = values
+                .iter()
+                .position(|it| *it == value)
+                .unwrap_or_else(|| {
+                    values.push(value);
+                    values.len() - 1
+                });
+            for metric in metrics {
+                if let Some(y) = self.median(row, system, metric) {
+                    let name = format!("{load} ({}): {metric}", label(self.store, system));
+                    lines.entry(name).or_default().push((x as f64, y));
+                }
+            }
+        }
+        let lines = lines
+            .into_iter()
+            .map(|(name, points)| Line { name, points });
+        self.chart(unit(metrics[0]), &values, lines.collect())
+    }
+
+    fn bars(&self) -> BarChart {
+        let systems = [System::Tailwater, System::Kafka];
+        let row = |row: &&Scenario| {
+            let value = |system, metric| self.median(row, system, metric);
+            BarRow {
+                name: row.id.split_once('/').unwrap_or_default().1.to_owned(),
+                cells: vec![
+                    systems.map(|it| value(it, WRITE_RATE).or(value(it, READ_RATE))),
+                    systems.map(|it| value(it, P99).map(|us| us / 1e3)),
+                    systems.map(|it| value(it, GIGABYTE_CPU)),
+                ],
+            }
+        };
+        BarChart {
+            title: self.rows[0].section().to_owned(),
+            legend: systems.map(System::label),
+            columns: vec![
+                ["Throughput, MB/s", "higher is better"],
+                ["Produce p99, ms", "lower is better"],
+                ["Broker CPU, s per GB", "lower is better"],
+            ],
+            rows: self.rows.iter().map(row).collect(),
+        }
+    }
+
+    /// Returns a chart for each unit in which there are values over time.
+    fn time_series(&self) -> Vec<Chart> {
+        let mut by_unit = BTreeMap::<&str, Vec<Line>>::new();
+        for (row, system) in self.measurements() {
+            let samples = self.store.samples(&row.id, system);
+            for (metric, points) in samples.flat_map(|sample| &sample.series) {
+                by_unit.entry(unit(metric)).or_default().push(Line {
+                    name: format!("{}: {metric}", label(self.store, system)),
+                    points: points.clone(),
+                });
+            }
+        }
+        let chart = |(unit, lines): (&str, _)| Chart {
+            title: format!("{}-{unit}", self.rows[0].section()),
+            unit: unit.to_owned(),
+            x_title: "seconds".to_owned(),
+            x: Axis::Linear,
+            lines,
+        };
+        by_unit.into_iter().map(chart).collect()
+    }
+}
+
+fn unit(metric: &str) -> &str {
+    metric.rsplit(", ").next().unwrap_or_default()
+}
+
+/// Formats the ratio of two medians, and says whether `ours` is better if the rounds show a difference.
+fn compare(metric: &str, ours: &[f64], theirs: &[f64]) -> String {
+    let ratio = median(ours) / median(theirs);
+    if !ratio.is_finite() || CONDITIONS.contains(&metric) {
+        return String::new();
+    }
+    let (higher, lower) = if metric.ends_with("/s") {
+        (ours, theirs)
+    } else {
+        (theirs, ours)
+    };
+    let verdict = match ours.len().min(theirs.len()) {
+        1 => "one round",
+        _ if is_clearly_above(higher, lower) => "better",
+        _ if is_clearly_above(lower, higher) => "worse",
+        _ => "within noise",
+    };
+    format!("{}, {verdict}", number(ratio))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sample::{P50, Sample};
+    use crate::scenarios::Group;
+    use crate::scenarios::tests::table_of;
+    use crate::store::tests::{put_rounds, store_of};
+
+    #[test]
+    fn names_better_system_by_direction_of_metric_unless_rounds_overlap() {
+        let (high, low) = (&[20.0, 22.0], &[10.0, 11.0]);
+        assert_eq!(compare(READ_RATE, high, low), "2.00, better");
+        assert_eq!(compare(READ_RATE, low, high), "0.50, worse");
+        assert_eq!(compare(P99, high, low), "2.00, worse");
+        assert_eq!(compare(P99, low, high), "0.50, better");
+        assert_eq!(compare(P99, high, &[7.0, 21.0]), "1.50, within noise");
+        assert_eq!(compare(P99, high, &[7.0]), "3.00, one round");
+        assert_eq!(compare(P99, high, &[]), "");
+    }
+
+    #[test]
+    fn curve_has_one_point_per_measured_value() {
+        let (table, (_dir, mut store)) = (table_of(Group::Tune), store_of(Group::Tune));
+        for (id, us) in [("poll/cached/park", 100.0), ("poll/cached/spin", 30.0)] {
+            let rounds = [us - 1.0, us + 5.0, us].map(|us| Ok(Sample::of(P50, us)));
+            put_rounds(&mut store, id, System::Tailwater, rounds);
+        }
+        let rows: Vec<_> = table.iter().filter(|it| it.section() == "poll").collect();
+        let chart = Section {
+            rows: &rows,
+            store: &store,
+        }
+        .curve(&[P50, P99]);
+        assert_eq!((chart.unit.as_str(), chart.lines.len()), ("us", 1));
+        assert_eq!(chart.lines[0].points, [(0.0, 100.0), (2.0, 30.0)]);
+    }
+}

@@ -1,0 +1,620 @@
+//! The table of all scenarios. To add one, add a row to its group, next to the others of its section.
+
+use anyhow::Result;
+use rustix::process::Signal;
+use tailwater_shards::Engine;
+
+use super::ChartKind::{self, Bars, Curve};
+use super::builder::Table;
+use super::target::metric;
+use super::{Group, Scenario, Workload, with_dependencies};
+use crate::deployment::Deployment;
+use crate::deployment::Placement::{Separate, Shared, Swapped};
+use crate::deployment::System::{
+    Baseline, Discard, Host, Kafka, KafkaFsync, Redis, Repeat, Tailwater,
+};
+use crate::load::WaitMode::{Park, Spin};
+use crate::sample::*;
+use crate::settings::Settings;
+use crate::store::MetricKey;
+use crate::workloads::clients::Client;
+use crate::workloads::faults::NodeFault;
+use crate::workloads::groups::Protocol;
+use crate::workloads::traffic::Background::{Backfill, Backlog, ColdBackfill};
+use crate::workloads::traffic::Traffic;
+use crate::workloads::*;
+
+const ONE: Traffic = Traffic::closed(1, 1);
+const CACHED: Traffic = ONE.cached();
+const UNBATCHED: Traffic = Traffic::closed(64, 1).partitions(16);
+const BATCHED: Traffic = Traffic::closed(4, 5).partitions(16).records(64);
+const NO_PRODUCER: Traffic = Traffic::closed(0, 1);
+const STEADY: Traffic = Traffic::open(16, 2000);
+/// 40 MB/s.
+const STREAM: Traffic = STEADY.partitions(4).records(20);
+/// Too little memory to cache the old data that a backfill reads.
+const SMALL_MEMORY: &str = "--memory=64MiB";
+const SPINNING: &str = "--poll=spin --staging-dir=/dev/shm";
+const STOPS: [(&str, Signal); 2] = [("sigterm", Signal::TERM), ("sigkill", Signal::KILL)];
+
+/// Returns the scenarios of the group in `settings`.
+pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
+    let parts: &[fn(&mut Table<'_>)] = match settings.group {
+        Group::Run => &[baselines, latency, shapes, reads, lifecycle, placements],
+        Group::Compare => &[baselines, latency, shapes, reads, lifecycle, only_targets],
+        Group::Workloads => &[common_workloads],
+        Group::Targets => &[large_batches],
+        Group::Cluster => &[three_nodes],
+        Group::Parts => &[components, coordinators, tiered_storage],
+        Group::Tune => &[latency_knobs, throughput_knobs],
+        Group::Tls => &[tls],
+        Group::Through => &[java_clients],
+        Group::Shadow => &[mirroring],
+        Group::Services => &[registry_and_http],
+        Group::Analytics => &[sql_and_search],
+    };
+    let mut table = Table::new(settings);
+    for part in parts {
+        table.defaults();
+        part(&mut table);
+    }
+    for row in &mut table.rows {
+        if settings.baseline.is_some() && row.systems[0] == Tailwater {
+            row.beside(Baseline);
+        }
+    }
+    table.rows
+}
+
+fn baselines(t: &mut Table<'_>) {
+    t.defaults().on(Host);
+    t.row("disk/raw", |it| host::raw_disk(it, it.broker_cpu));
+    t.row("disk/raw-client-cpu", |it| {
+        host::raw_disk(it, it.client_cpus[0])
+    });
+    t.row("disk/raw-5000", |it| host::group_commit(it, 5000));
+    t.row("disk/engine-park", |it| host::engine_disk(it, Park));
+    t.row("disk/engine-spin", |it| host::engine_disk(it, Spin));
+    t.row("disk/reads", host::direct_reads);
+    t.row("disk/redis", host::redis_sets).on(Redis);
+    t.row("tcp/spin", |it| host::round_trips(it, Spin));
+    t.row("tcp/park", |it| host::round_trips(it, Park));
+    t.row("tcp/stream", host::stream);
+    t.row("cross-shard", host::cross_shard)
+        .target(metric(P50).at_most(1.0));
+}
+
+fn latency(t: &mut Table<'_>) {
+    let near_disk = |name| metric(name).over("disk/raw").at_most(1.3);
+    t.load("one-client/durable", ONE)
+        .beside(Kafka)
+        .beside(KafkaFsync)
+        .beside(Discard)
+        .target(near_disk(P50))
+        .target(near_disk(P99));
+    t.load("one-client/durable-spin", ONE)
+        .flags(SPINNING)
+        .target(near_disk(P50))
+        .target(near_disk(P99));
+    t.load("one-client/cached", CACHED);
+    t.load("one-client/cached-spin", CACHED).flags(SPINNING);
+    t.load("one-client/consumer", ONE.consumers(1)).on(Kafka);
+    let over_tcp = |name| metric(name).over("tcp/spin");
+    let half_of_kafka = |name| metric(name).over("one-client/consumer").at_most(0.5);
+    t.load("one-client/cached-spin-consumer", CACHED.consumers(1))
+        .flags(SPINNING)
+        .target(over_tcp(P50).at_most(1.5))
+        .target(over_tcp(P99).at_most(2.0))
+        .target(over_tcp(END_TO_END_P50).over_metric(P50).at_most(2.5))
+        .target(over_tcp(END_TO_END_P99).over_metric(P99).at_most(4.0))
+        .target(half_of_kafka(P50))
+        .target(half_of_kafka(P99))
+        .target(half_of_kafka(END_TO_END_P99));
+
+    t.load("open-loop/1000", Traffic::open(16, 1000))
+        .beside(KafkaFsync);
+    t.load(
+        "open-loop/1000-consumer",
+        Traffic::open(16, 1000).consumers(1),
+    )
+    .beside(Kafka);
+    t.load("open-loop/5000", Traffic::open(16, 5000))
+        .target(metric(P999).over("disk/raw-5000").at_most(2.0))
+        .target(metric(P999).over("disk/raw").at_most(2.0))
+        .target(metric(P99).over_system(Kafka).at_most(1.0))
+        .target(metric(P999).over_system(Kafka).at_most(1.0));
+    t.row("open-loop/kafka-limit", traffic::sustained_rate)
+        .on(KafkaFsync)
+        .once();
+    let limit = MetricKey::new("open-loop/kafka-limit", KafkaFsync, RECORD_RATE);
+    t.add(
+        "open-loop/at-kafka-limit",
+        Workload::Derived(limit, traffic::at_rate),
+    )
+    .target(metric(P99).over_system(KafkaFsync).at_most(0.05))
+    .target(metric(P999).over_system(KafkaFsync).at_most(0.05));
+
+    let thousands: &[u64] = t.sized(&[1, 5, 10, 20, 40][..], &[1, 2, 5, 10, 20, 40, 60, 80, 120]);
+    for rate in thousands.iter().map(|it| it * 1000) {
+        t.load(format!("rate/{rate}"), Traffic::open(16, rate))
+            .chart(Curve(&[P50, P99, P999]));
+    }
+    for (name, acks) in [("0", 0), ("1", 1), ("all", -1)] {
+        t.load(format!("acks/{name}"), STEADY.acks(acks).consumers(1));
+    }
+}
+
+fn shapes(t: &mut Table<'_>) {
+    for bytes in [100, 1024, 16_384] {
+        t.load(format!("size/{bytes}"), STEADY.bytes(bytes));
+    }
+    t.load("partitions/1", STEADY);
+    t.load("partitions/100", STEADY.partitions(100));
+    t.load("partitions/1000", STEADY.partitions(1000))
+        .target(metric(P99).over("partitions/1").at_most(1.5));
+    t.load("connections/1", ONE.partitions(16));
+    t.load("connections/16", Traffic::closed(16, 1).partitions(16));
+    t.load("connections/64", UNBATCHED)
+        .target(metric(RECORD_RATE).at_least(100_000.0))
+        .target(metric(RECORD_RATE).over_system(Kafka).at_least(2.0))
+        .target(metric(RECORD_RATE).over_system(KafkaFsync).at_least(30.0));
+    t.load("connections/256", Traffic::closed(256, 1).partitions(16));
+    let keyed = Traffic::open(16, 500).partitions(16);
+    t.load("keys/one-batch", keyed.keyed(1).records(32));
+    t.load("keys/small-batches", keyed.keyed(16).records(2));
+
+    t.defaults()
+        .target(metric(RECORD_RATE).over_system(Discard).at_least(0.9))
+        .target(metric(RECORD_CPU).over_system(Kafka).at_most(0.25));
+    t.load("batched/generator", BATCHED);
+    t.row("batched/librdkafka", |it| Client::Librdkafka.measure(it));
+    t.row("batched/java", |it| Client::Java.measure(it));
+}
+
+fn reads(t: &mut Table<'_>) {
+    let (mib, cold) = (t.sized(256, 2048), ColdBackfill(t.sized(256, 1024)));
+    t.load("tail/1", STEADY.consumers(1));
+    t.load("tail/8", STEADY.consumers(8));
+    t.load("tail/cached", STEADY.cached().consumers(1));
+    t.load("consume/memory", NO_PRODUCER.during(Backfill(mib)))
+        .target(metric(READ_RATE).over("tcp/stream").at_least(0.8));
+    t.load("consume/cold", NO_PRODUCER.during(cold))
+        .fresh()
+        .flags(SMALL_MEMORY)
+        .target(metric(READ_RATE).over("disk/reads").at_least(0.8));
+    t.load("backlog", STEADY.during(Backlog(t.sized(128, 2048))));
+    let fast = Traffic::open(16, 5000);
+    t.load("backfill/without", fast);
+    t.load("backfill/memory", fast.during(Backfill(mib)));
+
+    t.defaults().fresh().flags(SMALL_MEMORY);
+    t.load("backfill/small-5000", fast);
+    t.load("backfill/cold-5000", fast.during(cold));
+    t.load("backfill/small-2000", STEADY);
+    t.load("backfill/cold-2000", STEADY.during(cold))
+        .target(metric(P99).over("backfill/small-2000").at_most(1.2));
+}
+
+fn lifecycle(t: &mut Table<'_>) {
+    let rolling = STREAM.configs(&[
+        ("segment.bytes", "16777216"),
+        ("retention.bytes", "16777216"),
+    ]);
+    t.load("rolls/without", STREAM);
+    t.load("rolls/rolling", rolling.longer(t.sized(4, 10)))
+        .target(metric(P99).over("rolls/without").at_most(1.2));
+
+    t.defaults().fresh();
+    for shards in [1, 16] {
+        t.load(format!("shards/{shards}"), STEADY.partitions(64))
+            .shards(shards)
+            .flags("--wal-size=64MiB");
+    }
+    t.row("start", startup::empty)
+        .target(metric(ELAPSED).at_most(20.0))
+        .target(metric(RESIDENT).at_most(20.0));
+    t.row("restart", startup::after_kill_under_load);
+}
+
+/// Repeats one scenario, or in the full suite all of them, with swapped CPUs and with clients that sleep.
+fn placements(t: &mut Table<'_>) {
+    t.load("placement/durable", ONE).fresh();
+    let originals = t.rows[t.sized(t.rows.len() - 1, 0)..].to_vec();
+    for (name, placement, wait) in [
+        ("parked", Separate, Park),
+        ("swapped", Swapped, Spin),
+        ("swapped-parked", Swapped, Park),
+    ] {
+        for mut row in originals.iter().cloned() {
+            match &mut row.workload {
+                Workload::Traffic(traffic) => traffic.wait = wait,
+                _ if wait == Park => continue,
+                _ => {}
+            }
+            row.id = t.sized(format!("{}-{name}", row.id), format!("{name}-{}", row.id));
+            row.placement(placement).targets.clear();
+            t.rows.push(row);
+        }
+    }
+}
+
+/// Keeps only what the targets need, and measures Tailwater twice to show the noise.
+fn only_targets(t: &mut Table<'_>) {
+    let chosen: Vec<_> = t.rows.iter().filter(|it| !it.targets.is_empty()).collect();
+    t.rows = with_dependencies(&t.rows, &chosen);
+    for row in &mut t.rows {
+        row.systems.truncate(1);
+        for target in std::mem::take(&mut row.targets) {
+            row.target(target);
+        }
+        if row.systems[0] == Tailwater && !row.targets.is_empty() {
+            row.beside(Repeat);
+        }
+    }
+}
+
+fn common_workloads(t: &mut Table<'_>) {
+    // The Java producer has five requests in flight by default.
+    let producers = |count| {
+        Traffic::closed(count, 5)
+            .parked()
+            .partitions(bulk::PARTITIONS)
+    };
+    let (few, many) = (producers(4).records(125), producers(50).records(10));
+    let keyed = producers(4).partitions(48).keyed(16).records(2);
+    for (nodes, suffix) in [(1, "1-node"), (3, "3-nodes")] {
+        let id = |name| format!("workloads-{suffix}/{name}");
+        t.defaults().nodes(nodes).beside(Kafka).chart(Bars);
+        t.row(id("producers-4"), move |it| few.saturate(it));
+        t.row(id("producers-50"), move |it| many.saturate(it));
+        t.row(id("keyed"), move |it| keyed.saturate(it));
+        t.row(id("retention"), move |it| bulk::at_retention(it, few));
+        t.row(id("backlog"), bulk::backlog);
+        t.row(id("kafka-tools/producer"), kafka_tools::producer);
+        t.row(id("kafka-tools/consumer"), kafka_tools::consumer);
+        if t.settings.long_seconds > 0 {
+            t.row(format!("over-time-{suffix}/long"), bulk::long_run)
+                .chart(ChartKind::Percentiles)
+                .once();
+        }
+    }
+}
+
+fn large_batches(t: &mut Table<'_>) {
+    t.defaults().nodes(1);
+    t.row("disk/reads", host::direct_reads).on(Host);
+    t.row("disk/writes", host::bulk_writes).on(Host);
+    t.row("produce", |it| bulk::LARGE_BATCHES.saturate(it))
+        .target(metric(WRITE_AMPLIFICATION).at_most(1.15))
+        .target(metric(WRITE_RATE).over("disk/writes").at_least(0.7))
+        .target(metric(GIGABYTE_CPU).over_system(Kafka).at_most(0.2));
+    t.row("cold-read", bulk::cold_read)
+        .target(metric(READ_RATE).over("disk/reads").at_least(0.7));
+    // With four consumers, the broker encrypts one response while the client decrypts another.
+    t.row("tls", |it| bulk::cached_read(it, 4))
+        .tls()
+        .target(metric(READ_RATE).over_system(Baseline).at_least(1.5));
+    t.row("latency/alone", bulk::small_requests);
+
+    t.defaults()
+        .nodes(1)
+        .target(metric(P99).over("latency/alone").at_most(2.0));
+    let reads = MetricKey::new("disk/reads", Host, READ_RATE);
+    t.add(
+        "latency/beside-cold-reader",
+        Workload::Derived(reads, bulk::beside_cold_reader),
+    );
+    let writes = MetricKey::new("disk/writes", Host, WRITE_RATE);
+    t.add(
+        "latency/beside-bulk-producer",
+        Workload::Derived(writes, bulk::beside_bulk_producer),
+    );
+}
+
+fn three_nodes(t: &mut Table<'_>) {
+    let slow = Traffic::open(4, 300).parked();
+    t.load("latency/standalone", slow);
+    t.load("latency/replicated", slow)
+        .nodes(3)
+        .target(metric(P50).over_system(KafkaFsync).at_most(0.5))
+        .target(metric(P99).over_system(KafkaFsync).at_most(0.5));
+
+    t.defaults().nodes(3).beside(Kafka);
+    t.row("memory", cluster::memory)
+        .fresh()
+        .once()
+        .target(metric(RESIDENT).at_most(50.0));
+    t.row("cpu", |it| cluster::BATCHED.saturate(it))
+        .target(metric(GIGABYTE_CPU).over_system(Kafka).at_most(0.333));
+    t.row("saturation", cluster::saturation)
+        .once()
+        .target(metric(cluster::FENCINGS).at_most(0.0));
+    t.default_rounds(2);
+    let within_ms = |limit| metric(ELAPSED).at_most(limit);
+    t.row("failover/silent", |it| NodeFault::Pause.measure(it))
+        .target(within_ms(2000.0));
+    t.row("failover/kill", |it| NodeFault::KillBroker.measure(it))
+        .target(within_ms(250.0));
+    t.row("failover/kill-controller", |it| {
+        NodeFault::KillController.measure(it)
+    })
+    .target(within_ms(1000.0));
+    t.row("failover/shutdown", |it| {
+        NodeFault::ControlledShutdown.measure(it)
+    });
+    t.row("failover/disk-hang", faults::disk_hang)
+        .fresh()
+        .freezable_disk()
+        .target(within_ms(200.0));
+}
+
+fn components(t: &mut Table<'_>) {
+    t.defaults().fresh();
+    t.default_rounds(1);
+    for count in [1, 10, 100, 1000] {
+        t.row(format!("flushes/{count}"), move |it| {
+            storage::flushes(it, count)
+        });
+    }
+    t.row("compaction", storage::compaction);
+    t.row("scrape", offsets::scrape);
+
+    t.defaults().fresh().shards(2).placement(Shared);
+    t.default_rounds(1);
+    t.row("idle/no-connections", |it| idle::connections(it, 0));
+    t.row("idle/connections", |it| idle::connections(it, 1000));
+    t.row("idle/fetches", |it| idle::fetches(it, 1000))
+        .target(metric(idle::CPU_SHARE).at_most(1.0));
+    let [empty, filled, restarted] = idle::PARTITION_MEMORY.map(|it| metric(it).at_most(4.0));
+    // The first limit is 30 MiB.
+    t.row("memory", idle::memory)
+        .target(metric(RESIDENT).at_most(31.46))
+        .target(empty)
+        .target(filled)
+        .target(restarted);
+    t.default_rounds(21);
+    t.row("start", startup::empty)
+        .target(metric(ELAPSED).at_most(50.0))
+        .target(metric(startup::SHUTDOWN).at_most(1000.0));
+    t.default_rounds(5);
+    for (name, signal) in STOPS {
+        t.row(format!("restart/{name}"), move |it| {
+            startup::with_partitions(it, signal)
+        })
+        .target(metric(ELAPSED).at_most(1000.0));
+    }
+    for (name, signal) in STOPS {
+        for count in [50, 1] {
+            t.row(format!("loads/{count}-coordinators/{name}"), move |it| {
+                offsets::load_time(it, count, signal)
+            })
+            .flags(&format!("--set=offsets.topic.num.partitions={count}"));
+        }
+    }
+}
+
+fn coordinators(t: &mut Table<'_>) {
+    t.defaults().beside(Kafka).beside(KafkaFsync);
+    for producers in [1, 50] {
+        for records in [1, 10, 100] {
+            let id = format!("transactions/{producers}-producers/{records}-records");
+            t.row(id, move |it| transactions::rate(it, producers, records));
+        }
+    }
+    t.row("transactions/read-committed", transactions::read_committed);
+
+    t.defaults()
+        .fresh()
+        .beside(Kafka)
+        .flags("--set=group.consumer.heartbeat.interval.ms=1000");
+    t.default_rounds(1);
+    for (name, protocol) in [
+        ("classic", Protocol::Classic),
+        ("consumer", Protocol::Consumer),
+    ] {
+        t.row(format!("groups/{name}/many"), move |it| {
+            groups::many_groups(it, protocol)
+        });
+        t.row(format!("groups/{name}/large"), move |it| {
+            groups::large_group(it, protocol)
+        });
+    }
+}
+
+fn tiered_storage(t: &mut Table<'_>) {
+    t.defaults()
+        .flags("--set=log.retention.check.interval.ms=100");
+    t.default_rounds(10);
+    t.row("tiered-read/download", tiered::download);
+    t.row("tiered-read/consumer", tiered::consume)
+        .target(metric(READ_RATE).over("tiered-read/download").at_least(0.7));
+    t.template.fresh();
+    t.row("tiered-read/requests", tiered::requests).once();
+    t.row("tiered-first-record", tiered::first_record)
+        .target(metric(tiered::ROUND_TRIPS).at_most(3.0));
+    let near_local = || metric(P99).over("tiered-produce/local").at_most(1.3);
+    t.row("tiered-produce/local", |it| {
+        tiered::produce(it, tiered::Tier::Local, 0)
+    });
+    t.row("tiered-produce/uploading", |it| {
+        tiered::produce(it, tiered::Tier::Remote, 0)
+    })
+    .target(near_local());
+    t.row("tiered-produce/reading", |it| {
+        tiered::produce(it, tiered::Tier::Remote, 160)
+    })
+    .target(near_local());
+    let unchanged = |name| metric(name).over("tiered-startup/short").at_most(1.1);
+    t.row("tiered-startup/short", |it| tiered::startup(it, 1));
+    t.row("tiered-startup/long", |it| tiered::startup(it, 100_000))
+        .target(unchanged(ELAPSED))
+        .target(unchanged(RESIDENT));
+    for (name, tier) in [
+        ("disk", tiered::Tier::Local),
+        ("bucket", tiered::Tier::Remote),
+    ] {
+        let id = |mode| format!("tiered-encryption/{name}/{mode}");
+        t.row(id("off"), move |it| tiered::cpu(it, tier));
+        t.row(id("on"), move |it| tiered::encrypted_cpu(it, tier))
+            .target(metric(GIGABYTE_CPU).over(&id("off")).at_most(1.4));
+    }
+}
+
+fn latency_knobs(t: &mut Table<'_>) {
+    t.defaults().fresh().chart(Curve(&[P50, P99]));
+    let closed = [("durable", ONE), ("cached", CACHED)];
+    t.load("core/durable/broker", ONE);
+    t.load("core/durable/client", ONE).placement(Swapped);
+    t.sweep("poll", &["park", "adaptive", "spin"], &closed);
+    let engines = [Engine::Glommio, Engine::Uring, Engine::Epoll];
+    t.sweep("engine", &engines.map(|it| it.name()), &closed);
+    t.sweep("staging-dir", &["none", "/dev/shm"], &[("cached", CACHED)]);
+    t.sweep(
+        "wal-size",
+        &["32MiB", "64MiB", "256MiB", "1GiB"],
+        &[("stream", STREAM.longer(3))],
+    );
+    t.template.flags("--poll=adaptive");
+    let open = [
+        ("cached-2000", STEADY.cached()),
+        ("cached-10000", Traffic::open(16, 10_000).cached()),
+    ];
+    t.sweep("spin-us", &["5", "20", "50", "150", "500"], &open);
+}
+
+fn throughput_knobs(t: &mut Table<'_>) {
+    t.defaults().fresh().chart(Curve(&[RECORD_RATE]));
+    let cpus = t.settings.broker_cpus.len();
+    for shards in (0..=cpus.clamp(4, 64).ilog2()).map(|power| 1 << power) {
+        // Every shard needs a partition.
+        t.load(
+            format!("shards/unbatched/{shards}"),
+            UNBATCHED.partitions(cpus.max(16)),
+        )
+        .shards(shards);
+    }
+    t.row("shard-direct/off", |it| Client::Librdkafka.measure(it))
+        .shards(2);
+    t.row("shard-direct/on", |it| Client::Librdkafka.measure(it))
+        .shards(2)
+        .flags("--shard-direct --shard-port-base=0");
+    for records in [1, 4, 16, 64, 256] {
+        t.load(format!("batch/{records}"), BATCHED.records(records));
+    }
+    for depth in [1, 2, 5, 20] {
+        t.load(
+            format!("in-flight/{depth}"),
+            Traffic::closed(16, depth).partitions(16),
+        );
+    }
+    t.sweep(
+        "wal-batch-size",
+        &["64KiB", "256KiB", "512KiB"],
+        &[("batched", BATCHED)],
+    );
+    let loads = [("unbatched", UNBATCHED), ("batched", BATCHED.records(16))];
+    t.sweep("wal-max-in-flight", &["1", "2", "4"], &loads);
+    t.template.chart(Curve(&[READ_RATE]));
+    let reader = [("rereading", NO_PRODUCER.during(Backfill(256)))];
+    t.sweep("memory", &["64MiB", "256MiB", "512MiB", "1GiB"], &reader);
+}
+
+fn tls(t: &mut Table<'_>) {
+    t.defaults().beside(Kafka);
+    let mut pair =
+        |name, measure: fn(&mut Deployment) -> Result<Sample>, metrics: &[&'static str]| {
+            let plaintext = format!("{name}/plaintext");
+            t.row(&plaintext, measure);
+            let ratios = metrics.iter().map(|it| metric(it).over(&plaintext));
+            t.row(format!("{name}/tls"), measure)
+                .tls()
+                .targets
+                .extend(ratios);
+        };
+    pair(
+        "small",
+        |it| Traffic::closed(8, 1).parked().measure(it),
+        &[RECORD_CPU, P50, P99],
+    );
+    pair(
+        "large",
+        |it| ONE.parked().bytes(1_046_576).saturate(it),
+        &[WRITE_RATE],
+    );
+    pair(
+        "fetch",
+        |it| bulk::cached_read(it, 1),
+        &[GIGABYTE_CPU, READ_RATE],
+    );
+    pair(
+        "connect",
+        idle::handshakes,
+        &[idle::CONNECTION_CPU, idle::CONNECTION_RATE],
+    );
+}
+
+fn java_clients(t: &mut Table<'_>) {
+    t.defaults().shards(2).placement(Shared).beside(Kafka);
+    t.row("cost", through::cost)
+        .target(metric(RECORD_CPU).at_most(150.0));
+    t.row("counts", through::counts).once();
+}
+
+/// The deployment of these scenarios is the source of the mirror.
+fn mirroring(t: &mut Table<'_>) {
+    t.defaults().on(Kafka).placement(Shared);
+    t.row("disk", shadow::disk).on(Host);
+    t.row("from-kafka/consumer", shadow::consumer);
+    t.row("from-kafka/mirror-maker", shadow::mirror_maker);
+    t.row("from-kafka/shadow", shadow::shadow)
+        .target(metric(READ_RATE).over("from-kafka/mirror-maker"))
+        .target(metric(P99).over("from-kafka/mirror-maker"));
+}
+
+fn registry_and_http(t: &mut Table<'_>) {
+    t.defaults()
+        .fresh()
+        .placement(Shared)
+        .flags(SMALL_MEMORY)
+        .flags("--wal-size=32MiB");
+    for (name, script) in [("lookup", None), ("register", Some("drivers/register.lua"))] {
+        let bare = format!("registry/{name}-bare-axum");
+        t.row(&bare, move |it| services::bare_axum(it, script))
+            .on(Host);
+        t.row(format!("registry/{name}"), move |it| {
+            services::registry(it, script)
+        })
+        .target(metric(REQUEST_RATE).over(&bare));
+    }
+    t.row("startup", services::registry_startup)
+        .target(metric(ELAPSED).at_most(2000.0));
+    t.row("subscribers", services::subscribers);
+    t.row("produce/without-services", services::native_produce);
+    t.row("produce/idle", services::native_produce_with_services)
+        .target(metric(P99).over("produce/without-services"));
+    t.row("produce/http", services::http_produce)
+        .target(metric(P50).over("produce/idle").at_most(2.0));
+}
+
+fn sql_and_search(t: &mut Table<'_>) {
+    t.defaults().shards(2).placement(Shared);
+    t.row("scan/duckdb", analytics::duckdb_scan);
+    t.row("scan/sql", analytics::scan)
+        .target(metric(ELAPSED).over("scan/duckdb").at_most(0.5));
+    t.row("recent", analytics::recent)
+        .target(metric(analytics::READ_AMPLIFICATION).at_most(1.0))
+        .target(metric(ELAPSED).over("scan/sql"));
+    t.row("sink", analytics::sink).target(
+        metric(RECORD_RATE)
+            .over_metric(analytics::PYTHON_RATE)
+            .at_least(5.0),
+    );
+    t.row("produce/alone", services::native_produce);
+    t.row("produce/during-scans", analytics::produce_during_scans)
+        .target(metric(P99).over("produce/alone"));
+    // This workload adds records to the topic.
+    t.row("search", analytics::search)
+        .fresh()
+        .target(metric(P50).at_most(50_000.0))
+        .target(metric(END_TO_END_P50).at_most(2_000_000.0));
+}

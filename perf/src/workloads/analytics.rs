@@ -1,0 +1,287 @@
+//! SQL, sinks and search on one topic of 5 million JSON orders. The broker needs the feature `full`.
+//!
+//! The baselines need Python libraries, and are in `perf/drivers/analytics`.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use tailwater_record::{BatchBuilder, NewRecord};
+
+use super::services::native_produce;
+use crate::client::check;
+use crate::clock::{now_ns, retry, timed, unix_ms, wait_until};
+use crate::deployment::process::{Process, command, free_addr, output, script};
+use crate::deployment::{Deployment, s3_server};
+use crate::histogram::LatencyHistogram;
+use crate::http;
+use crate::load::frames::SplitMix64;
+use crate::machine::alongside;
+use crate::sample::{ELAPSED, END_TO_END, RECORD_RATE, Sample};
+
+pub(crate) const READ_AMPLIFICATION: &str = "records scanned per record in range";
+pub(crate) const PYTHON_RATE: &str = "Python sink, records/s";
+const TOPIC: &str = "orders";
+const RECORDS: usize = 5_000_000;
+const PARTITIONS: usize = 4;
+/// The records' timestamps are spread evenly over six hours that end at this time. The topic has no retention.
+const END_MS: i64 = 1_750_000_000_000;
+const SPAN_MS: i64 = 6 * 3600 * 1000;
+const PYTHON_SINK_ROWS: usize = 500_000;
+const JOB_TIMEOUT: Duration = Duration::from_secs(1800);
+
+fn aggregate(source: &str) -> String {
+    format!("SELECT item, count(*), avg(price) FROM {source} GROUP BY item ORDER BY item")
+}
+
+fn timestamp_ms(number: usize, records: usize) -> i64 {
+    END_MS - SPAN_MS + SPAN_MS * (number as i64 + 1) / records as i64
+}
+
+fn order(id: usize, noise: &mut SplitMix64) -> String {
+    let [item, count, euros, cents, status, door] =
+        [128, 8, 512, 64, 4, 1024].map(|limit| noise.next() % limit);
+    let status = ["new", "paid", "shipped", "failed"][status as usize];
+    let (customer, count) = (id % 10_000, count + 1);
+    format!(
+        r#"{{"id":{id},"customer":"user{customer}","item":"item{item}","count":{count},"price":{euros}.{cents:02},"status":"{status}","note":"leave at door {door}"}}"#
+    )
+}
+
+/// Produces one batch of records, each given by its key, timestamp and value.
+fn produce(
+    deployment: &Deployment,
+    partition: usize,
+    records: impl IntoIterator<Item = (usize, i64, String)>,
+) -> Result<()> {
+    let mut batch = BatchBuilder::new();
+    for (key, timestamp, value) in records {
+        batch.push(NewRecord {
+            timestamp,
+            key: Some(key.to_string().as_bytes()),
+            value: Some(value.as_bytes()),
+            headers: &[],
+        });
+    }
+    let batch = batch.build().to_vec().into();
+    let results = deployment
+        .client()
+        .produce(TOPIC, &[partition as i32], &batch)?;
+    results
+        .iter()
+        .try_for_each(|(_, code)| check(*code, "Produce"))
+}
+
+fn create_orders(deployment: &mut Deployment) -> Result<()> {
+    const STEP: usize = 10_000;
+    let configs = [("retention.ms", "-1"), ("segment.ms", "9000000000000")];
+    deployment.create_named(TOPIC, PARTITIONS, &configs)?;
+    let (records, mut noise) = (deployment.scaled(RECORDS), SplitMix64::new(1));
+    for first in (0..records).step_by(STEP) {
+        for partition in 0..PARTITIONS {
+            let ids = (first + partition..records.min(first + STEP)).step_by(PARTITIONS);
+            let orders = ids.map(|id| (id, timestamp_ms(id, records), order(id, &mut noise)));
+            produce(deployment, partition, orders)?;
+        }
+    }
+    Ok(())
+}
+
+/// An analytics process for a broker that has the orders.
+struct Service {
+    url: String,
+    records: usize,
+    secrets_dir: PathBuf,
+    _process: Process,
+}
+
+impl Service {
+    fn start(deployment: &mut Deployment) -> Result<Self> {
+        deployment.prepare_once(TOPIC, create_orders)?;
+        let (broker, addr, dir) = (deployment.addrs[0], free_addr()?, deployment.dir());
+        let mut command = deployment.tailwater(&format!(
+            "services -b {broker} --services analytics --analytics {addr} --analytics-postgres none"
+        ));
+        command.arg("--analytics-dir").arg(dir.join("analytics"));
+        command.arg("--analytics-secrets-dir").arg(dir);
+        let mut process = deployment.testbed.spawn("analytics", command)?;
+        process.retry(|| http::get(&format!("http://{addr}/ready")))?;
+        let service = Self {
+            url: format!("http://{addr}/v1"),
+            records: deployment.scaled(RECORDS),
+            secrets_dir: dir.to_owned(),
+            _process: process,
+        };
+        let count = &service.query("SELECT count(*) FROM orders")?["rows"][0][0];
+        ensure!(*count == service.records, "the topic has {count} records");
+        Ok(service)
+    }
+
+    fn post(&self, path: &str, body: Value) -> Result<Value> {
+        http::post(&format!("{}/{path}", self.url), &body)
+    }
+
+    fn query(&self, sql: &str) -> Result<Value> {
+        self.post("query", json!({"sql": sql}))
+    }
+
+    /// Returns the number of matches, of which the service also fetches 20.
+    fn search(&self, query: &str) -> Result<u64> {
+        let response = self.post("search", json!({"topic": TOPIC, "query": query}))?;
+        response["total"].as_u64().context("no total")
+    }
+
+    /// Creates a job in `sinks` or `indexes`, and returns the records per second until it has committed all of them.
+    fn run_job(&self, kind: &str, name: &str, mut spec: Value) -> Result<f64> {
+        (spec["name"], spec["topic"]) = (name.into(), TOPIC.into());
+        let began = Instant::now();
+        self.post(kind, spec)?;
+        loop {
+            let job = retry(|| http::get(&format!("{}/{kind}/{name}", self.url)))?;
+            let status = &serde_json::from_str::<Value>(&job)?["status"];
+            let committed = items(&status["partitions"])
+                .iter()
+                .filter_map(|it| it["committed_offset"].as_u64());
+            if committed.sum::<u64>() == self.records as u64 {
+                return Ok(self.records as f64 / began.elapsed().as_secs_f64());
+            }
+            ensure!(
+                status["state"] != "failed" && began.elapsed() < JOB_TIMEOUT,
+                "the job did not finish: {status}"
+            );
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+}
+
+fn items(array: &Value) -> &[Value] {
+    array.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn driver(baseline: &str) -> Command {
+    let mut driver = command(script("drivers/analytics"), &[]);
+    driver.arg(baseline);
+    driver
+}
+
+/// Runs a baseline, and returns its milliseconds and its result.
+fn run_driver(driver: &mut Command) -> Result<(f64, Value)> {
+    Ok(serde_json::from_str(&output(driver)?)?)
+}
+
+/// Measures an aggregation of the whole topic.
+pub(crate) fn scan(deployment: &mut Deployment) -> Result<Sample> {
+    let service = Service::start(deployment)?;
+    let (ms, _) = timed(|| service.query(&aggregate(TOPIC)))?;
+    Ok(Sample::of(ELAPSED, ms))
+}
+
+/// Measures the same with `tailwater consume` to a file and DuckDB. Fails unless the results agree.
+pub(crate) fn duckdb_scan(deployment: &mut Deployment) -> Result<Sample> {
+    let ours = Service::start(deployment)?.query(&aggregate(TOPIC))?;
+    let (dir, addr) = (deployment.testbed.temp_dir()?, deployment.addrs[0]);
+    let mut consume = deployment.tailwater(&format!("consume {TOPIC} --decode never -b {addr}"));
+    consume.stdout(File::create(dir.path().join("orders.jsonl"))?);
+    let (consume_ms, _) = timed(|| output(&mut consume))?;
+    let sql = aggregate("read_ndjson('orders.jsonl')");
+    let (query_ms, theirs) = run_driver(driver("duckdb").arg(sql).current_dir(&dir))?;
+    let agree = |(a, b): (&Value, &Value)| {
+        let averages = a[2].as_f64().zip(b[2].as_f64());
+        a[0] == b[0] && a[1] == b[1] && averages.is_some_and(|(a, b)| (a / b - 1.0).abs() < 1e-9)
+    };
+    let (ours, theirs) = (items(&ours["rows"]), items(&theirs));
+    ensure!(
+        ours.len() == theirs.len() && ours.iter().zip(theirs).all(agree),
+        "DuckDB has a different result"
+    );
+    Ok(Sample::of(ELAPSED, consume_ms + query_ms).with("consuming alone, ms", consume_ms))
+}
+
+/// Measures an aggregation of the last minute.
+pub(crate) fn recent(deployment: &mut Deployment) -> Result<Sample> {
+    let (service, since_ms) = (Service::start(deployment)?, END_MS - 60_000);
+    let source = format!("{TOPIC} WHERE _timestamp > to_timestamp_millis({since_ms})");
+    let (ms, result) = timed(|| service.query(&aggregate(&source)))?;
+    let is_recent = |id: &usize| timestamp_ms(*id, service.records) > since_ms;
+    let expected = (0..service.records).filter(is_recent).count() as f64;
+    let found: f64 = items(&result["rows"])
+        .iter()
+        .filter_map(|row| row[1].as_f64())
+        .sum();
+    ensure!(found == expected, "found {found} of {expected} records");
+    let scanned = result["statistics"]["records_read"].as_f64();
+    Ok(Sample::of(ELAPSED, ms).with(READ_AMPLIFICATION, scanned.map(|it| it / expected)))
+}
+
+/// Measures the Iceberg sink, then a Python consumer that writes the same columns with pyiceberg.
+pub(crate) fn sink(deployment: &mut Deployment) -> Result<Sample> {
+    let (service, lake) = (Service::start(deployment)?, deployment.testbed.s3()?);
+    let environment = s3_server::environment(lake.addr);
+    let secret = environment
+        .each_ref()
+        .map(|(key, value)| format!("{key}={value}\n"));
+    fs::write(service.secrets_dir.join("storage"), secret.concat())?;
+    let name = format!("orders{}", now_ns());
+    let table = format!("shop.{name}");
+    let spec = json!({"sink": {
+        "iceberg": lake.catalog_url, "table": table, "storage_secret": "storage", "commit_interval_ms": 1000,
+    }});
+    let rate = service.run_job("sinks", &name, spec)?;
+    http::send("DELETE", &format!("{}/sinks/{name}", service.url), &[], &[])?;
+    let (rows, addr) = (service.records.min(PYTHON_SINK_ROWS), deployment.addrs[0]);
+    let words = format!("{addr} {TOPIC} {} {table} {rows}", lake.catalog_url);
+    let (ms, written) = run_driver(driver("sink").args(words.split(' ')).envs(environment))?;
+    ensure!(written == service.records, "the sink wrote {written} rows");
+    Ok(Sample::of(RECORD_RATE, rate).with(PYTHON_RATE, rows as f64 * 1e3 / ms))
+}
+
+/// Measures produce latency during back-to-back scans.
+pub(crate) fn produce_during_scans(deployment: &mut Deployment) -> Result<Sample> {
+    let (service, is_done) = (Service::start(deployment)?, AtomicBool::new(false));
+    let produce = || {
+        let sample = native_produce(deployment);
+        is_done.store(true, Ordering::Relaxed);
+        sample
+    };
+    let scan = || {
+        while !is_done.load(Ordering::Relaxed) {
+            service.query(&aggregate(TOPIC))?;
+        }
+        Ok(())
+    };
+    Ok(alongside(produce, scan)?.0)
+}
+
+/// Measures indexing, term queries for one customer in 10,000, and the time until a new record is found.
+pub(crate) fn search(deployment: &mut Deployment) -> Result<Sample> {
+    let service = Service::start(deployment)?;
+    let rate = service.run_job("indexes", TOPIC, json!({"index": {}}))?;
+    let [mut rare, mut common, mut visible]: [LatencyHistogram; 3] = Default::default();
+    for number in 0..30 {
+        rare.time(|| service.search(&format!("customer:user{number}")))?;
+        common.time(|| service.search("status:failed"))?;
+    }
+    let sql = "SELECT count(*) FROM orders WHERE customer = 'user100'";
+    let (scan_ms, counted) = timed(|| service.query(sql))?;
+    let found = service.search("customer:user100")?;
+    ensure!(counted["rows"][0][0] == found, "SQL and search disagree");
+    // Each record follows a commit of the index, which is the worst case.
+    for number in 0..10 {
+        let value = json!({"customer": format!("new{number}")}).to_string();
+        visible.time(|| {
+            produce(deployment, 0, [(number, unix_ms(), value)])?;
+            wait_until("the record is found", || {
+                Ok(service.search(&format!("customer:new{number}"))? > 0)
+            })
+        })?;
+    }
+    Ok(Sample::of_latency(&rare)
+        .with_histogram("query for a quarter of the topic", &common)
+        .with_percentiles(END_TO_END, &visible)
+        .with("indexed records/s", rate)
+        .with("the same query in SQL, ms", scan_ms))
+}

@@ -1,0 +1,206 @@
+//! The schema registry and the HTTP API. The registry's load comes from wrk.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::json;
+use tailwater_record::{BatchBuilder, NewRecord};
+
+use crate::client::{SyncProducer, check};
+use crate::clock::{WAIT_MAX, nanos, now_ns, timed, unix_ms};
+use crate::deployment::Deployment;
+use crate::deployment::process::{command, free_addr, output, script};
+use crate::histogram::LatencyHistogram;
+use crate::load::{Poller, WaitMode};
+use crate::sample::{ELAPSED, END_TO_END, REQUEST_RATE, RESIDENT, Sample};
+use crate::{http, machine};
+
+/// Replaces the broker with one that supervises the services. Returns the addresses of the registry and the HTTP API.
+fn enable(deployment: &mut Deployment) -> Result<[SocketAddr; 2]> {
+    let (console, registry, api) = (free_addr()?, free_addr()?, free_addr()?);
+    let flags = format!(
+        "--services=console,registry,http --console={console} --registry={registry} --http={api}"
+    );
+    deployment.wipe()?.args(flags.split(' '));
+    deployment.start_nodes()?;
+    for addr in [registry, api] {
+        deployment
+            .process(1)
+            .retry(|| http::get(&format!("http://{addr}/ready")))?;
+    }
+    Ok([registry, api])
+}
+
+/// Sends the requests of a wrk script, or else lookups of schema 1, on 32 connections.
+fn wrk(deployment: &Deployment, addr: SocketAddr, requests: Option<&str>) -> Result<Sample> {
+    let mut wrk = command("wrk", &[]);
+    let seconds = deployment.duration.as_secs_f64().ceil();
+    wrk.args(["-t1", "-c32", &format!("-d{seconds}s")]);
+    if let Some(name) = requests {
+        wrk.arg("-s").arg(script(name));
+    }
+    let printed = output(wrk.arg(format!("http://{addr}/schemas/ids/1")))?;
+    ensure!(!printed.contains("Non-2xx"), "requests failed: {printed}");
+    let rate = printed
+        .lines()
+        .find_map(|line| line.strip_prefix("Requests/sec:")?.trim().parse().ok());
+    Ok(Sample::of(REQUEST_RATE, rate.context(printed)?))
+}
+
+pub(crate) fn registry(deployment: &mut Deployment, requests: Option<&str>) -> Result<Sample> {
+    let [addr, _] = enable(deployment)?;
+    let url = format!("http://{addr}/subjects/s/versions");
+    http::post(&url, &json!({"schema": "\"int\""}))?;
+    wrk(deployment, addr, requests)
+}
+
+/// Measures a server with one constant response: `$BARE_AXUM_BIN`, or the example next to the broker.
+pub(crate) fn bare_axum(deployment: &Deployment, requests: Option<&str>) -> Result<Sample> {
+    let broker = &deployment.testbed.settings.broker;
+    let example = broker.with_file_name("examples/bare_axum");
+    let program = std::env::var_os("BARE_AXUM_BIN").unwrap_or(example.into());
+    let (mut command, addr) = (command(program, &[]), free_addr()?);
+    command.arg(addr.to_string());
+    let mut server = deployment.testbed.spawn("bare-axum", command)?;
+    server.retry(|| Ok(TcpStream::connect(addr)?))?;
+    wrk(deployment, addr, requests)
+}
+
+/// Measures the time from exec until a registry serves the last of 100,000 schemas.
+pub(crate) fn registry_startup(deployment: &mut Deployment) -> Result<Sample> {
+    let topic = deployment.create_named("_schemas", 1, &[("cleanup.policy", "compact")])?;
+    let (count, mut client) = (deployment.scaled(100_000), deployment.client());
+    let fields =
+        Vec::from_iter((0..8).map(|it| json!({"name": format!("field{it}"), "type": "string"})));
+    for ids in Vec::from_iter(1..=count).chunks(1000) {
+        let mut batch = BatchBuilder::new();
+        for id in ids {
+            let subject = format!("s{id}");
+            let schema = json!({"type": "record", "name": format!("R{id}"), "fields": fields});
+            let key = json!({"keytype": "SCHEMA", "subject": subject, "version": 1, "magic": 1});
+            let value =
+                json!({"subject": subject, "version": 1, "id": id, "schema": schema.to_string()});
+            batch.push(NewRecord {
+                timestamp: unix_ms(),
+                key: Some(key.to_string().as_bytes()),
+                value: Some(value.to_string().as_bytes()),
+                headers: &[],
+            });
+        }
+        for (_, code) in client.produce(&topic.name, &[0], &batch.build().to_vec().into())? {
+            check(code, "Produce")?;
+        }
+    }
+    let start = || {
+        let (broker, addr) = (topic.leader, free_addr()?);
+        let words = format!("services -b {broker} --services registry --registry {addr}");
+        let mut registry = deployment
+            .testbed
+            .spawn("registry", deployment.tailwater(&words))?;
+        registry.retry(|| http::get(&format!("http://{addr}/schemas/ids/{count}")))?;
+        Ok(registry)
+    };
+    // The first startup also makes the broker create its internal topics.
+    start()?;
+    let (ms, registry) = timed(start)?;
+    Ok(Sample::of(ELAPSED, ms).with(RESIDENT, resident_mb(registry.pid()?)))
+}
+
+fn resident_mb(pid: u32) -> f64 {
+    machine::status_bytes(pid, "VmRSS") as f64 / 1e6
+}
+
+/// Measures sequential calls of `produce`, after one that opens its connections.
+fn closed_loop(deployment: &Deployment, mut produce: impl FnMut() -> Result<()>) -> Result<Sample> {
+    produce()?;
+    let mut times = LatencyHistogram::default();
+    times.repeat_for(deployment.duration, produce)?;
+    Ok(Sample::of_latency(&times))
+}
+
+/// Measures one unpinned producer of 1 KiB records.
+pub(crate) fn native_produce(deployment: &mut Deployment) -> Result<Sample> {
+    let mut producer = SyncProducer::new(&deployment.create_topics(1, &[])?[0], 1024)?;
+    closed_loop(deployment, || producer.produce())
+}
+
+pub(crate) fn native_produce_with_services(deployment: &mut Deployment) -> Result<Sample> {
+    enable(deployment)?;
+    native_produce(deployment)
+}
+
+fn post_record(api: SocketAddr, topic: &str, value: &[u8]) -> Result<()> {
+    let url = format!("http://{api}/v1/topics/{topic}/records");
+    http::send("POST", &url, &[], value)?.read_to_vec()?;
+    Ok(())
+}
+
+pub(crate) fn http_produce(deployment: &mut Deployment) -> Result<Sample> {
+    let [_, api] = enable(deployment)?;
+    let topic = &deployment.create_topics(1, &[])?[0].name;
+    closed_loop(deployment, || post_record(api, topic, &[b'x'; 1024]))
+}
+
+/// Measures the delivery of 50 records to each of 5,000 subscribers, and the memory of the services.
+pub(crate) fn subscribers(deployment: &mut Deployment) -> Result<Sample> {
+    let [_, api] = enable(deployment)?;
+    let topic = &deployment.create_topics(1, &[])?[0].name;
+    let services = child_of(deployment.process(1).pid()?)?;
+    let (count, before_mb) = (deployment.scaled(5000), resident_mb(services));
+    let (mut poller, mut streams) = (Poller::new(WaitMode::Park, count)?, Vec::new());
+    let request = format!("GET /v1/topics/{topic}/events HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    for index in 0..count {
+        let mut stream = TcpStream::connect(api)?;
+        stream.write_all(request.as_bytes())?;
+        poller.add(&stream, index)?;
+        streams.push(stream);
+    }
+    receive_everywhere(&mut poller, &streams, "event: position")?;
+    let mut times = LatencyHistogram::default();
+    for number in 0..50 {
+        let (began_ns, marker) = (now_ns(), format!("record-{number}-"));
+        post_record(api, topic, format!("{marker:x<210}").as_bytes())?;
+        for arrived_ns in receive_everywhere(&mut poller, &streams, &marker)? {
+            times.record(arrived_ns - began_ns);
+        }
+    }
+    Ok(Sample::of(RESIDENT, resident_mb(services))
+        .with("resident memory before, MB", before_mb)
+        .with_percentiles(END_TO_END, &times))
+}
+
+/// Returns the time at which each stream has received `marker`.
+fn receive_everywhere(
+    poller: &mut Poller,
+    streams: &[TcpStream],
+    marker: &str,
+) -> Result<Vec<u64>> {
+    let (mut times, mut received) = (Vec::new(), vec![String::new(); streams.len()]);
+    let (deadline_ns, mut buffer) = (now_ns() + nanos(WAIT_MAX), [0; 4096]);
+    while times.len() < streams.len() {
+        ensure!(
+            now_ns() < deadline_ns,
+            "only {} subscribers were served",
+            times.len()
+        );
+        for &index in poller.ready(deadline_ns)? {
+            let count = (&streams[index]).read(&mut buffer)?;
+            ensure!(count > 0, "a subscriber was disconnected");
+            received[index] += &String::from_utf8_lossy(&buffer[..count]);
+            if received[index].contains(marker) {
+                received[index].clear();
+                times.push(now_ns());
+            }
+        }
+    }
+    Ok(times)
+}
+
+fn child_of(parent: u32) -> Result<u32> {
+    fs::read_dir("/proc")?
+        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
+        .find(|pid| machine::field(&format!("/proc/{pid}/status"), "PPid") == parent.to_string())
+        .context("the broker has no services process")
+}

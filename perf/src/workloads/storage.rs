@@ -1,0 +1,154 @@
+//! Device flushes per request, and log compaction.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use tailwater_record::{BatchBuilder, NewRecord};
+
+use crate::client::{SyncProducer, check};
+use crate::clock::unix_ms;
+use crate::deployment::Deployment;
+use crate::histogram::LatencyHistogram;
+use crate::load::frames::SplitMix64;
+use crate::machine;
+use crate::sample::Sample;
+
+const COMPACTED: &str = "compacted";
+/// The time for compaction to start and to finish. The cleaner checks each log every 15 s.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(360);
+/// The bytes that the broker must read from disk before compaction counts as started. Smaller amounts may be file
+/// system metadata or pages of the WAL's staging buffer.
+const BEGUN_READ_BYTES: f64 = 8e6;
+/// The interval between scans of the segment files.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Compaction counts as finished when nothing has changed for this long.
+const QUIET: Duration = Duration::from_secs(2);
+
+/// Measures requests with 1 KiB for each partition. One WAL batch serves all partitions of a shard, so a request
+/// should cost one flush. The device's counter includes other processes' flushes.
+pub(crate) fn flushes(deployment: &mut Deployment, partitions: usize) -> Result<Sample> {
+    let topic = &deployment.create_topics(partitions, &[])?[0];
+    let device = machine::block_device(deployment.dir());
+    let flushes = || {
+        device
+            .as_deref()
+            .and_then(device_flushes)
+            .unwrap_or(f64::NAN)
+    };
+    let idle = flushes();
+    std::thread::sleep(QUIET);
+    let (before, requests) = (flushes(), deployment.scaled(1200));
+    let mut producer = SyncProducer::new(topic, 1024)?.spinning();
+    let mut times = LatencyHistogram::default();
+    deployment.as_client(|| (0..requests).try_for_each(|_| times.time(|| producer.produce())))?;
+    Ok(Sample::of_latency(&times)
+        .with(
+            "flushes per request",
+            (flushes() - before) / requests as f64,
+        )
+        .with(
+            "flushes per idle second",
+            (before - idle) / QUIET.as_secs_f64(),
+        ))
+}
+
+/// Returns the number of flushes that a block device has completed.
+fn device_flushes(device: &str) -> Option<f64> {
+    let stat = std::fs::read_to_string(format!("/sys/block/{device}/stat")).ok()?;
+    stat.split_whitespace().nth(15)?.parse().ok()
+}
+
+/// Compacts 1 GiB of which nearly all is superseded, and measures a closed loop on the same shard meanwhile.
+pub(crate) fn compaction(deployment: &mut Deployment) -> Result<Sample> {
+    let segment_bytes = deployment.scaled(64 << 20).max(1 << 20).to_string();
+    let configs = [
+        ("cleanup.policy", "compact"),
+        ("segment.bytes", &segment_bytes),
+        // No log exceeds this ratio, so compaction starts only when it is lowered.
+        ("min.cleanable.dirty.ratio", "1.0"),
+    ];
+    deployment.create_named(COMPACTED, 1, &configs)?;
+    let producer = SyncProducer::new(&deployment.create_topics(1, &[])?[0], 1024)?.spinning();
+    let batches: Vec<Bytes> = (0..500).map(keyed_batch).collect();
+    let (mut client, count) = (
+        deployment.client(),
+        deployment.scaled(1 << 30) / batches[0].len(),
+    );
+    for batch in batches.iter().cycle().take(count) {
+        for (_, code) in client.produce(COMPACTED, &[0], batch)? {
+            check(code, "Produce")?;
+        }
+    }
+    // Unflushed data reaches the segments.
+    std::thread::sleep(QUIET);
+    let megabytes = (count * batches[0].len()) as f64 / 1e6;
+    deployment.as_client(|| watch_compaction(deployment, producer, megabytes))
+}
+
+/// Builds a batch of 280 records of 200 bytes, with random keys out of 100,000.
+fn keyed_batch(seed: u64) -> Bytes {
+    let (mut noise, mut builder) = (SplitMix64::new(seed), BatchBuilder::new());
+    for _ in 0..280 {
+        let key = format!("key-{:07}", noise.next() % 100_000);
+        builder.push(NewRecord {
+            timestamp: unix_ms(),
+            key: Some(key.as_bytes()),
+            value: Some(&noise.bytes(200)),
+            headers: &[],
+        });
+    }
+    builder.build().to_vec().into()
+}
+
+/// Returns the size of the segments that compaction has written, and the bytes that the broker has read. The producer
+/// causes only writes, so nearly all reads are compaction's.
+fn progress(deployment: &Deployment) -> (u64, f64) {
+    let mut files = machine::files_below(deployment.dir());
+    files.retain(|(path, _)| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name.ends_with(".log") && name.split('.').count() == 3
+    });
+    let cleaned = files.iter().map(|(_, file)| file.len()).sum();
+    (cleaned, deployment.total(machine::disk_read_bytes))
+}
+
+fn watch_compaction(
+    deployment: &Deployment,
+    mut producer: SyncProducer,
+    megabytes: f64,
+) -> Result<Sample> {
+    let (start, mut last) = (Instant::now(), progress(deployment));
+    deployment
+        .control()?
+        .alter(COMPACTED, &[("min.cleanable.dirty.ratio", "0.0")])?;
+    let mut produce = |times: &mut LatencyHistogram, duration| {
+        ensure!(start.elapsed() < COMPACTION_TIMEOUT, "compaction timed out");
+        times.repeat_for(duration, || producer.produce())
+    };
+    let [mut before, mut during, mut after]: [LatencyHistogram; 3] = Default::default();
+    while matches!(progress(deployment), (0, read) if read < last.1 + BEGUN_READ_BYTES) {
+        produce(&mut before, POLL_INTERVAL)?;
+    }
+    let (began, mut took, mut peak_mb) = (Instant::now(), POLL_INTERVAL, 0.0);
+    let ((), usage) = deployment.usage_during(|| {
+        while began.elapsed() < took + QUIET {
+            produce(&mut during, POLL_INTERVAL)?;
+            peak_mb = deployment.memory_mb("VmRSS").max(peak_mb);
+            let now = progress(deployment);
+            if now != last {
+                (took, last) = (began.elapsed(), now);
+            }
+        }
+        Ok(())
+    })?;
+    produce(&mut after, deployment.duration)?;
+    Ok(Sample::of_latency(&during)
+        .with_histogram("latency before compaction", &before)
+        .with_histogram("latency after compaction", &after)
+        .with("compacted MB/s", megabytes / took.as_secs_f64())
+        .with("size before, MB", megabytes)
+        .with("size after, MB", last.0 as f64 / 1e6)
+        .with("broker CPU including the producer's, s", usage.cpu_seconds)
+        .with("peak resident memory, MB", peak_mb))
+}
