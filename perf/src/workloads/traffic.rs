@@ -203,9 +203,15 @@ impl Traffic {
     /// Writes at least `mib` MiB, spread evenly over `topics`.
     fn write(self, topics: &[Topic], mib: usize) -> Result<()> {
         let write_share = |topic: &[Topic]| {
-            let mut written = 0.0;
-            while written < ((mib << 20) / topics.len()) as f64 {
-                written += self.produced_bytes(&self.run(topic, Duration::from_millis(100))?);
+            let share = ((mib << 20) / topics.len()) as f64;
+            let (mut written, mut step) = (0.0, Duration::from_millis(100));
+            while written < share {
+                let bytes = self.produced_bytes(&self.run(topic, step)?);
+                written += bytes;
+                // Each step begins at the same partitions, so many small steps would fill them unevenly.
+                if bytes < share / 8.0 {
+                    step *= 2;
+                }
             }
             Ok(())
         };
