@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tailwater_client::{BackgroundProducer, PipelineConfig, ProducerConfig};
 use tailwater_security::tls::Secret;
+use tokio::sync::Semaphore;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -14,6 +15,9 @@ use crate::connector::Connector;
 use crate::permissions::Permissions;
 use crate::pool::ClientPool;
 use crate::{ServiceError, lock, now_ms};
+
+/// One permit for each Kafka client that the logins of this process are using.
+static CLIENTS_IN_USE: Semaphore = Semaphore::const_new(512);
 
 /// The time for which a changed password keeps working. A broker checks credentials only for new connections.
 pub(crate) const VERIFY_INTERVAL: Duration = Duration::from_secs(55);
@@ -67,7 +71,7 @@ impl Login {
             authorization: None,
             kafka,
             expires_ms: None,
-            clients: ClientPool::new(),
+            clients: ClientPool::new(&CLIENTS_IN_USE),
             permissions: Permissions::default(),
             verify_interval,
             verified: Mutex::new(Instant::now()),

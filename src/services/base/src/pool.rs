@@ -16,8 +16,6 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The age at which a client is no longer reused, which limits how stale its cached metadata can be. A broker checks
 /// credentials only for new connections, so this is also how long a deleted user keeps access to the console.
 const CLIENT_AGE_MAX: Duration = Duration::from_secs(30);
-/// One permit for each client in use in this process.
-static IN_USE: Semaphore = Semaphore::const_new(512);
 /// One permit for each idle client in this process. Further ones are closed after use.
 static IDLE: Semaphore = Semaphore::const_new(256);
 
@@ -31,6 +29,7 @@ struct IdleClient {
 pub struct ClientPool {
     idle: Mutex<Vec<IdleClient>>,
     in_use: Arc<Semaphore>,
+    shared_limit: &'static Semaphore,
 }
 
 /// A Kafka client that is authenticated as the caller. It returns to its pool when dropped.
@@ -43,12 +42,13 @@ pub struct PooledClient {
 }
 
 impl ClientPool {
-    /// Creates an empty pool.
+    /// Creates an empty pool. Each client in use holds a permit of `shared_limit`, which other pools may share.
     #[must_use]
-    pub fn new() -> Arc<Self> {
+    pub fn new(shared_limit: &'static Semaphore) -> Arc<Self> {
         Arc::new(Self {
             idle: Mutex::default(),
             in_use: Arc::new(Semaphore::new(CLIENTS_MAX)),
+            shared_limit,
         })
     }
 
@@ -64,7 +64,7 @@ impl ClientPool {
         let permits = async {
             Some((
                 Arc::clone(&self.in_use).acquire_owned().await.ok()?,
-                IN_USE.acquire().await.ok()?,
+                self.shared_limit.acquire().await.ok()?,
             ))
         };
         let permits = timeout(QUEUE_TIMEOUT, permits).await.ok().flatten();
@@ -119,5 +119,27 @@ impl Drop for PooledClient {
                 _permit: permit,
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn exhausted_limit_delays_only_the_pools_that_share_it() {
+        static EXHAUSTED: Semaphore = Semaphore::const_new(0);
+        static OTHER: Semaphore = Semaphore::const_new(1);
+        let connects_at_once = |limit| {
+            let error = |text: &str| Error::Usage(text.to_owned());
+            let pool = ClientPool::new(limit);
+            pool.take(async { Err(error("no broker")) }, error)
+                .now_or_never()
+                .is_some()
+        };
+        assert!(!connects_at_once(&EXHAUSTED));
+        assert!(connects_at_once(&OTHER));
     }
 }

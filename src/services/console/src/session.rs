@@ -7,11 +7,16 @@ use std::time::Duration;
 
 use tailwater_client::SaslCredentials;
 use tailwater_service::ClientPool;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use crate::changes::Change;
 use crate::history::OffsetRate;
 use crate::lock;
+
+/// One permit for each Kafka client that sessions are using. The other services have their own, so that neither side can
+/// block the other.
+static CLIENTS_IN_USE: Semaphore = Semaphore::const_new(512);
 
 /// Maximum sessions, in total and of one user. At a limit, the longest-idle one ends.
 const SESSIONS_MAX: usize = 256;
@@ -88,7 +93,7 @@ impl Session {
             notices: Recent::new(),
             has_ended: AtomicBool::new(false),
             offset_rate: Mutex::default(),
-            clients: ClientPool::new(),
+            clients: ClientPool::new(&CLIENTS_IN_USE),
         }
     }
 
