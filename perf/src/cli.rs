@@ -1,5 +1,6 @@
 //! The command line.
 
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -279,7 +280,10 @@ fn run_group(mut args: RunArgs) -> Result<()> {
     if args.list {
         for scenario in scenarios {
             let systems: Vec<_> = scenario.systems.iter().map(|it| it.label()).collect();
-            println!("{}: {}", scenario.id, systems.join(", "));
+            match writeln!(io::stdout(), "{}: {}", scenario.id, systems.join(", ")) {
+                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
+                written => written?,
+            }
         }
         return Ok(());
     }

@@ -185,7 +185,8 @@ mod tests {
         for outside in ["src=", "href=", "@import", "url("] {
             assert!(!html.contains(outside), "{outside} would load a resource");
         }
-        assert!(dir.path().join("rate.svg").exists());
+        let chart = fs::read_to_string(dir.path().join("rate.svg")).unwrap();
+        assert!(chart.contains("unoptimized build"));
     }
 
     #[test]

@@ -37,7 +37,12 @@ impl Section<'_> {
             .time_series()
             .into_iter()
             .map(|it| (it.title.clone(), it.svg()));
-        for (name, svg) in main.into_iter().chain(series) {
+        for (name, mut svg) in main.into_iter().chain(series) {
+            // A chart is often published without its report.
+            if !self.store.configuration.warnings.is_empty() {
+                let mark = r##"<text x="99%" y="11" text-anchor="end" fill="#c00">unoptimized build</text></svg>"##;
+                svg = svg.replace("</svg>", mark);
+            }
             page.html += &svg;
             std::fs::write(self.store.dir.join(format!("{name}.svg")), svg + "\n")?;
         }

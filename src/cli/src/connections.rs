@@ -6,6 +6,7 @@ use tailwater_terminal::table::Column;
 
 use crate::admin_api::{AdminApiClient, us};
 use crate::output::Output;
+use crate::unoptimized;
 
 /// The sort key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -67,6 +68,7 @@ impl Connections {
             return self.output.print(&COLUMNS, Vec::new());
         }
         let mut response = self.admin_api.json("/v1/connections")?;
+        unoptimized::warn_if_reported(&self.admin_api.json("/v1/slow")?);
         let Value::Array(mut all) = response["connections"].take() else {
             anyhow::bail!("invalid response from the admin API: `connections` is missing");
         };

@@ -100,6 +100,8 @@ pub(crate) struct History {
     pub(crate) partition_lag: SeriesStore<(String, String, i32)>,
     /// The errors of the last poll of the admin APIs.
     pub(crate) admin_errors: Mutex<Vec<String>>,
+    /// Whether a broker reported an unoptimized build in the last poll.
+    pub(crate) has_unoptimized_broker: Mutex<bool>,
     last_viewed_ms: AtomicI64,
 }
 
@@ -113,6 +115,7 @@ impl History {
             topic_lag: SeriesStore::new(),
             partition_lag: SeriesStore::new(),
             admin_errors: Mutex::default(),
+            has_unoptimized_broker: Mutex::default(),
             last_viewed_ms: AtomicI64::new(now_ms()),
         }
     }

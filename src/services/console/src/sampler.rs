@@ -36,6 +36,7 @@ struct Sample {
     lag: BTreeMap<(String, String), f64>,
     /// The produce latency at each of [`PERCENTILES`], or nothing if there were no requests.
     latency_ns: Vec<f64>,
+    is_unoptimized: bool,
 }
 
 /// The time and value of the last usable sample of each of a broker's counters.
@@ -66,6 +67,7 @@ async fn poll(api: &AdminApi) -> Result<Sample> {
     let latencies: Latencies = api.json(&path).await?;
     let percentiles = latencies.apis.iter().flat_map(|api| &api.percentiles);
     sample.latency_ns = percentiles.map(|at| at.upper_bound_ns).collect();
+    sample.is_unoptimized = latencies.optimized == Some(false);
     Ok(sample)
 }
 
@@ -106,6 +108,7 @@ fn record(history: &History, baselines: &mut [Baselines], current: &[Option<Samp
         }
     }
     history.produce_latency.record(at_ms, slowest);
+    *lock(&history.has_unoptimized_broker) = current.iter().flatten().any(|it| it.is_unoptimized);
 }
 
 /// Extracts the metrics that the console charts from OpenMetrics text.

@@ -2,6 +2,7 @@
 
 use maud::{Markup, html};
 use tailwater_client::OffsetQuery;
+use tailwater_terminal::UNOPTIMIZED;
 
 use super::brokers::Brokers;
 use super::topics::Replication;
@@ -11,7 +12,7 @@ use crate::history::{Point, Rate};
 use crate::sampler::PERCENTILES;
 use crate::view::chart::{Chart, Period};
 use crate::view::layout::Page;
-use crate::view::{Tone, card, format, problem, stats};
+use crate::view::{Tone, card, format, problem, prose, stats};
 use crate::{kafka, lock};
 
 const NO_TRAFFIC: &str = "No traffic was sampled in this period.";
@@ -165,6 +166,7 @@ fn broker_charts(cx: &Context, period: Period) -> Markup {
     };
     html! {
         div.grid { (throughput_charts(|rate| history.cluster_rates.points(&rate), period, NO_TRAFFIC)) }
+        @if *lock(&history.has_unoptimized_broker) { p.banner.warning { "A broker is an " (prose(UNOPTIMIZED)) "." } }
         (card("Produce latency", note, &latency.render(period, "No produce requests were sampled in this period.")))
     }
 }
