@@ -12,11 +12,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Signal, getrlimit, kill_process, setrlimit};
+use socket2::{Domain, Socket, Type};
 
 use crate::common::clients::Admin;
 use crate::common::raw::{self, Numbers};
 use crate::common::watch::PeakMemoryMonitor;
-use crate::common::{Broker, Options, eventually, scratch};
+use crate::common::{Broker, DEADLINE, Options, eventually, scratch};
 
 const MIB: u64 = 1 << 20;
 const MEMORY_BYTES: u64 = 64 * MIB;
@@ -69,6 +70,21 @@ impl Target {
         let line = lines.find(|(said, _)| *said == name);
         line.and_then(|(_, number)| number.parse().ok())
             .unwrap_or(0)
+    }
+
+    /// Opens a connection on which the kernel buffers few unread bytes. With loopback's segment size it would buffer
+    /// megabytes, which the broker has to generate before a response stays in its own memory.
+    fn connect_with_small_buffers(&self) -> TcpStream {
+        let address = self.broker.addr;
+        let socket =
+            Socket::new(Domain::for_address(address), Type::STREAM, None).expect("a socket");
+        socket.set_tcp_mss(1460).expect("a segment size");
+        socket.set_recv_buffer_size(4096).expect("a buffer size");
+        socket.set_read_timeout(Some(DEADLINE)).expect("a timeout");
+        socket
+            .connect(&address.into())
+            .expect("the broker accepts the connection");
+        socket.into()
     }
 
     /// Asserts that a produce on a new connection is acknowledged.
@@ -240,7 +256,7 @@ fn large_metadata_responses_stay_within_budget() {
     const ASKERS: usize = 1_000;
     let all = raw::request(raw::METADATA, 1, 1, &(-1i32).to_be_bytes()).repeat(100);
     let ask = |_| {
-        let mut stream = target.broker.connect();
+        let mut stream = target.connect_with_small_buffers();
         send_some(&mut stream, &all);
         stream
     };
