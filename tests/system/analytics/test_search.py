@@ -159,7 +159,8 @@ def kill_while_indexing(broker, service, indexes, kills, configs=None):
     builds = list(indexes.directory(topic).iterdir())
     for step in range(kills):
         broker.produce(topic, [(str(n), {"step": step}) for n in range(500)])
-        wait_until("the step is visible", lambda: indexes.search(topic, f"step:{step}").json.get("total"))
+        # Wait for all of them, or the next records could join an open segment and create no file.
+        indexes.wait_for_total(topic, f"step:{step}", 500)
         files = set(builds[0].iterdir())
         broker.produce(topic, [(str(n), {"step": step}) for n in range(500, 1000)])
         wait_until("a segment is being written", lambda: set(builds[0].iterdir()) - files)
