@@ -90,6 +90,7 @@ fn caught(bug: Mutant, wanted: &[&str], first: u64) -> Option<(u64, Violation)> 
 
 /// Set `MUTANT_FROM=SEED` to start at another seed, or `MUTANT=NAME` to test a single bug.
 #[test]
+#[ignore = "takes minutes; .ci/nightly runs it"]
 fn every_mutant_is_caught() {
     let from = std::env::var("MUTANT_FROM").ok();
     let first: Option<u64> = from.map(|from| from.parse().unwrap());

@@ -164,6 +164,7 @@ fn first_line(text: &str) -> String {
 
 /// `MUTANT_FROM=SEED` sets the first seed, and `MUTANT=NAME` selects a single mutant.
 #[test]
+#[ignore = "takes minutes; .ci/nightly runs it"]
 fn every_mutant_is_caught() {
     capture_panic_messages();
     let first = std::env::var("MUTANT_FROM").map_or(0, |from| from.parse().unwrap());
