@@ -295,7 +295,7 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
     let mut partitions = committed.clone();
     partitions.extend(owners.keys().map(|partition| ((*partition).clone(), -1)));
     let mut rows = Vec::new();
-    for (partition, end) in offsets(client, &partitions, OffsetQuery::Latest)? {
+    for (partition, end) in offsets(client, &partitions, OffsetQuery::HighWatermark)? {
         let (committed, owner) = (committed.get(&partition).copied(), owners.get(&partition));
         rows.push(vec![
             json!(group.group),

@@ -27,8 +27,11 @@ const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
 pub enum OffsetQuery {
     /// The log start offset.
     Earliest,
-    /// The offset of the next record to be written.
+    /// The end of what this client can read: the last stable offset, or the high watermark with
+    /// [`Config::reads_uncommitted`].
     Latest,
+    /// The high watermark, which is also above the records of open transactions.
+    HighWatermark,
     /// The first record with a timestamp at or after this Unix time in milliseconds.
     At(i64),
 }
@@ -36,7 +39,7 @@ pub enum OffsetQuery {
 impl OffsetQuery {
     fn timestamp(self) -> i64 {
         match self {
-            OffsetQuery::Latest => -1,
+            OffsetQuery::Latest | OffsetQuery::HighWatermark => -1,
             OffsetQuery::Earliest => -2,
             OffsetQuery::At(ms) => ms.max(0),
         }
@@ -538,25 +541,25 @@ impl<R: Runtime> Client<R> {
         &mut self,
         requested: &[(Arc<str>, i32, OffsetQuery)],
     ) -> Result<BTreeMap<(Arc<str>, i32), i64>, Error> {
-        let mut of_leader: BTreeMap<i32, BTreeMap<&Arc<str>, Vec<ListOffsetsPartition>>> =
+        let mut of_leader: BTreeMap<_, BTreeMap<&Arc<str>, Vec<ListOffsetsPartition>>> =
             BTreeMap::new();
         for (topic, partition, when) in requested {
             let leader = self.leader(topic, *partition).await?;
             let query = ListOffsetsPartition::default()
                 .with_partition_index(*partition)
                 .with_timestamp(when.timestamp());
-            let topics = of_leader.entry(leader).or_default();
+            let committed = !self.config.reads_uncommitted && *when != OffsetQuery::HighWatermark;
+            let topics = of_leader.entry((leader, committed)).or_default();
             topics.entry(topic).or_default().push(query);
         }
         let mut found = BTreeMap::new();
-        for (leader, topics) in of_leader {
+        for ((leader, committed), topics) in of_leader {
             let topics = topics.into_iter().map(|(topic, partitions)| {
                 ListOffsetsTopic::default()
                     .with_name(topic_name(topic))
                     .with_partitions(partitions)
             });
             let topics: Vec<_> = topics.collect();
-            let committed = !self.config.reads_uncommitted;
             let request = |version| {
                 ListOffsetsRequest::default()
                     .with_replica_id(BrokerId(-1))

@@ -200,16 +200,17 @@ impl<R: Runtime> Consumer<R> {
     }
 
     /// Returns the timestamp in Unix milliseconds of the first record at or after each offset. Partitions that return
-    /// no record within `at_most` are omitted. Clears the assignment.
+    /// no record within `at_most` are omitted. Records of open and aborted transactions count too.
     ///
     /// # Errors
     /// Fails like [`Consumer::poll`].
     pub async fn timestamps_at(
-        &mut self,
+        mut self,
         offsets: &BTreeMap<Position, i64>,
         at_most: Duration,
     ) -> Result<BTreeMap<Position, i64>, Error> {
         const WAIT: Duration = Duration::from_millis(100);
+        self.client.config.reads_uncommitted = true;
         self.positions.clone_from(offsets);
         let due = self.client.runtime.now() + at_most;
         let mut times = BTreeMap::new();
@@ -222,7 +223,6 @@ impl<R: Runtime> Consumer<R> {
                 }
             }
         }
-        self.clear();
         Ok(times)
     }
 

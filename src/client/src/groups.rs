@@ -78,7 +78,7 @@ pub struct Commit {
 pub struct Lag {
     /// The committed offset.
     pub committed: i64,
-    /// The partition's end offset.
+    /// The partition's high watermark, as in `kafka-consumer-groups`.
     pub end: i64,
 }
 
@@ -285,7 +285,7 @@ impl<R: Runtime> Client<R> {
         let committed = self.committed(group).await?;
         let partitions = committed.keys();
         let partitions: Vec<_> = partitions
-            .map(|(topic, index)| (Arc::clone(topic), *index, OffsetQuery::Latest))
+            .map(|(topic, index)| (Arc::clone(topic), *index, OffsetQuery::HighWatermark))
             .collect();
         let ends = self.offsets_or_end(&partitions).await?;
         let lag = committed.into_iter().zip(ends);

@@ -36,7 +36,7 @@ async fn end_offsets(
 ) -> ByPartition {
     let mut online = kafka::all_online(cluster);
     online.retain(|partition| partitions.contains(partition));
-    kafka::offsets(client, &online, OffsetQuery::Latest)
+    kafka::offsets(client, &online, OffsetQuery::HighWatermark)
         .await
         .unwrap_or_default()
 }

@@ -178,7 +178,7 @@ async fn offset_rate_chart(cx: &mut Context, brokers: &Brokers, period: Period) 
         .values()
         .filter(|topic| !topic.is_internal);
     let partitions: Vec<_> = topics.flat_map(|topic| kafka::online(topic)).collect();
-    let ends = match kafka::offsets(&mut cx.client, &partitions, OffsetQuery::Latest).await {
+    let ends = match kafka::offsets(&mut cx.client, &partitions, OffsetQuery::HighWatermark).await {
         Ok(ends) => ends,
         Err(error) => return problem(&error),
     };
