@@ -5,14 +5,14 @@ use std::time::Duration;
 /// A sample counts for at least this long, and at most twice as long.
 const HISTORY: Duration = Duration::from_secs(30);
 
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Sample {
     value: Duration,
     expires_at: Duration,
 }
 
 /// The largest of the recent samples.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct RecentMax {
     largest: Sample,
     /// The maximum of the samples after `largest`, which replaces it when it expires.

@@ -123,6 +123,7 @@ fn stalled_follower_is_removed_fast_and_readmitted_after_keeping_up() {
         commit(&mut node, &[1, 2]);
         assert_eq!(node.finish(produce), code::NONE);
 
+        node.run_for(2 * SECOND);
         node.fetch(&[3], 1);
         node.run_for(9 * SECOND);
         assert!(node.take_proposals().is_empty());

@@ -291,7 +291,7 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         LONG,
         "100",
         at_least(0),
-        "Tailwater only. The leader removes a follower from the ISR when it alone has held back the high watermark for this many milliseconds, provided that min.insync.replicas and a majority of the replicas remain. After a batch of 2 MiB or more, followers get 20 ms more per MiB. 0 disables this.",
+        "Tailwater only. The leader removes a follower from the ISR when it alone has held back the high watermark for this many milliseconds, provided that min.insync.replicas and a majority of the replicas remain. After a batch of 2 MiB or more, followers get 20 ms more per MiB. A follower with occasional brief stalls gets up to 1 s. 0 disables this.",
     )),
     of(Key::no_effect(
         "security.inter.broker.protocol",

@@ -3,11 +3,18 @@
 use std::time::Duration;
 
 use super::{IsrInputs, IsrTimeouts};
+use crate::recent_max::RecentMax;
 
 /// How long a follower is exempt from fast removal after a leader change or after joining the ISR. It needs that time
 /// to learn of the change and to move its fetches.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// How long a follower must keep up after its first fast removal. The delay doubles with each further one.
+/// The longest stall that counts as jitter, and the highest that jitter raises the limit for a fast removal.
+pub(super) const JITTER_MAX: Duration = Duration::from_secs(1);
+/// The most stalls in a row that count as jitter. A follower with more, or with a longer one, is slow.
+pub(super) const JITTER_REPEATS_MAX: u32 = 3;
+/// The least time outside the ISR after a fast removal. It limits the rate of ISR changes.
+pub(super) const READMISSION_DELAY_MIN: Duration = Duration::from_secs(1);
+/// How long a slow follower must keep up after its first fast removal. The delay doubles with each further one.
 pub(super) const READMISSION_DELAY: Duration = Duration::from_secs(10);
 const READMISSION_DOUBLINGS_MAX: u32 = 4;
 /// The time in the ISR after which earlier fast removals no longer lengthen the readmission delay.
@@ -54,7 +61,12 @@ pub(super) struct FollowerProgress {
     pub(super) member_since: Duration,
     /// After a fast removal, the earliest time at which it may join again.
     pub(super) readmit_at: Option<Duration>,
-    fast_removals: u32,
+    /// Whether it has been slow since its last fast removal, and after how many recent ones it was.
+    is_slow: bool,
+    slow_removals: u32,
+    /// Its recent stalls that were jitter.
+    jitter: RecentMax,
+    consecutive_stalls: u32,
     /// After a rejection, the earliest time of the next proposal to add it.
     pub(super) retry_at: Duration,
     rejections: u32,
@@ -72,7 +84,10 @@ impl FollowerProgress {
             behind_others: None,
             member_since: now,
             readmit_at: None,
-            fast_removals: 0,
+            is_slow: false,
+            slow_removals: 0,
+            jitter: RecentMax::default(),
+            consecutive_stalls: 0,
             retry_at: Duration::ZERO,
             rejections: 0,
         }
@@ -104,10 +119,27 @@ impl FollowerProgress {
         let Some(took) = track(&mut self.behind_others, end_offset, others_end, now) else {
             return false;
         };
-        if self.readmit_at.is_some() && inputs.timeouts.stall_max.is_some_and(|max| took >= max) {
-            self.readmit_at = Some(now + self.readmission_delay());
+        match inputs.timeouts.stall_max.is_some_and(|max| took >= max) {
+            true => self.record_stall(took, now),
+            false => self.consecutive_stalls = 0,
         }
         took < JOIN_WAIT_MAX
+    }
+
+    /// Records a stall that has ended. Jitter raises the limit for the next one, while slowness delays the readmission.
+    fn record_stall(&mut self, took: Duration, now: Duration) {
+        self.consecutive_stalls = self.consecutive_stalls.saturating_add(1);
+        if took <= JITTER_MAX && self.consecutive_stalls <= JITTER_REPEATS_MAX {
+            self.jitter = self.jitter.with(took, now);
+            return;
+        }
+        self.jitter = RecentMax::default();
+        if self.readmit_at.is_some() {
+            if !std::mem::replace(&mut self.is_slow, true) {
+                self.slow_removals = self.slow_removals.saturating_add(1);
+            }
+            self.readmit_at = Some(now + self.readmission_delay());
+        }
     }
 
     /// Returns when the follower exceeds `replica.lag.time.max.ms` unless it catches up.
@@ -117,7 +149,9 @@ impl FollowerProgress {
 
     /// Returns when the follower will have held back the high watermark for too long unless it catches up.
     pub(super) fn stall_deadline(&self, timeouts: IsrTimeouts) -> Option<Duration> {
-        let deadline = self.behind_others?.since + timeouts.stall_max?;
+        let since = self.behind_others?.since;
+        let tolerated = (2 * self.jitter.max_at(since)).min(JITTER_MAX);
+        let deadline = since + timeouts.stall_max?.max(tolerated);
         Some(deadline.max(self.member_since + GRACE_PERIOD))
     }
 
@@ -129,10 +163,10 @@ impl FollowerProgress {
 
     pub(super) fn record_fast_removal(&mut self, now: Duration) {
         if now.saturating_sub(self.member_since) >= FAST_REMOVAL_HISTORY {
-            self.fast_removals = 0;
+            self.slow_removals = 0;
         }
-        self.fast_removals = self.fast_removals.saturating_add(1);
-        self.readmit_at = Some(now + self.readmission_delay());
+        self.is_slow = false;
+        self.readmit_at = Some(now + READMISSION_DELAY_MIN);
     }
 
     pub(super) fn record_rejection(&mut self, now: Duration) {
@@ -149,7 +183,7 @@ impl FollowerProgress {
     }
 
     fn readmission_delay(&self) -> Duration {
-        let doublings = self.fast_removals.saturating_sub(1);
+        let doublings = self.slow_removals.saturating_sub(1);
         READMISSION_DELAY * (1 << doublings.min(READMISSION_DOUBLINGS_MAX))
     }
 }

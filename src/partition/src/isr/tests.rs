@@ -1,6 +1,9 @@
 //! Tests of the ISR state machine.
 
-use super::follower_progress::{GRACE_PERIOD, READMISSION_DELAY, REJECTION_BACKOFF};
+use super::follower_progress::{
+    GRACE_PERIOD, JITTER_MAX, JITTER_REPEATS_MAX, READMISSION_DELAY, READMISSION_DELAY_MIN,
+    REJECTION_BACKOFF,
+};
 use super::*;
 
 const MS: Duration = Duration::from_millis(1);
@@ -107,7 +110,7 @@ impl Leader {
     /// Stalls follower 3 until it is removed, and lets it catch up.
     fn remove_third_fast(&mut self) {
         self.append(&[2]);
-        self.wait(GRACE_PERIOD);
+        self.wait(GRACE_PERIOD + JITTER_MAX);
         assert_eq!(self.commit(&[1, 2]).removed_fast, 1);
         self.fetch(3, self.log_end);
     }
@@ -171,13 +174,35 @@ fn fast_removal_keeps_min_isr_and_a_majority() {
 }
 
 #[test]
-fn readmission_delay_doubles_and_restarts_after_a_stall() {
+fn jitter_raises_the_stall_limit_for_a_while() {
+    for (stall, quiet, limit) in [
+        (250 * MS, 6000 * MS, 500 * MS),
+        (900 * MS, 6000 * MS, JITTER_MAX),
+        (250 * MS, 60_000 * MS, STALL_MAX),
+    ] {
+        let mut leader = Leader::settled(3, 2);
+        leader.append(&[2]);
+        leader.wait(stall);
+        assert_eq!(leader.commit(&[1, 2]).removed_fast, 1);
+        leader.fetch(3, leader.log_end);
+        leader.assert_proposes_after(READMISSION_DELAY_MIN, &[1, 2, 3]);
+        leader.commit(&[1, 2, 3]);
+        leader.wait(quiet);
+        leader.append(&[2]);
+        leader.assert_proposes_after(limit, &[1, 2]);
+    }
+}
+
+#[test]
+fn readmission_delay_doubles_and_restarts_while_a_follower_is_slow() {
     let mut leader = Leader::settled(3, 2);
     leader.remove_third_fast();
     leader.wait(READMISSION_DELAY / 2);
-    leader.append(&[2]);
-    leader.wait(STALL_MAX);
-    leader.fetch(3, leader.log_end);
+    for _ in 0..=JITTER_REPEATS_MAX {
+        leader.append(&[2]);
+        leader.wait(STALL_MAX);
+        leader.fetch(3, leader.log_end);
+    }
     leader.assert_proposes_after(READMISSION_DELAY, &[1, 2, 3]);
     assert_eq!(leader.commit(&[1, 2, 3]).added, 1);
     leader.remove_third_fast();

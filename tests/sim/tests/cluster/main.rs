@@ -14,6 +14,7 @@ mod fixture;
 mod histories;
 mod isr;
 mod log_divergence;
+mod mild_trouble;
 mod nodes;
 mod scale;
 mod scenario;
