@@ -137,12 +137,15 @@ impl BrokerLifecycle {
     async fn send_heartbeats(&self, broker_epoch: i64) -> Result<(), ClusterError> {
         let mut progress = MetadataProgress::new(now());
         let mut next_warning = now();
+        let mut is_stuck = false;
         loop {
             let (began, phase) = (now(), self.phase.get());
+            // Without metadata, a response to a heartbeat does not show that this broker still leads its partitions.
+            let is_informed = self.has_controller() && !is_stuck;
             // This returns only while every shard makes progress, so a stuck shard gets the broker fenced.
-            let health = self.broker.check_health(self.has_controller()).await;
+            let health = self.broker.check_health(is_informed).await;
             let metadata_version = self.publisher.version();
-            let is_stuck = progress.stuck_for(metadata_version, now()) > self.session_timeout
+            is_stuck = progress.stuck_for(metadata_version, now()) > self.session_timeout
                 || progress.leader_silence(self.client.last_leader_contact())
                     > self.leader_silence_max;
             let request = BrokerHeartbeatRequest {

@@ -156,7 +156,8 @@ impl Partition {
     /// Returns the end of `leader_epoch`. On a standalone broker, the current epoch ends at the high watermark.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable or not led here, or if `current_leader_epoch` differs from its epoch.
+    /// Fails if the partition is unavailable or not led here, or if `current_leader_epoch` differs from its epoch. In a
+    /// cluster, also fails if `leader_epoch` is newer than that.
     pub fn epoch_end(
         &self,
         leader_epoch: i32,
@@ -165,6 +166,10 @@ impl Partition {
         self.check_readable()?;
         self.check_epoch(current_leader_epoch)?;
         self.check_serves_as_leader()?;
+        // The consumer has seen a later leader. Kafka returns offset -1, which some clients take for a truncation.
+        if self.replica().is_some() && leader_epoch > self.leader_epoch() {
+            self.check_epoch(leader_epoch)?;
+        }
         // A new leader's high watermark may be below a consumer's position, which would look like a truncation.
         let upto = match self.replica() {
             Some(_) => self.log_end(),

@@ -19,7 +19,7 @@ const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Broker {
     /// Makes a round trip to every shard, so it returns only while all of them make progress. `has_controller` tells them
-    /// whether the active controller has responded within the session timeout. If it has not, partitions whose in-sync
+    /// whether the active controller both responds and delivers metadata. If it does not, partitions whose in-sync
     /// followers are all silent too stop serving clients, until a later call finds that contact is restored.
     pub async fn check_health(&self, has_controller: bool) -> BrokerHealth {
         let mut reachable_peers = None;

@@ -1,8 +1,13 @@
 //! Failures of processes, machines, networks, disks and clocks under a steady producer.
 
 use tailwater_shards::sim::{IoKind, Matching};
-use tailwater_sim::cluster::messages::MetadataRequest;
-use tailwater_sim::cluster::{ClusterSpec, FetchFrom, Isolation, SimCluster, WAIT_MAX, text};
+use tailwater_sim::cluster::messages::offset_for_leader_epoch_request::{
+    OffsetForLeaderPartition, OffsetForLeaderTopic,
+};
+use tailwater_sim::cluster::messages::{MetadataRequest, OffsetForLeaderEpochRequest};
+use tailwater_sim::cluster::{
+    ClusterSpec, FetchFrom, Isolation, RequestError, ResponseError, SimCluster, WAIT_MAX, text,
+};
 
 use crate::nodes::wait_for_voters;
 use crate::scenario::*;
@@ -116,9 +121,40 @@ fn node_that_accepts_no_connections_loses_its_roles() {
         let has_moved = cluster.leader(TOPIC, 0).is_some_and(|new| new != node);
         cluster.require(has_moved, "another broker leads");
         producer.wait_for_progress(&mut cluster);
+        // The node still gets occasional responses from the controller, but no metadata.
+        for _ in 0..60 {
+            cluster.run_for(ms(250));
+            let end = epoch_end(&mut cluster, node, 0);
+            assert_eq!(end, error(ResponseError::NotLeaderOrFollower));
+        }
         cluster.heal();
         producer.finish(&mut cluster);
     }
+}
+
+/// Sends OffsetForLeaderEpoch, as a consumer does to validate its position.
+fn epoch_end(cluster: &mut SimCluster, node: i32, epoch: i32) -> Result<i64, RequestError> {
+    let partition = OffsetForLeaderPartition::default().with_leader_epoch(epoch);
+    let topic = OffsetForLeaderTopic::default()
+        .with_topic(text(TOPIC))
+        .with_partitions(vec![partition]);
+    let request = OffsetForLeaderEpochRequest::default()
+        .with_replica_id((-1).into())
+        .with_topics(vec![topic]);
+    let response = cluster.run(async move |client| client.call(node, 4, &request).await)?;
+    let partition = &response.topics[0].partitions[0];
+    RequestError::check(partition.error_code).map(|()| partition.end_offset)
+}
+
+#[test]
+fn end_of_a_future_epoch_is_a_retriable_error() {
+    let mut cluster = start();
+    let epoch = cluster.view(A).state.leader_epoch;
+    assert_eq!(epoch_end(&mut cluster, A, epoch), Ok(1));
+    assert_eq!(
+        epoch_end(&mut cluster, A, epoch + 1),
+        error(ResponseError::UnknownLeaderEpoch)
+    );
 }
 
 /// Runs for two minutes, or for `NO_QUORUM_MINUTES`.
