@@ -69,6 +69,14 @@ impl Origin {
             .map_or(-1, |epoch| *epoch)
     }
 
+    /// Returns where mirroring of a partition ended, if the topic is promoted and the partition was mirrored.
+    pub fn handover(&self, partition: i32) -> Option<Handover> {
+        let Phase::Promoted { handovers, .. } = &self.phase else {
+            return None;
+        };
+        handovers.get(usize::try_from(partition).ok()?).copied()
+    }
+
     /// Returns a partition's leader epoch in generation (process run) `now`: the source cluster's leader epoch, plus
     /// one for a promotion and one for each restart after it.
     pub(crate) fn leader_epoch(&self, partition: i32, now: u64) -> i32 {

@@ -2,7 +2,7 @@
 //! Cluster followers use them, and so do shadow partitions, whose leader is in the source cluster.
 
 use bytes::Bytes;
-use tailwater_metadata::{Handover, PRODUCER_IDS_PER_GENERATION};
+use tailwater_metadata::Handover;
 use tailwater_record::{BatchHeader, batches};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{wall_clock_ms, yield_now};
@@ -163,15 +163,28 @@ impl Partition {
         for abort in &aborts {
             self.append_marker(abort, wall_clock_ms())?;
         }
-        // If the source cluster is also Tailwater, it allocates the same producer IDs as this broker. Drop those
-        // producers' state, or a new producer's batch could be mistaken for a duplicate.
-        self.producers()
-            .forget_ids_from(PRODUCER_IDS_PER_GENERATION);
+        self.producers().forget_mirrored(i64::MAX);
         Ok(Handover {
             offset,
             // Only abort markers follow `offset`, including those of an interrupted earlier attempt.
             aborted: i32::try_from(self.log_end() - offset).unwrap_or(i32::MAX),
         })
+    }
+
+    /// Makes a new leader of a promoted topic forget the source's producers, which it may have learned of again by
+    /// replication, by a replay or from remote storage.
+    pub(crate) fn forget_source_producers(&self) {
+        let (topic, index) = (self.topic(), self.tp().partition);
+        if let Some(origin) = &topic.origin
+            && let Some(handover) = origin.handover(index)
+        {
+            let end = match self.log().epoch_end(origin.epoch(index), self.log_end()) {
+                // An unclean election has lost the last mirrored records.
+                Some((_, end)) if end < handover.offset => end,
+                _ => handover.offset.saturating_add(handover.aborted.into()),
+            };
+            self.producers().forget_mirrored(end);
+        }
     }
 
     pub(crate) fn check_follower(&self) -> Result<(), PartitionError> {

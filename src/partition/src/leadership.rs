@@ -94,6 +94,7 @@ impl Partition {
         let (min_isr, now) = (self.min_isr(state), replica.context.clock());
         replica.isr = Some(Isr::new(state, min_isr, self.log_end(), now));
         drop(replica);
+        self.forget_source_producers();
         // The tiering task retries after a failure.
         drop(self.abort_lost_transactions());
         true

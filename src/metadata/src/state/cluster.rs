@@ -46,7 +46,6 @@ impl MetadataState {
             }
             self.image.insert(Topic {
                 overrides,
-                origin: None,
                 states: (0..topic.partitions).map(state).collect(),
                 ..Topic::clone(&topic)
             });

@@ -1,9 +1,10 @@
 //! Rebuilds producer state from batches that were already validated, by an earlier run or by a shadow topic's source.
 
+use tailwater_metadata::PRODUCER_IDS_PER_GENERATION;
 use tailwater_record::{EndTxnMarker, TxnMarker};
 use tailwater_storage::{AbortedTransaction, BatchSummary};
 
-use super::{Appended, BATCHES_MAX, Producer, ProducerStates};
+use super::{Appended, BATCHES_MAX, LastMarker, Producer, ProducerStates};
 use crate::PartitionError;
 
 impl ProducerStates {
@@ -120,13 +121,19 @@ impl ProducerStates {
         self.transactions.open.range(..offset).map(abort).collect()
     }
 
-    /// Drops all producers whose ID is at least `first`. No transaction may be open.
-    pub(crate) fn forget_ids_from(&mut self, first: i64) {
-        assert!(
-            self.transactions.open.is_empty(),
-            "open transactions must be aborted first"
-        );
-        self.producers.retain(|id, _| *id < first);
+    /// Drops what was learned below offset `end` about the producers whose ID this cluster can allocate too. Those
+    /// batches are another Tailwater cluster's, and a local producer's batch could be mistaken for their duplicate.
+    pub(crate) fn forget_mirrored(&mut self, end: i64) {
+        self.producers.retain(|id, producer| {
+            if *id < PRODUCER_IDS_PER_GENERATION {
+                return true;
+            }
+            producer.batches.retain(|batch| batch.last_offset >= end);
+            if producer.last_marker.offset < end {
+                producer.last_marker = LastMarker::default();
+            }
+            producer.last_offset() >= end || producer.open_from.is_some()
+        });
     }
 }
 

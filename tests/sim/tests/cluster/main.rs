@@ -16,6 +16,7 @@ mod isr;
 mod log_divergence;
 mod mild_trouble;
 mod nodes;
+mod promotion;
 mod scale;
 mod scenario;
 mod scenario_mutants;

@@ -1,0 +1,99 @@
+//! A promoted shadow of another Tailwater broker that grows into a cluster.
+
+use tailwater_client::{Address, Client, Config, ConfigChange};
+use tailwater_client_shards::OnShard;
+use tailwater_metadata::{PRODUCER_IDS_PER_GENERATION, SOURCE_CONFIG};
+use tailwater_shadow::ShadowConfig;
+use tailwater_sim::cluster::{CLIENT_PORT, ClusterSpec, ProducerSession, SimCluster, build_batch};
+
+use crate::scenario::*;
+
+const SHADOW: i32 = 1;
+/// The machine of the source, and later of the second replica.
+const OTHER: i32 = 2;
+
+fn client_config(cluster: &SimCluster, node: i32) -> Config {
+    let host = cluster.machine(node).ip().to_string();
+    Config::new(vec![Address {
+        host,
+        port: CLIENT_PORT,
+    }])
+}
+
+/// Sends the first batch of a producer whose ID any Tailwater broker can allocate. Returns its offset.
+fn send_first_batch(
+    cluster: &mut SimCluster,
+    node: i32,
+    (number, epoch): (i64, i16),
+    value: &'static str,
+) -> i64 {
+    let id = 3 * PRODUCER_IDS_PER_GENERATION + number;
+    let session = ProducerSession {
+        transactional_id: None,
+        uses_v2: false,
+        id,
+        epoch,
+    };
+    cluster.retry("produce", async move |client| {
+        let batch = build_batch(session.batch(0), [("key", value)]);
+        client
+            .produce(node, PARTITION, -1, Some(&session), batch)
+            .await
+    })
+}
+
+fn mirror_and_promote(cluster: &mut SimCluster) {
+    cluster.config_mut(SHADOW).shadow = Some(ShadowConfig {
+        source: client_config(cluster, OTHER),
+        topics: TOPIC.parse().unwrap(),
+        groups: None,
+        bytes_per_s: None,
+        refresh: ms(1000),
+    });
+    cluster.start(SHADOW);
+    cluster.run_for(ms(5000));
+    let config = client_config(cluster, SHADOW);
+    let promoted = cluster.run(async |_| {
+        let promote = [ConfigChange::Reset(SOURCE_CONFIG.to_owned())];
+        let mut client = Client::connect(OnShard, config).await?;
+        client.alter_configs(TOPIC, &promote, false).await
+    });
+    promoted.unwrap();
+    cluster.kill(SHADOW);
+    cluster.config_mut(SHADOW).shadow = None;
+}
+
+#[test]
+fn new_leader_does_not_mistake_local_producers_for_those_of_the_source() {
+    let spec = ClusterSpec {
+        voters: 1,
+        ..ClusterSpec::new(2)
+    };
+    let mut cluster = SimCluster::new(seed(), spec.with("min.insync.replicas", "1"));
+    let configs =
+        [SHADOW, OTHER].map(|node| (node, cluster.config_mut(node).cluster.take().unwrap()));
+    cluster.start(OTHER);
+    cluster.retry("create the topic", async |client| {
+        client.create_topic(OTHER, TOPIC, &[&[OTHER]], &[]).await
+    });
+    send_first_batch(&mut cluster, OTHER, (0, 0), "source");
+    send_first_batch(&mut cluster, OTHER, (1, 7), "source");
+    mirror_and_promote(&mut cluster);
+
+    cluster.wipe(OTHER);
+    for (node, mut config) in configs {
+        config.convert = node == SHADOW;
+        cluster.config_mut(node).cluster = Some(config);
+    }
+    cluster.start_all();
+    cluster.wait_until_ready();
+    cluster.reassign(TOPIC, 0, &[SHADOW, OTHER]);
+    cluster.wait_until_in_sync();
+    // The second round is a retry, which must still be recognized.
+    for leader in [OTHER, SHADOW] {
+        cluster.move_leader(TOPIC, 0, leader);
+        assert_eq!(send_first_batch(&mut cluster, leader, (0, 0), "local"), 2);
+        assert_eq!(send_first_batch(&mut cluster, leader, (1, 0), "local"), 3);
+    }
+    cluster.check_log(&["source", "source", "local", "local"]);
+}
