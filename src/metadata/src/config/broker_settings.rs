@@ -5,7 +5,7 @@ use super::key::{ConfigType, Effect, Key};
 use super::plugins;
 use super::replica_fetch::ReplicaFetchConfig;
 use super::topic_keys::topic_key;
-use super::{ConfigSource, MIN_ISR_CONFIG, PER_BROKER_CONFIGS};
+use super::{ConfigSource, MIN_ISR_CONFIG, PER_BROKER_CONFIGS, REPLICATED_MARKER};
 use crate::MetadataError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -267,10 +267,28 @@ impl BrokerSettings {
         if self.is_clustered && name == MIN_ISR_CONFIG {
             found.retain(|(_, source)| *source == ConfigSource::DynamicDefaultBroker);
         }
-        if let Some(default) = broker_key(name).and_then(|key| key.key.default) {
+        if let Some(default) = self.default_value(name) {
             found.push((Some(default), ConfigSource::Default));
         }
         found
+    }
+
+    /// Returns whether these are the settings of a cluster that has, or once had, three voters.
+    pub(crate) fn replicates_by_default(&self) -> bool {
+        self.is_clustered && self.dynamic_default.contains_key(REPLICATED_MARKER)
+    }
+
+    fn default_value(&self, name: &str) -> Option<&'static str> {
+        let replicated = match name {
+            "default.replication.factor"
+            | "offsets.topic.replication.factor"
+            | "transaction.state.log.replication.factor" => Some("3"),
+            "transaction.state.log.min.isr" => Some("2"),
+            _ => None,
+        };
+        replicated
+            .filter(|_| self.replicates_by_default())
+            .or_else(|| broker_key(name)?.key.default)
     }
 
     /// Returns the value of a topic key for topics without an override. Kafka's older keys in hours and minutes apply

@@ -36,6 +36,9 @@ pub const OPTIMIZED_CONFIG: &str = "build.optimized";
 
 /// The topic and broker key for the minimum ISR size.
 pub(crate) const MIN_ISR_CONFIG: &str = "min.insync.replicas";
+/// An entry among the cluster-wide dynamic values which records that the cluster has had three voters, and therefore
+/// replicates by default. It is not a key: clients can neither see nor change it, and earlier versions ignore it.
+pub(crate) const REPLICATED_MARKER: &str = "tailwater.replicated.by.default";
 /// The broker key that, set to `*`, keeps new replicas off a broker (KIP-1066).
 pub const CORDON_CONFIG: &str = "cordoned.log.dirs";
 /// The broker key that, set to `true`, moves leaderships off a broker.

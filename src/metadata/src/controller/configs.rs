@@ -3,7 +3,9 @@
 use super::cluster::check_per_broker_keys;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
 use crate::MetadataError;
-use crate::config::{BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG, ResourceKind};
+use crate::config::{
+    BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG, REPLICATED_MARKER, ResourceKind,
+};
 use crate::image::Topic;
 use crate::limits::{BROKER_CONFIGS, config_usage};
 use crate::nodes::Nodes;
@@ -81,7 +83,10 @@ impl Controller {
                 }
                 let scope = broker_scope(&resource.name, &self.nodes)?;
                 let current = settings.dynamic(scope);
-                let values = change.alteration.of_broker(current)?;
+                let mut values = change.alteration.of_broker(current)?;
+                if let Some(marker) = current.get(REPLICATED_MARKER) {
+                    values.insert(REPLICATED_MARKER.to_owned(), marker.clone());
+                }
                 check_per_broker_keys(&values)?;
                 self.check_tiering_defaults(scope, &values)?;
                 if self.is_clustered()

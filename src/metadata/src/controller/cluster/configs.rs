@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::{REPLICATING_VOTERS_MIN, Records};
-use crate::config::{Alteration, BrokerScope, MIN_ISR_CONFIG, Overrides, PER_BROKER_CONFIGS};
+use crate::config::{
+    Alteration, BrokerScope, MIN_ISR_CONFIG, Overrides, PER_BROKER_CONFIGS, REPLICATED_MARKER,
+};
 use crate::limits::{BROKER_CONFIGS, config_usage};
 use crate::{Controller, MetadataError, MetadataImage, MetadataRecord, NO_LEADER};
 
@@ -49,15 +51,21 @@ impl Controller {
         Ok((values != current).then_some(MetadataRecord::SetBrokerConfigs { id, values }))
     }
 
-    /// Returns this node's static value of a minimum ISR key, else 2 if there are enough voters.
+    /// Records that the cluster replicates by default, once it has enough voters. That outlasts the removal of a voter.
+    pub(super) fn ensure_replicated_defaults(&mut self, voters: usize, records: &mut Records) {
+        let (settings, scope) = (self.state.image().settings(), BrokerScope::AllBrokers);
+        if voters >= REPLICATING_VOTERS_MIN && !settings.replicates_by_default() {
+            let mut values = settings.dynamic(scope).clone();
+            values.insert(REPLICATED_MARKER.to_owned(), "true".to_owned());
+            self.write(MetadataRecord::SetBrokerValues { scope, values }, records);
+        }
+    }
+
+    /// Returns this node's static value of a minimum ISR key, else 2 if the cluster replicates by default.
     pub(super) fn configured_min_isr(&self, key: &str) -> Option<String> {
-        let automatic = (self.control().voters >= REPLICATING_VOTERS_MIN).then_some("2");
-        let value = self
-            .state
-            .image()
-            .settings()
-            .static_value(key)
-            .or(automatic);
+        let settings = self.state.image().settings();
+        let automatic = settings.replicates_by_default().then_some("2");
+        let value = settings.static_value(key).or(automatic);
         value.map(str::to_owned)
     }
 

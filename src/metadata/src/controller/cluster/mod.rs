@@ -55,7 +55,6 @@ pub struct ControllerConfig {
 pub(super) struct ClusterControl {
     sessions: Sessions,
     schedule: PreferredLeaderSchedule,
-    voters: usize,
 }
 
 /// The records of a decision, which have already been applied.
@@ -105,7 +104,6 @@ impl Controller {
         let control = ClusterControl {
             sessions,
             schedule: PreferredLeaderSchedule::new(image, now),
-            voters: 1,
         };
         let node_id = image
             .settings()
@@ -137,8 +135,8 @@ impl Controller {
     /// Sets the number of voters, on which the default replication factor and `min.insync.replicas` depend. Call it
     /// after [`Self::activate`] before any request, and whenever the number changes.
     pub fn set_voter_count(&mut self, voters: usize) -> Vec<MetadataRecord> {
-        self.control_mut().voters = voters;
         let mut records = Vec::new();
+        self.ensure_replicated_defaults(voters, &mut records);
         self.ensure_default_min_isr(&mut records);
         // The static `unclean.leader.election.enable` may differ from the previous controller's.
         self.elect_missing_leaders(&mut records);

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use uuid::Uuid;
 
+use super::REPLICAS_MAX;
 use super::brokers::Health;
 use super::partition_change::without;
-use super::{REPLICAS_MAX, REPLICATING_VOTERS_MIN};
 use crate::config::{CORDON_CONFIG, MIN_ISR_CONFIG, Overrides};
 use crate::{
     BrokerIds, Controller, CreateTopic, MetadataError, OFFSETS_TOPIC, PartitionState,
@@ -126,15 +126,7 @@ impl Controller {
             TRANSACTIONS_TOPIC => "transaction.state.log.replication.factor",
             _ => "default.replication.factor",
         };
-        let configured = self.state.image().settings().static_value(key);
-        let automatic = if self.control().voters >= REPLICATING_VOTERS_MIN {
-            3
-        } else {
-            1
-        };
-        configured
-            .and_then(|value| value.parse().ok())
-            .unwrap_or(automatic)
+        self.state.image().settings().number(key)
     }
 
     /// Applies `transaction.state.log.min.isr` to the transaction state topic when it is created with the default

@@ -180,6 +180,21 @@ fn min_isr_is_cluster_wide_and_rises_with_third_voter() {
 }
 
 #[test]
+fn default_replication_is_reported_and_never_falls() {
+    let mut cluster = Cluster::new(2);
+    cluster.run(|controller| controller.set_voter_count(2));
+    cluster
+        .configure("", crate::config::REPLICATED_MARKER, None)
+        .unwrap();
+    let key = "default.replication.factor";
+    assert_eq!(cluster.image().settings().value(key), Some("3"));
+    let error = cluster.create(topic("t", 1, -1)).unwrap_err();
+    assert_eq!(error.code(), error_code::INVALID_REPLICATION_FACTOR);
+    let configured = restore(&cluster.follower, &[(key, "2")]);
+    assert_eq!(configured.image().settings().value(key), Some("2"));
+}
+
+#[test]
 fn per_broker_config_applies_only_on_that_node() {
     let key = "message.max.bytes";
     let mut cluster = Cluster::new(2);
