@@ -90,6 +90,7 @@ impl Quorum {
             cluster_id: Rc::new(StoredClusterId::load(params.dir).await?),
             configured_voters: voters.into(),
             refused: Rc::default(),
+            use_configured: Rc::default(),
         };
         let raft_config = RaftConfig {
             heartbeat_interval: config.election_timeout / 3,

@@ -1,7 +1,7 @@
 //! Carries Raft messages over the cluster listeners, and notices members whose process has died.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::rc::Rc;
 use std::time::Duration;
@@ -38,20 +38,21 @@ pub(super) struct PeerTransport {
     pub(super) cluster_id: Rc<StoredClusterId>,
     pub(super) configured_voters: Rc<[Voter]>,
     pub(super) refused: Rc<RefusedConnections>,
+    /// The configured voters to try at their address in `--voters` next. Links share this, because the link of an
+    /// election lasts for only one attempt.
+    pub(super) use_configured: Rc<RefCell<BTreeSet<i32>>>,
 }
 
 impl Transport for PeerTransport {
     fn link(&self, to: &Member) -> Box<dyn Link> {
         // `--voters` is the fallback, so that a quorum can still form after most voters' addresses have changed.
-        let voters = self.configured_voters.iter();
-        let configured = voters.filter(|voter| voter.node_id == to.id.node_id);
-        let mut addresses: Vec<Address> = to.address.parse().into_iter().collect();
-        addresses.extend(configured.map(|voter| voter.address.clone()));
-        addresses.dedup();
+        let mut voters = self.configured_voters.iter();
+        let configured = voters.find(|voter| voter.node_id == to.id.node_id);
         Box::new(PeerLink {
             transport: self.clone(),
             member: to.id,
-            addresses,
+            recorded: to.address.parse().ok(),
+            configured: configured.map(|voter| voter.address.clone()),
             connection: None,
         })
     }
@@ -60,8 +61,9 @@ impl Transport for PeerTransport {
 struct PeerLink {
     transport: PeerTransport,
     member: MemberId,
-    /// The addresses to try, in order.
-    addresses: Vec<Address>,
+    /// The member's addresses in the metadata log and in `--voters`.
+    recorded: Option<Address>,
+    configured: Option<Address>,
     /// The idle connection. It is taken out during a call, so that a cancelled call closes it.
     connection: Option<PeerConnection>,
 }
@@ -95,18 +97,35 @@ impl PeerLink {
                 result => return result,
             }
         }
-        let connection = self.connect().await?;
+        let uses_configured = self
+            .transport
+            .use_configured
+            .borrow()
+            .contains(&self.member.node_id);
+        // If this attempt fails or is cancelled, the next one uses the other address.
+        self.select_address(!uses_configured);
+        let connection = self.connect(uses_configured).await?;
         let response = self.send_on(connection, request, limit).await?;
-        self.addresses.rotate_right(1);
+        self.select_address(uses_configured);
         Ok(response)
     }
 
-    /// Connects to the first address, and moves it to the back in case this attempt fails or is cancelled.
-    async fn connect(&mut self) -> Result<PeerConnection, PeerError> {
-        let address = self.addresses.first().cloned();
+    fn select_address(&self, uses_configured: bool) {
+        let mut nodes = self.transport.use_configured.borrow_mut();
+        if uses_configured && self.configured.is_some() {
+            nodes.insert(self.member.node_id);
+        } else {
+            nodes.remove(&self.member.node_id);
+        }
+    }
+
+    async fn connect(&self, uses_configured: bool) -> Result<PeerConnection, PeerError> {
+        let address = match uses_configured {
+            true => self.configured.clone(),
+            false => self.recorded.clone(),
+        };
         let address =
             address.ok_or_else(|| PeerError::Rejected("invalid member address".to_owned()))?;
-        self.addresses.rotate_left(1);
         let connected = self.transport.peers.connect(&address, ShardId(0)).await;
         if let Err(PeerError::Connection(ClientError::Unreachable { reason, .. })) = &connected
             && reason.kind() == ErrorKind::ConnectionRefused

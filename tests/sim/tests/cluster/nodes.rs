@@ -234,6 +234,45 @@ fn empty_disk_replaces_a_voter() {
 }
 
 #[test]
+fn cluster_starts_after_all_addresses_have_changed() {
+    let mut cluster = SimCluster::started(seed(), ClusterSpec::new(4));
+    cluster.create_topic(TOPIC, &[&[1, 2, 4]], &[]);
+    cluster.produce(TOPIC, 0, "first");
+    for (port, stop) in (9100..).zip([SimCluster::stop, SimCluster::kill]) {
+        for node in cluster.node_ids() {
+            stop(&mut cluster, node);
+            let config = cluster.config_mut(node).cluster.as_mut().unwrap();
+            config.listen.set_port(port);
+            config.advertise.port = port;
+            for voter in &mut config.voters {
+                voter.address.port = port;
+            }
+        }
+        cluster.start_all();
+        cluster.wait_until_ready();
+        cluster.wait_until_in_sync();
+    }
+    let controller = cluster.controller();
+    cluster.kill(controller);
+    cluster.produce(TOPIC, 0, "second");
+    cluster.check_log(&["first", "second"]);
+}
+
+#[test]
+fn default_replication_survives_the_removal_of_a_voter() {
+    let mut cluster = SimCluster::started(seed(), ClusterSpec::new(4));
+    remove_voter(&mut cluster, 3);
+    wait_for_voters(&mut cluster, &[1, 2]);
+    cluster.power_off_all();
+    cluster.start_all();
+    cluster.wait_until_ready();
+    cluster.retry("create the topic", async |client| {
+        client.create_topic(1, TOPIC, &[], &[]).await
+    });
+    assert_eq!(cluster.partition_state(TOPIC, 0).unwrap().replicas.len(), 3);
+}
+
+#[test]
 fn second_process_with_a_node_id_exits_and_disturbs_nothing() {
     let mut cluster = SimCluster::started(seed(), ClusterSpec::new(3));
     cluster.create_topic(TOPIC, &[&[1, 2, 3]], &[]);
