@@ -101,6 +101,15 @@ impl FollowerProgress {
         matches!(self.membership, Membership::Proposed | Membership::InSync)
     }
 
+    /// Records the offset of a fetch.
+    pub(super) fn set_end_offset(&mut self, offset: i64) {
+        // The fastest replica never lags between its stalls.
+        if offset > self.end_offset && self.behind_others.is_none() {
+            self.consecutive_stalls = 0;
+        }
+        self.end_offset = offset;
+    }
+
     /// Updates both lags. `others_end` is the offset that the leader and the other members have reached. Returns whether
     /// the follower has just closed a gap to them within [`JOIN_WAIT_MAX`].
     pub(super) fn measure_lag(&mut self, others_end: i64, inputs: &IsrInputs<'_>) -> bool {

@@ -165,7 +165,7 @@ impl Isr {
             follower.broker_epoch = fetch.broker_epoch;
             follower.clear_delays();
         }
-        follower.end_offset = fetch.offset;
+        follower.set_end_offset(fetch.offset);
         Some(std::mem::replace(&mut follower.log_start, fetch.log_start))
     }
 

@@ -174,6 +174,21 @@ fn fast_removal_keeps_min_isr_and_a_majority() {
 }
 
 #[test]
+fn separate_stalls_are_jitter_whichever_follower_is_usually_faster() {
+    for order in [[2, 3], [3, 2]] {
+        let mut leader = Leader::settled(3, 2);
+        for _ in 0..3 * JITTER_REPEATS_MAX {
+            leader.append(&[2]);
+            leader.now += 250 * MS;
+            leader.fetch(3, leader.log_end);
+            leader.append(&order);
+        }
+        leader.append(&[2]);
+        leader.assert_proposes_after(500 * MS, &[1, 2]);
+    }
+}
+
+#[test]
 fn jitter_raises_the_stall_limit_for_a_while() {
     for (stall, quiet, limit) in [
         (250 * MS, 6000 * MS, 500 * MS),
