@@ -17,6 +17,9 @@ use crate::cluster_id::StoredClusterId;
 use crate::rpc::{self, PeerRequest, PeerResponse, RequestBody};
 use crate::{PeerConnection, PeerConnector, PeerError, Voter};
 
+/// Well above the number of voters, so that only replaced members accumulate to it.
+const ADDRESS_HINTS_MAX: usize = 64;
+
 /// The members whose address has refused a connection since the active controller last looked.
 #[derive(Default)]
 pub(super) struct RefusedConnections {
@@ -38,9 +41,9 @@ pub(super) struct PeerTransport {
     pub(super) cluster_id: Rc<StoredClusterId>,
     pub(super) configured_voters: Rc<[Voter]>,
     pub(super) refused: Rc<RefusedConnections>,
-    /// The configured voters to try at their address in `--voters` next. Links share this, because the link of an
-    /// election lasts for only one attempt.
-    pub(super) use_configured: Rc<RefCell<BTreeSet<i32>>>,
+    /// The members that a new link first tries at their address in `--voters`. Links share this, because the link of
+    /// an election lasts for only one attempt. Cleared when it exceeds [`ADDRESS_HINTS_MAX`].
+    pub(super) use_configured: Rc<RefCell<BTreeSet<MemberId>>>,
 }
 
 impl Transport for PeerTransport {
@@ -53,6 +56,7 @@ impl Transport for PeerTransport {
             member: to.id,
             recorded: to.address.parse().ok(),
             configured: configured.map(|voter| voter.address.clone()),
+            uses_configured: self.use_configured.borrow().contains(&to.id),
             connection: None,
         })
     }
@@ -64,6 +68,8 @@ struct PeerLink {
     /// The member's addresses in the metadata log and in `--voters`.
     recorded: Option<Address>,
     configured: Option<Address>,
+    /// Which of them to try next.
+    uses_configured: bool,
     /// The idle connection. It is taken out during a call, so that a cancelled call closes it.
     connection: Option<PeerConnection>,
 }
@@ -97,11 +103,7 @@ impl PeerLink {
                 result => return result,
             }
         }
-        let uses_configured = self
-            .transport
-            .use_configured
-            .borrow()
-            .contains(&self.member.node_id);
+        let uses_configured = self.uses_configured;
         // If this attempt fails or is cancelled, the next one uses the other address.
         self.select_address(!uses_configured);
         let connection = self.connect(uses_configured).await?;
@@ -110,12 +112,16 @@ impl PeerLink {
         Ok(response)
     }
 
-    fn select_address(&self, uses_configured: bool) {
-        let mut nodes = self.transport.use_configured.borrow_mut();
-        if uses_configured && self.configured.is_some() {
-            nodes.insert(self.member.node_id);
+    fn select_address(&mut self, uses_configured: bool) {
+        self.uses_configured = uses_configured && self.configured.is_some();
+        let mut members = self.transport.use_configured.borrow_mut();
+        if members.len() > ADDRESS_HINTS_MAX {
+            members.clear();
+        }
+        if self.uses_configured {
+            members.insert(self.member);
         } else {
-            nodes.remove(&self.member.node_id);
+            members.remove(&self.member);
         }
     }
 
