@@ -163,7 +163,7 @@ impl Partition {
         for abort in &aborts {
             self.append_marker(abort, wall_clock_ms())?;
         }
-        self.producers().forget_mirrored(i64::MAX);
+        self.producers().forget_mirrored(i64::MAX, 0);
         Ok(Handover {
             offset,
             // Only abort markers follow `offset`, including those of an interrupted earlier attempt.
@@ -178,12 +178,10 @@ impl Partition {
         if let Some(origin) = &topic.origin
             && let Some(handover) = origin.handover(index)
         {
-            let end = match self.log().epoch_end(origin.epoch(index), self.log_end()) {
-                // An unclean election has lost the last mirrored records.
-                Some((_, end)) if end < handover.offset => end,
-                _ => handover.offset.saturating_add(handover.aborted.into()),
-            };
-            self.producers().forget_mirrored(end);
+            // An unclean election may have lost the last mirrored records.
+            let end = self.log().epoch_end(origin.epoch(index), self.log_end());
+            let end = end.map_or(handover.offset, |(_, end)| end.min(handover.offset));
+            self.producers().forget_mirrored(end, handover.aborted);
         }
     }
 

@@ -123,16 +123,19 @@ impl ProducerStates {
 
     /// Drops what was learned below offset `end` about the producers whose ID this cluster can allocate too. Those
     /// batches are another Tailwater cluster's, and a local producer's batch could be mistaken for their duplicate.
-    pub(crate) fn forget_mirrored(&mut self, end: i64) {
+    /// The `aborted` markers that a promotion wrote at `end` are dropped too.
+    pub(crate) fn forget_mirrored(&mut self, end: i64, aborted: i32) {
         self.producers.retain(|id, producer| {
-            if *id < PRODUCER_IDS_PER_GENERATION {
+            if *id < PRODUCER_IDS_PER_GENERATION
+                || producer.open_from.is_some_and(|first| first < end)
+            {
                 return true;
             }
             producer.batches.retain(|batch| batch.last_offset >= end);
-            if producer.last_marker.offset < end {
+            if producer.last_marker.offset < end.saturating_add(aborted.into()) {
                 producer.last_marker = LastMarker::default();
             }
-            producer.last_offset() >= end || producer.open_from.is_some()
+            producer.last_offset() >= end
         });
     }
 }
