@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use super::MetadataState;
 use crate::config::{
-    BrokerScope, BrokerSettings, Overrides, REPLICATED_MARKER, check_stored_broker,
-    check_stored_topic,
+    BrokerScope, BrokerSettings, Overrides, check_stored_broker, check_stored_topic,
 };
 use crate::controller::ALL_PARTITIONS_MAX;
 use crate::{MetadataError, MetadataImage, MetadataRecord, TRANSACTIONS_TOPIC, Topic};
@@ -25,8 +24,6 @@ fn cluster_defaults(settings: &BrokerSettings) -> Overrides {
     let settings = settings.with_dynamic(BrokerScope::ThisBroker, Overrides::new());
     let built_in = BrokerSettings::default();
     let mut values = settings.dynamic(BrokerScope::AllBrokers).clone();
-    // A restored cluster starts with one node.
-    values.remove(REPLICATED_MARKER);
     for (topic_key, broker_key) in RETENTION_KEYS {
         let value = settings.topic_value(topic_key);
         if value != built_in.topic_value(topic_key) {

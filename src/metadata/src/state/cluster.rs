@@ -7,7 +7,9 @@ use tailwater_codec::disk::{Reader, Writer};
 use uuid::Uuid;
 
 use super::MetadataState;
-use crate::config::{BrokerScope, MIN_ISR_CONFIG, check_stored_broker, check_stored_topic};
+use crate::config::{
+    BrokerScope, MIN_ISR_CONFIG, REPLICATED_MARKER, check_stored_broker, check_stored_topic,
+};
 use crate::{
     BrokerIds, ClusterImage, MetadataError, MetadataRecord, PRODUCER_IDS_PER_GENERATION,
     PartitionState, TRANSACTIONS_TOPIC, Topic, supported_features,
@@ -55,6 +57,8 @@ impl MetadataState {
         let mut defaults = settings.dynamic(BrokerScope::AllBrokers).clone();
         let mut own = settings.dynamic(BrokerScope::ThisBroker).clone();
         defaults.extend(own.remove_entry(MIN_ISR_CONFIG));
+        // A broker that was restored from a cluster's backup starts again with one voter.
+        defaults.remove(REPLICATED_MARKER);
         let settings = settings.with_dynamic(BrokerScope::AllBrokers, defaults);
         self.image.set_settings(Arc::new(settings));
 
