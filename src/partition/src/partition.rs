@@ -627,4 +627,10 @@ impl LogObserver for Observer {
         let is_in_cluster = partition.topic().state(partition.tp.partition).is_some();
         is_in_cluster.then(|| partition.high_watermark().0)
     }
+
+    fn is_fully_replicated(&self) -> bool {
+        self.0
+            .upgrade()
+            .is_some_and(|partition| partition.is_fully_replicated())
+    }
 }

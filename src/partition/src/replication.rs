@@ -90,6 +90,38 @@ impl Partition {
         Some(self.replica()?.state.clone())
     }
 
+    /// Returns whether all replicas are in sync, according to metadata that is current.
+    pub(crate) fn is_fully_replicated(&self) -> bool {
+        self.replica().is_none_or(|replica| {
+            let state = &replica.state;
+            let is_known = !state.isr.is_empty() && replica.context.has_controller();
+            is_known && state.isr.len() == state.replicas.len()
+        })
+    }
+
+    /// Returns whether this is an incomplete copy of a compacted log that must be discarded before `next` is applied.
+    ///
+    /// Tombstones are kept only while a replica is out of sync. The new leader may have removed one before this copy
+    /// began, while the previous leader still had the record that it deletes.
+    pub fn must_copy_again(&self, next: &PartitionState) -> bool {
+        let Some(replica) = self.replica() else {
+            return false;
+        };
+        let (state, id) = (&replica.state, replica.context.broker_id());
+        let is_incomplete = (next.lost_replicas.contains(&id)
+            || next.adding_replicas.contains(&id))
+            && !next.isr.contains(&id)
+            && !next.elr.contains(&id);
+        // Within a leader epoch, the leader could still add this replica to the ISR because of an earlier fetch.
+        let has_new_source = next.leader_epoch > state.leader_epoch
+            && ![NO_LEADER, id].contains(&next.leader)
+            && next.leader != state.leader;
+        is_incomplete
+            && has_new_source
+            && self.topic().config.compact
+            && self.log_end() > self.log_start()
+    }
+
     /// Returns the status of each follower. Empty unless this replica is the leader.
     pub fn followers(&self) -> smallvec::SmallVec<[FollowerStatus; 4]> {
         let Some(replica) = self.replica() else {

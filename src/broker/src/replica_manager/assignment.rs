@@ -153,13 +153,18 @@ impl BrokerShard {
             .then_some((topic, state))
     }
 
-    /// Returns whether the replica is corrupt, and may now be dropped and fetched again.
+    /// Returns whether the replica is corrupt or an unusable partial copy, and may now be dropped and fetched again.
     pub(super) fn is_replaceable(&self, tp: TopicPartition) -> bool {
         let (image, lost) = (self.image.borrow(), self.replica_manager.lost.borrow());
-        lost.get(&tp).is_some_and(|lost| {
-            let assignment = self.assignment(&image, tp);
-            assignment.is_some_and(|(_, state)| lost.is_replaceable(&state, self.broker_id()))
-        })
+        let Some((_, state)) = self.assignment(&image, tp) else {
+            return false;
+        };
+        match lost.get(&tp) {
+            Some(lost) => lost.is_replaceable(&state, self.broker_id()),
+            None => self
+                .replica(tp)
+                .is_some_and(|replica| replica.must_copy_again(&state)),
+        }
     }
 
     /// Makes the given replicas match the current image. The caller then updates the coordinators.

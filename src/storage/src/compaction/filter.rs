@@ -43,6 +43,8 @@ pub(super) struct Filter {
     pub(super) covered_upto: i64,
     pub(super) now_ms: i64,
     pub(super) delete_retention_ms: i64,
+    /// Whether tombstones and markers are kept even after their delete horizon.
+    pub(super) keeps_expired: bool,
     /// Last offset of each known producer's last batch. With `None`, every batch that has a producer ID is treated as a
     /// last batch.
     pub(super) last_batches: Option<BTreeMap<i64, i64>>,
@@ -81,6 +83,7 @@ impl Filter {
             covered_upto: 0,
             now_ms,
             delete_retention_ms,
+            keeps_expired: false,
             last_batches: None,
             aborted: BTreeMap::new(),
             with_records: BTreeSet::new(),
@@ -238,7 +241,7 @@ impl Filter {
             });
         }
         if header.attributes.has_delete_horizon() {
-            return Ok(match self.now_ms >= header.base_timestamp {
+            return Ok(match self.is_expired(header) {
                 true => self.without_records(header),
                 false => BatchRetention::Keep,
             });
@@ -250,6 +253,11 @@ impl Filter {
             .rewrite(header, batch, Some(horizon), yield_budget)
             .await?;
         Ok(rewritten.map_or(BatchRetention::Keep, BatchRetention::Rewritten))
+    }
+
+    /// Returns whether the tombstones or the marker of a batch with a delete horizon may be removed.
+    fn is_expired(&self, header: &BatchHeader) -> bool {
+        self.now_ms >= header.base_timestamp && !self.keeps_expired
     }
 
     fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
@@ -275,7 +283,7 @@ impl Filter {
         let mut found = BatchScan::default();
         self.stays.clear();
         let horizon = header.attributes.has_delete_horizon();
-        let expired = horizon && self.now_ms >= header.base_timestamp && !self.saw_unreadable_batch;
+        let expired = horizon && self.is_expired(header) && !self.saw_unreadable_batch;
         let mut stream = match RecordStream::new(batch, header, &self.limits, &mut self.workspace) {
             Ok(stream) => stream,
             Err(_) => return Ok(None),

@@ -99,6 +99,7 @@ pub(super) async fn clean(
         let map = OffsetMap::new(loan.map_bytes(), keys_max, secret);
         let retention_ms = compaction.delete_retention_ms;
         let mut filter = Filter::new(map, loan.limits(), now_ms, retention_ms);
+        filter.keeps_expired = !log.is_fully_replicated();
         filter.add_aborted(&Box::pin(log.aborted(0, upto)).await?);
         // Boxed, here and below, to avoid a miscompilation. With everything inlined into one function, rustc 1.95.0
         // (LLVM 22.1) overwrote the lowest byte of the exception pointer in a landing pad (`mov %r14b,%al`), and

@@ -260,6 +260,12 @@ impl Log {
         self.inner.observer.get()?.last_batches()
     }
 
+    /// See [`LogObserver::is_fully_replicated`](super::LogObserver::is_fully_replicated).
+    pub(crate) fn is_fully_replicated(&self) -> bool {
+        let observer = self.inner.observer.get();
+        observer.is_none_or(|observer| observer.is_fully_replicated())
+    }
+
     /// Records that compaction has processed all records below `upto`.
     pub(crate) fn set_cleaned(&self, upto: i64) {
         self.inner.cleaner.advance(upto);

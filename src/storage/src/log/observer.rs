@@ -29,6 +29,12 @@ pub trait LogObserver {
     fn high_watermark(&self) -> Option<i64> {
         None
     }
+
+    /// Returns whether every replica has all committed records. Otherwise compaction keeps expired tombstones and
+    /// transaction markers, because a replica that misses one would keep the records that it deletes or aborts.
+    fn is_fully_replicated(&self) -> bool {
+        true
+    }
 }
 
 /// A log's observer or, until an observer is set, the recovered producer state.

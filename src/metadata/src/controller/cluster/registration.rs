@@ -77,6 +77,17 @@ impl Controller {
             |change| change.remove_incomplete(id),
             records,
         );
+        // A disk from a backup can have keys whose tombstones all other replicas have removed since.
+        self.change_partitions(
+            |topic, state| {
+                is_unclean
+                    && topic.config.compact
+                    && state.replicas.contains(&id)
+                    && state.isr.iter().any(|other| *other != id)
+            },
+            |change| change.remove_lost(id),
+            records,
+        );
         if !mutant::is(Mutant::NewIncarnationKeepsLeaderEpoch) {
             self.remove_from_isrs(id, records);
         }
