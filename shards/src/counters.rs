@@ -161,6 +161,8 @@ counters! {
     IsrUpdateFailures => "isr_update_failures",
     /// Partitions taken offline because of corruption.
     CorruptPartitions => "corrupt_partitions",
+    /// Record bytes that the background scrub has validated.
+    ScrubbedBytes => "scrubbed_bytes",
     /// Put requests to remote storage.
     RemotePutRequests => "remote_requests_put",
     /// Get requests to remote storage.

@@ -633,4 +633,10 @@ impl LogObserver for Observer {
             .upgrade()
             .is_some_and(|partition| partition.is_fully_replicated())
     }
+
+    fn has_other_in_sync_replica(&self) -> bool {
+        self.0
+            .upgrade()
+            .is_some_and(|partition| partition.has_other_in_sync_replica())
+    }
 }

@@ -99,6 +99,13 @@ impl Partition {
         })
     }
 
+    pub(crate) fn has_other_in_sync_replica(&self) -> bool {
+        self.replica().is_some_and(|replica| {
+            let (context, isr) = (&replica.context, &replica.state.isr);
+            context.has_controller() && isr.iter().any(|id| *id != context.broker_id())
+        })
+    }
+
     /// Returns whether this is an incomplete copy of a compacted log that must be discarded before `next` is applied.
     ///
     /// Tombstones are kept only while a replica is out of sync. The new leader may have removed one before this copy

@@ -67,6 +67,8 @@ pub struct StorageConfig {
     pub retention_interval_ms: u64,
     /// Interval between checks for logs that need compaction.
     pub cleaner_interval_ms: u64,
+    /// Rate at which each shard reads its segments in the background to find damage. 0 disables this.
+    pub scrub_bytes_per_s: u64,
     /// Idle time after which the WAL writes an empty batch, whose header records that the previous batch is durable.
     pub idle_noop_ms: u64,
     /// Interval at which a busy WAL updates its end marker file with the durable LSN and the logs' end offsets.
@@ -104,6 +106,7 @@ impl StorageConfig {
             relocate_below_bytes: 64 << 10,
             retention_interval_ms: 60_000,
             cleaner_interval_ms: 15_000,
+            scrub_bytes_per_s: 0,
             idle_noop_ms: 20,
             end_marker_interval_ms: 1_000,
             lock_wait_ms: 5_000,

@@ -215,5 +215,24 @@ pub enum ReadError {
         path: PathBuf,
         /// The operating system's error message.
         what: String,
+        /// Whether the file or the device is at fault, as opposed to a lack of descriptors or memory, or a deletion.
+        is_damage: bool,
     },
+}
+
+impl ReadError {
+    pub(crate) fn io(path: impl Into<PathBuf>, error: &io::Error) -> Self {
+        /// `ENFILE` and `EMFILE`, which have no [`io::ErrorKind`].
+        const TOO_MANY_FILES: [i32; 2] = [23, 24];
+        use io::ErrorKind::{Interrupted, OutOfMemory, WouldBlock};
+        let is_transient = matches!(error.kind(), Interrupted | OutOfMemory | WouldBlock)
+            || error
+                .raw_os_error()
+                .is_some_and(|code| TOO_MANY_FILES.contains(&code));
+        Self::Io {
+            path: path.into(),
+            what: error.to_string(),
+            is_damage: !is_transient,
+        }
+    }
 }

@@ -21,6 +21,7 @@ use crate::disk_budget::DiskBudget;
 use crate::encryption::Keyring;
 use crate::error::StorageError;
 use crate::ids::{Generation, Timeline, TopicPartition};
+use crate::log::scrub::Suspects;
 use crate::log::{Log, ReadAhead, RecoveredLog};
 use crate::pacing::WriteStep;
 use crate::recovery::{OldFileInfo, RecoveredShard};
@@ -73,6 +74,7 @@ pub(crate) struct StorageShard {
     /// One permit per concurrent segment flush.
     writers: Semaphore,
     pub(crate) cleaner: Cleaner,
+    pub(crate) suspects: Suspects,
     pub(crate) stopping: Cell<bool>,
     pub(crate) stop: Notify,
 }
@@ -259,6 +261,7 @@ impl Storage {
             root: root.map(|root| Box::new(RootFile::new(root, recovered.discarded))),
             writers: Semaphore::new(WRITERS as u64),
             cleaner: Cleaner::new(),
+            suspects: Suspects::default(),
             stopping: Cell::new(false),
             stop: Notify::new(),
         });
@@ -288,6 +291,7 @@ impl Storage {
         ));
         tasks.push(spawn("retention", crate::background::retain(shared())));
         tasks.push(spawn("disk-watch", crate::background::watch_disk(shared())));
+        tasks.push(spawn("scrub", crate::log::scrub::run(shared())));
         if !remove.is_empty() {
             spawn(
                 "remove-unknown",

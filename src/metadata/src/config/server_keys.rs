@@ -175,6 +175,13 @@ pub(super) const SERVER_KEYS: &[BrokerKey] = &[
         at_least(1),
         "Default of segment.ms, in hours. Applies if log.roll.ms is not set.",
     )),
+    of(Key::works(
+        "log.scrub.bytes.per.second",
+        LONG,
+        "1048576",
+        at_least(0),
+        "Tailwater only. The rate at which each shard reads its segments in the background to find damage. 0 disables this.",
+    )),
     of(Key::no_effect(
         "log.roll.jitter.hours",
         INT,

@@ -142,6 +142,7 @@ pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -
         encryption: config.encryption.clone(),
         memory_bytes: usize::try_from(memory).unwrap_or(usize::MAX),
         retention_interval_ms: settings.retention_check_interval_ms,
+        scrub_bytes_per_s: settings.number("log.scrub.bytes.per.second"),
         ..defaults
     }
 }

@@ -78,7 +78,7 @@ pub(crate) enum CleanerError {
     Stopped,
     /// The disk has no space for the new file in addition to the old ones.
     NoSpace,
-    /// A segment is corrupt. It is left unchanged, so that a read detects and reports the corruption.
+    /// A segment is corrupt, and is left unchanged.
     Corrupt(Corrupt),
     /// An I/O operation failed. The new file was not yet part of the log and is discarded.
     Failed(StorageError),
@@ -125,7 +125,7 @@ impl From<ReadError> for CleanerError {
             | ReadError::Truncated
             | ReadError::NotLocal
             | ReadError::OffsetOutOfRange { .. } => CleanerError::Stopped,
-            ReadError::Io { path, what } => CleanerError::Failed(StorageError::Io {
+            ReadError::Io { path, what, .. } => CleanerError::Failed(StorageError::Io {
                 doing: "cannot read",
                 path,
                 source: std::io::Error::other(what),
@@ -214,6 +214,9 @@ fn log_outcome(log: &Log, cleaned: Result<(), CleanerError>) {
         Err(CleanerError::Corrupt(corruption)) => {
             tracing::error!(partition = %tp, %corruption, "log is corrupt; compaction is disabled for it");
             log.mark_uncleanable();
+            if log.is_replaceable() {
+                log.take_offline(corruption);
+            }
         }
         Err(CleanerError::Failed(error)) => {
             tracing::error!(partition = %tp, %error, "log compaction failed");

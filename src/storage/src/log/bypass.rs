@@ -254,10 +254,7 @@ impl Log {
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
                 "segment file is shorter than expected"
             }
-            Err(error) => {
-                let what = error.to_string();
-                return Err(ReadError::Io { path, what });
-            }
+            Err(error) => return Err(ReadError::io(path, &error)),
         };
         let corruption = Corrupt {
             file: path,

@@ -119,10 +119,7 @@ impl<'a> SegmentWindow<'a> {
     }
 
     fn io_error(&self, error: &std::io::Error) -> ReadError {
-        ReadError::Io {
-            path: self.path(),
-            what: error.to_string(),
-        }
+        ReadError::io(self.path(), error)
     }
 
     fn corrupted(&self, position: u64, what: &str) -> ReadError {
@@ -135,6 +132,7 @@ impl<'a> SegmentWindow<'a> {
             return ReadError::Io {
                 path: self.path(),
                 what: "the segment was deleted".to_owned(),
+                is_damage: false,
             };
         }
         let corruption = Corrupt {
@@ -385,6 +383,53 @@ impl<'a> SegmentWindow<'a> {
             cursor.skip(&header);
         }
         Ok(cursor)
+    }
+}
+
+/// Validates a segment's batches one by one, without caching them or taking the log offline.
+pub(super) struct SegmentCheck<'a> {
+    window: SegmentWindow<'a>,
+    cursor: Cursor,
+}
+
+impl<'a> SegmentCheck<'a> {
+    /// Starts at the batch with `offset`.
+    pub(super) async fn start(
+        log: &'a Log,
+        source: &'a SegmentSource,
+        offset: i64,
+    ) -> Result<Self, ReadError> {
+        let mut window = SegmentWindow::new(log, source)?;
+        (window.is_speculative, window.is_uncached) = (true, true);
+        window.load_checksums().await?;
+        let cursor = match offset > source.name.base {
+            true => window.seek(offset).await?,
+            false => Cursor::start_of(source.name),
+        };
+        Ok(Self { window, cursor })
+    }
+
+    /// Returns the offset after the last valid batch.
+    pub(super) fn offset(&self) -> i64 {
+        self.cursor.offset
+    }
+
+    /// Validates the next batch and returns its size, or `None` at the end.
+    pub(super) async fn next(&mut self) -> Result<Option<usize>, ReadError> {
+        let (window, position) = (&mut self.window, self.cursor.position);
+        if position >= window.source.limit {
+            return Ok(None);
+        }
+        let header = window.header(self.cursor).await?;
+        let _memory = window
+            .shared
+            .scan_memory
+            .acquire(header.total_bytes() as u64)
+            .await;
+        window.check(position, &header).await?;
+        self.cursor.skip(&header);
+        window.release_before(self.cursor.position);
+        Ok(Some(header.total_bytes()))
     }
 }
 

@@ -21,7 +21,7 @@
 //! | [`ObserverSlot`] | the partition's callbacks, or the recovered producer state |
 //!
 //! [`Log`] coordinates them, in one module per activity: `append`, `bypass`, `listener` (WAL completions), `wait`,
-//! `read`, `read_ahead`, `scan`, `timestamps`, `truncate`, `shorten`, `remote` and `maintenance`.
+//! `read`, `read_ahead`, `scan`, `scrub`, `timestamps`, `truncate`, `shorten`, `remote` and `maintenance`.
 //!
 //! Invariant: every byte from the start of the first segment to the log end offset is in the durable part of a segment
 //! file, in the tail, or queued for a WAL batch or the bypass.
@@ -44,6 +44,7 @@ mod recovered;
 mod remote;
 mod retention;
 mod scan;
+pub(crate) mod scrub;
 mod segments;
 mod shorten;
 mod tail;
@@ -218,6 +219,9 @@ impl Log {
 
     pub(crate) fn open(&self, config: Rc<LogConfig>, leader_epoch: i32) {
         self.configure(config);
+        if self.is_replicated() && self.bytes() > 0 {
+            self.suspect(0..0);
+        }
         if leader_epoch > self.inner.epochs.current() {
             self.inner
                 .epochs

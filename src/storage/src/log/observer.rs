@@ -35,6 +35,11 @@ pub trait LogObserver {
     fn is_fully_replicated(&self) -> bool {
         true
     }
+
+    /// Returns whether another replica is in sync, so that a damaged log can be copied again.
+    fn has_other_in_sync_replica(&self) -> bool {
+        false
+    }
 }
 
 /// A log's observer or, until an observer is set, the recovered producer state.

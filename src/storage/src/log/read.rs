@@ -187,6 +187,7 @@ impl Log {
                     Err(error) => {
                         // Report concurrently deleted data as out of range, not as corrupt.
                         self.check_range(from)?;
+                        self.suspect(at..at + 1);
                         if read.bytes > 0 {
                             break;
                         }
@@ -306,6 +307,7 @@ impl Log {
                         if read.is_err() && !self.has_segment(name) {
                             continue;
                         }
+                        let read = read.inspect_err(|_| self.suspect(from..upto));
                         shared.cache.keep_bytes(key, read?)
                     }
                 };
@@ -472,10 +474,9 @@ impl Log {
         if self.has_moved(extent)? {
             return Ok(None);
         }
-        result.map(Some).map_err(|error| ReadError::Io {
-            path: file.path.clone(),
-            what: error.to_string(),
-        })
+        result
+            .map(Some)
+            .map_err(|error| ReadError::io(&file.path, &error))
     }
 
     /// Returns whether an extent was flushed, relocated, truncated or deleted. Fails if so and the log is unavailable.

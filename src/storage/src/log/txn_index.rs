@@ -304,10 +304,7 @@ pub(super) fn entries_of(entries: &[u8]) -> impl Iterator<Item = AbortedTransact
 
 /// Reads and validates the entries of a transaction index file.
 pub(crate) async fn read(path: &Path, base: i64) -> Result<Bytes, ReadError> {
-    let failed = |error: std::io::Error| ReadError::Io {
-        path: path.into(),
-        what: error.to_string(),
-    };
+    let failed = |error: std::io::Error| ReadError::io(path, &error);
     let options = tailwater_shards::OpenOptions::READ;
     let file = tailwater_shards::File::open(path, options)
         .await

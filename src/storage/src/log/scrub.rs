@@ -1,0 +1,264 @@
+//! Finds missing, unreadable and corrupt segments.
+//!
+//! A failed read, the paced background scrub and the opening of a replica each make a log a *suspect*. Damage counts
+//! only if two checks in a row find it. The log then goes offline if another replica can replace it. The last copy stays
+//! online, so that its other records can be read, and is checked until it is repaired or replaceable.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::ops::Range;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::{join, select};
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{Counter, YieldBudget, count, count_many, dir, random_u64, sleep};
+
+use super::Log;
+use super::cold::SegmentCheck;
+use super::read::ReadSource;
+use crate::error::{Corrupt, ReadError};
+use crate::ids::TopicPartition;
+use crate::segment::SegmentName;
+use crate::segment::cache::CHUNK_BYTES;
+use crate::storage::StorageShard;
+
+/// The time from startup to the first scrub, and from the end of one to the next.
+const FIRST_SCRUB_DELAY: Duration = Duration::from_secs(30);
+const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
+/// The bytes that opening a file or a directory counts as.
+const OPEN_COST_BYTES: u64 = 16 << 10;
+/// The pause between two checks of a suspect.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const FAILED_CHECKS_MIN: u32 = 2;
+
+/// The logs of a shard that may be damaged.
+#[derive(Default)]
+pub(crate) struct Suspects {
+    /// The offsets to read in each log. If they are empty, only the existence of its files is checked.
+    logs: RefCell<BTreeMap<TopicPartition, Range<i64>>>,
+    added: Notify,
+}
+
+/// Scrubs the shard's logs and checks its suspects, until it shuts down.
+pub(crate) async fn run(shared: Rc<StorageShard>) {
+    if !shared.stopping.get() {
+        let work = Box::pin(join(check_suspects(&shared), scrub_periodically(&shared)));
+        select(pin!(shared.stop.notified()), work).await;
+    }
+}
+
+async fn check_suspects(shared: &StorageShard) {
+    let suspects = &shared.suspects;
+    let mut failed_checks = BTreeMap::new();
+    loop {
+        while suspects.logs.borrow().is_empty() {
+            suspects.added.notified().await;
+        }
+        let mut earlier = std::mem::take(&mut failed_checks);
+        for (tp, offsets) in suspects.logs.take() {
+            let Some(log) = shared.logs.borrow().get(&tp).cloned() else {
+                continue;
+            };
+            let Some(damage) = log.find_damage(shared, offsets.clone()).await else {
+                continue;
+            };
+            let failures = earlier.remove(&tp).unwrap_or(0u32).saturating_add(1);
+            if failures >= FAILED_CHECKS_MIN && log.is_replaceable() {
+                log.take_offline(damage);
+                continue;
+            }
+            if failures == FAILED_CHECKS_MIN {
+                count(Counter::CorruptPartitions);
+                tracing::error!(partition = %tp, %damage, "log is damaged and has no other in-sync replica; restore the file, or delete the records up to its end");
+            }
+            failed_checks.insert(tp, failures);
+            log.suspect(offsets);
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn scrub_periodically(shared: &StorageShard) {
+    let mut pacer = Pacer {
+        bytes_per_s: shared.config.scrub_bytes_per_s,
+        unpaid_bytes: 0,
+        work: YieldBudget::default(),
+    };
+    if pacer.bytes_per_s == 0 {
+        return;
+    }
+    sleep(FIRST_SCRUB_DELAY).await;
+    loop {
+        let mut tps: Vec<_> = shared.logs.borrow().keys().copied().collect();
+        // A scrub can take longer than a process runs.
+        let first = random_u64() as usize % tps.len().max(1);
+        tps.rotate_left(first);
+        for tp in tps {
+            let log = shared.logs.borrow().get(&tp).cloned();
+            if let Some(log) = log {
+                log.scrub(&mut pacer).await;
+            }
+            pacer.spend(0).await;
+        }
+        sleep(SCRUB_INTERVAL).await;
+    }
+}
+
+/// The rate limit of the scrub.
+struct Pacer {
+    bytes_per_s: u64,
+    unpaid_bytes: u64,
+    work: YieldBudget,
+}
+
+impl Pacer {
+    /// Sleeps for a second at most, because compaction may be waiting for the segment.
+    async fn spend(&mut self, bytes: u64) {
+        self.work.spend(1).await;
+        self.unpaid_bytes += bytes;
+        if self.unpaid_bytes >= CHUNK_BYTES {
+            let paid = self.unpaid_bytes.min(self.bytes_per_s);
+            self.unpaid_bytes -= paid;
+            sleep(Duration::from_secs_f64(
+                paid as f64 / self.bytes_per_s as f64,
+            ))
+            .await;
+        }
+    }
+}
+
+impl Log {
+    /// Requests a check of the log's files, and of the records at `offsets` unless that range is empty.
+    pub(super) fn suspect(&self, offsets: Range<i64>) {
+        if let Ok(shared) = self.shared()
+            && self.is_available()
+        {
+            let mut logs = shared.suspects.logs.borrow_mut();
+            let known = logs.entry(self.inner.tp).or_default();
+            if !offsets.is_empty() {
+                *known = offsets;
+            }
+            shared.suspects.added.notify_one();
+        }
+    }
+
+    /// Returns whether the log is online, and another replica could replace it.
+    pub(crate) fn is_replaceable(&self) -> bool {
+        let observer = self.inner.observer.get();
+        self.is_available() && observer.is_some_and(|observer| observer.has_other_in_sync_replica())
+    }
+
+    /// Returns the segments whose files hold records of the log, each with its end offset.
+    fn needed_files(&self) -> BTreeMap<SegmentName, i64> {
+        let segments = self.inner.segments.borrow();
+        let all = segments.with_ends(self.inner.offsets.end());
+        let needed =
+            all.filter(|(segment, end)| segment.durable_len > 0 && *end > self.local_log_start());
+        needed.map(|(segment, end)| (segment.name(), end)).collect()
+    }
+
+    async fn find_damage(&self, shared: &StorageShard, offsets: Range<i64>) -> Option<Corrupt> {
+        let timeline = self.timeline();
+        let check = async {
+            self.check_files_exist(shared).await?;
+            self.check_readable(offsets.start.max(self.local_log_start())..offsets.end)
+                .await
+        };
+        let error = Box::pin(check).await.err()?;
+        match error {
+            _ if !self.is_available() || self.is_truncating() || self.timeline() != timeline => {
+                None
+            }
+            ReadError::Corrupt(corruption) => Some(corruption),
+            ReadError::Io {
+                path,
+                what,
+                is_damage,
+            } => is_damage.then_some(Corrupt {
+                file: path,
+                position: 0,
+                what,
+            }),
+            _ => None,
+        }
+    }
+
+    async fn check_files_exist(&self, shared: &StorageShard) -> Result<(), ReadError> {
+        let needed = self.needed_files();
+        if needed.is_empty() {
+            return Ok(());
+        }
+        let directory = self.inner.tp.directory(&shared.config.data_dir);
+        let entries = match dir::list(&directory).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            listed => listed.map_err(|error| ReadError::io(&directory, &error))?,
+        };
+        let existing: BTreeSet<_> = entries.into_iter().map(|entry| entry.name).collect();
+        // Segments may have been created or deleted during the listing.
+        let names = self
+            .needed_files()
+            .into_keys()
+            .filter(|name| needed.contains_key(name));
+        let mut files = names.map(|name| format!("{}.log", name.stem()));
+        match files.find(|file| !existing.contains(file)) {
+            Some(file) => Err(ReadError::Corrupt(Corrupt {
+                file: directory.join(file),
+                position: 0,
+                what: "segment file is missing".to_owned(),
+            })),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads the first batch of `offsets`, and the aborted transactions of all.
+    async fn check_readable(&self, offsets: Range<i64>) -> Result<(), ReadError> {
+        if offsets.is_empty() {
+            return Ok(());
+        }
+        match self.source(offsets.start) {
+            ReadSource::Segment(source) => {
+                SegmentCheck::start(self, &source, offsets.start)
+                    .await?
+                    .next()
+                    .await?;
+            }
+            ReadSource::Wal(extent) => drop(self.read_extent(&extent).await?),
+            ReadSource::Memory(..) | ReadSource::Gap(_) | ReadSource::Nowhere => {}
+        }
+        self.aborted(offsets.start, offsets.end).await.map(drop)
+    }
+
+    async fn scrub(&self, pacer: &mut Pacer) {
+        // An open file can still be read after its deletion.
+        self.suspect(0..0);
+        for (name, end) in self.needed_files() {
+            pacer.spend(OPEN_COST_BYTES).await;
+            if let Err(offset) = Box::pin(self.scrub_segment(name, pacer)).await {
+                self.suspect(offset..end);
+            }
+            // A failure makes the log a suspect.
+            drop(self.aborted(name.base, end).await);
+        }
+    }
+
+    /// Reads a segment. The error is the offset of the first batch that is not valid.
+    async fn scrub_segment(&self, name: SegmentName, pacer: &mut Pacer) -> Result<(), i64> {
+        let ReadSource::Segment(source) = self.source(name.base) else {
+            return Ok(());
+        };
+        let mut check = SegmentCheck::start(self, &source, name.base)
+            .await
+            .map_err(|_| name.base)?;
+        while self.is_available()
+            && self.has_segment(source.name)
+            && let Some(bytes) = check.next().await.map_err(|_| check.offset())?
+        {
+            count_many(Counter::ScrubbedBytes, bytes as u64);
+            pacer.spend(bytes as u64).await;
+        }
+        Ok(())
+    }
+}
