@@ -163,6 +163,8 @@ counters! {
     CorruptPartitions => "corrupt_partitions",
     /// Record bytes that the background scrub has validated.
     ScrubbedBytes => "scrubbed_bytes",
+    /// Truncations that removed committed records from a replica.
+    CommittedTruncations => "committed_truncations",
     /// Put requests to remote storage.
     RemotePutRequests => "remote_requests_put",
     /// Get requests to remote storage.

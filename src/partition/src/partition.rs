@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tailwater_metadata::{PartitionState, Topic};
-use tailwater_shards::ReadyMarker;
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Counter, ReadyMarker, count};
 use tailwater_storage::{Log, LogConfig, LogObserver, RecoveredProducers, TopicPartition};
 
 use crate::acks::DurabilityLevel;
@@ -232,6 +232,7 @@ impl Partition {
             let before = self.high_watermark().0;
             // An empty log restarts lower when its leader sends the batch that contains the log start offset.
             if end < before && self.notified_log_start.get() < before {
+                count(Counter::CommittedTruncations);
                 tracing::error!(
                     partition = %self.name(),
                     high_watermark = before,

@@ -85,6 +85,7 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
                     ),
                 }
             }
+            shared.drops.expire_quarantine(full || short);
             was_full = full;
             shared.set_full(full);
             shared.wal.set_growth_stopped(short);

@@ -9,14 +9,14 @@
 //! - A partition is opened again only after its old directory has been moved away.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{dir, fatal, spawn};
+use tailwater_shards::{dir, fatal, spawn, wall_clock_ms};
 
 use crate::background::remove_directories;
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
@@ -28,11 +28,20 @@ use crate::storage::StorageShard;
 /// Suffix of a partition's directory that was moved to the top of the data directory and awaits deletion.
 pub(crate) const DELETED_SUFFIX: &str = ".deleted";
 
+/// Suffix of such a directory that is kept for a while, after the Unix time in ms at which that ends.
+pub(crate) const QUARANTINE_SUFFIX: &str = ".quarantined";
+/// How long the files of a log are kept if nobody has asked for their deletion.
+const QUARANTINE_MS: i64 = 24 * 3600 * 1000;
+
 /// A shard's drops in progress.
 pub(crate) struct ReplicaDrops {
     /// Partitions whose log is closed, but whose tombstone or directory move is not durable yet. A task processes them
     /// while the set is not empty.
     pending: RefCell<BTreeSet<TopicPartition>>,
+    /// The partitions whose next drop keeps their files.
+    pub(crate) to_quarantine: RefCell<BTreeSet<TopicPartition>>,
+    /// The quarantined directories, each after the end of its quarantine.
+    quarantined: RefCell<BTreeSet<(i64, PathBuf)>>,
     finished: Notify,
     new_log_timeline: Cell<Timeline>,
 }
@@ -41,6 +50,8 @@ impl ReplicaDrops {
     pub(crate) fn new(new_log_timeline: Timeline) -> Self {
         Self {
             pending: RefCell::default(),
+            to_quarantine: RefCell::default(),
+            quarantined: RefCell::default(),
             finished: Notify::new(),
             new_log_timeline: Cell::new(new_log_timeline),
         }
@@ -51,9 +62,43 @@ impl ReplicaDrops {
         self.new_log_timeline.get()
     }
 
+    /// Deletes directories in the background, except for those whose name says that they are quarantined.
+    pub(crate) fn dispose(&self, mut paths: Vec<PathBuf>) {
+        paths.retain(|path| {
+let Some(end_ms) = quarantine_end_ms(path) else { return true; };
+tracing::warn!(path = %path.display(), "keeping the files of a discarded replica for a day, unless the disk gets full");
+self.quarantined.borrow_mut().insert((end_ms, path.clone()));
+false
+});
+        if !paths.is_empty() {
+            spawn("remove-log", remove_directories(paths)).detach();
+        }
+    }
+
+    /// Deletes the directories whose quarantine has ended, or all if their space is needed.
+    pub(crate) fn expire_quarantine(&self, needs_space: bool) {
+        let mut quarantined = self.quarantined.borrow_mut();
+        let expired =
+            quarantined.extract_if(.., |(end_ms, _)| needs_space || *end_ms <= wall_clock_ms());
+        let paths: Vec<_> = expired.map(|(_, path)| path).collect();
+        if !paths.is_empty() {
+            tracing::warn!(
+                directories = paths.len(),
+                needs_space,
+                "deleting the files of discarded replicas"
+            );
+            spawn("remove-log", remove_directories(paths)).detach();
+        }
+    }
+
     pub(crate) fn is_pending(&self, tp: TopicPartition) -> bool {
         self.pending.borrow().contains(&tp)
     }
+}
+
+fn quarantine_end_ms(path: &Path) -> Option<i64> {
+    let stem = path.to_str()?.strip_suffix(QUARANTINE_SUFFIX)?;
+    stem.rsplit_once('.')?.1.parse().ok()
 }
 
 /// Drops a log, if there is one, and waits until the partition can be opened again or the shard shuts down.
@@ -108,10 +153,9 @@ async fn complete(shared: &Rc<StorageShard>, round: &[TopicPartition]) -> Result
     for tp in round {
         shared.cache.forget(*tp, None);
     }
-    let moved = move_away(&shared.config.data_dir, round).await?;
-    if !moved.is_empty() {
-        spawn("remove-log", remove_directories(moved)).detach();
-    }
+    let is_quarantined = |tp: &TopicPartition| shared.drops.to_quarantine.borrow_mut().remove(tp);
+    let moved = move_away(&shared.config.data_dir, round, is_quarantined).await?;
+    shared.drops.dispose(moved);
     Ok(())
 }
 
@@ -120,12 +164,18 @@ async fn complete(shared: &Rc<StorageShard>, round: &[TopicPartition]) -> Result
 pub(crate) async fn move_away(
     data_dir: &Path,
     partitions: &[TopicPartition],
+    is_quarantined: impl Fn(&TopicPartition) -> bool,
 ) -> Result<Vec<PathBuf>, StorageError> {
-    let (mut moved, mut topics) = (Vec::new(), BTreeSet::new());
+    let (mut moved, mut topics) = (Vec::new(), BTreeMap::new());
     for tp in partitions {
         let from = tp.directory(data_dir);
         let unique = uuid::Uuid::from_bytes(tailwater_shards::random_uuid());
-        let to = data_dir.join(format!("{tp}.{}{DELETED_SUFFIX}", unique.simple()));
+        let is_kept = is_quarantined(tp);
+        let suffix = match is_kept {
+            true => format!(".{}{QUARANTINE_SUFFIX}", wall_clock_ms() + QUARANTINE_MS),
+            false => DELETED_SUFFIX.to_owned(),
+        };
+        let to = data_dir.join(format!("{tp}.{}{suffix}", unique.simple()));
         match dir::rename(&from, &to).await {
             Ok(()) => moved.push(to),
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -135,10 +185,13 @@ pub(crate) async fn move_away(
                 remove_directories(vec![from.clone()]).await;
             }
         }
-        topics.extend(from.parent().map(Path::to_path_buf));
+        if let Some(topic) = from.parent() {
+            *topics.entry(topic.to_owned()).or_insert(false) |= is_kept;
+        }
     }
-    for topic in &topics {
+    for (topic, needs_key) in &topics {
         match dir::sync(topic).await {
+            Ok(()) if *needs_key => {}
             // Does nothing unless this was the topic's last partition.
             Ok(()) => remove_topic_directory(topic).await,
             Err(error) if error.kind() == ErrorKind::NotFound => {}

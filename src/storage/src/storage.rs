@@ -292,13 +292,7 @@ impl Storage {
         tasks.push(spawn("retention", crate::background::retain(shared())));
         tasks.push(spawn("disk-watch", crate::background::watch_disk(shared())));
         tasks.push(spawn("scrub", crate::log::scrub::run(shared())));
-        if !remove.is_empty() {
-            spawn(
-                "remove-unknown",
-                crate::background::remove_directories(remove),
-            )
-            .detach();
-        }
+        self.shared.drops.dispose(remove);
     }
 
     /// Opens a partition's log, recovered or new. A new log has no files until its first segment flush. A
@@ -374,6 +368,12 @@ impl Storage {
             crate::background::remove_directories(vec![path]),
         )
         .detach();
+    }
+
+    /// Makes the next [drop](Self::drop_log) of a cluster node's log keep its segment files for a day, in a directory
+    /// whose name ends in `.quarantined`.
+    pub fn quarantine_on_drop(&self, tp: TopicPartition) {
+        self.shared.drops.to_quarantine.borrow_mut().insert(tp);
     }
 
     /// Appends a cluster metadata entry. Must be called on shard 0.

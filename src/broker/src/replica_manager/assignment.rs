@@ -191,6 +191,9 @@ impl BrokerShard {
             if self.storage.has_log(tp) && manager.dropping.borrow_mut().insert(tp) {
                 self.notify_fetchers(tp);
                 dropped.push(tp);
+                if self.assignment(&image, tp).is_some() {
+                    self.storage.quarantine_on_drop(tp);
+                }
             }
         }
         if !dropped.is_empty() {

@@ -11,7 +11,7 @@ use crate::config::StorageConfig;
 use crate::encryption::remove_topic_directory;
 use crate::error::StorageError;
 use crate::ids::TopicPartition;
-use crate::replica_drop::{DELETED_SUFFIX, move_away};
+use crate::replica_drop::{DELETED_SUFFIX, QUARANTINE_SUFFIX, move_away};
 
 /// Name of the marker file that stops recovery from ever deleting its directory.
 const KEPT_NAME: &str = "kept";
@@ -54,7 +54,9 @@ pub(super) async fn move_orphans_away(
     for name in subdirectories(&config.data_dir).await? {
         let path = config.data_dir.join(&name);
         match topic_of(&name) {
-            None if name.ends_with(DELETED_SUFFIX) => remove.push(path),
+            None if name.ends_with(DELETED_SUFFIX) || name.ends_with(QUARANTINE_SUFFIX) => {
+                remove.push(path)
+            }
             None => {}
             Some(_) if is_kept(&path).await? => report.kept_directories.push(path),
             Some(topic) => {
@@ -69,7 +71,9 @@ pub(super) async fn move_orphans_away(
             }
         }
     }
-    remove.extend(move_away(&config.data_dir, &orphans).await?);
+    // After corruption, a directory may belong to a log that was lost rather than dropped.
+    let is_uncertain = report.unknown_losses || !report.corruption.is_empty();
+    remove.extend(move_away(&config.data_dir, &orphans, |_| is_uncertain).await?);
     Ok(remove)
 }
 
