@@ -3,6 +3,7 @@
 //! The context is a thread-local. Invariant: it is set exactly while that shard's code runs, so no other shard ever
 //! sees anything reached through it. This module is independent of the engines' internals.
 
+use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::mem::ManuallyDrop;
 use std::rc::Rc;
@@ -29,6 +30,8 @@ pub(crate) struct ShardContext {
     pub(crate) tmpfs: OnceCell<TmpfsQuota>,
     /// See [`crate::set_file_keys`].
     pub(crate) file_keys: RefCell<Option<Rc<dyn FileKeys>>>,
+    /// The values of [`shard_local`].
+    locals: RefCell<Vec<Rc<dyn Any>>>,
 }
 
 impl ShardContext {
@@ -49,6 +52,7 @@ impl ShardContext {
             metrics,
             tmpfs: OnceCell::new(),
             file_keys: RefCell::new(None),
+            locals: RefCell::default(),
         })
     }
 }
@@ -125,4 +129,21 @@ pub fn shard() -> ShardId {
 /// Returns the number of shards in the process. Panics outside a shard.
 pub fn shard_count() -> u16 {
     with(|context| context.shard_count)
+}
+
+/// Returns the current shard's value of type `T`, which is created on first use. A thread-local would be shared by all
+/// simulated shards. Panics outside a shard.
+pub fn shard_local<T: Default + 'static>() -> Rc<T> {
+    with(|context| {
+        let found = context
+            .locals
+            .borrow()
+            .iter()
+            .find_map(|value| Rc::clone(value).downcast().ok());
+        found.unwrap_or_else(|| {
+            let value = Rc::new(T::default());
+            context.locals.borrow_mut().push(value.clone());
+            value
+        })
+    })
 }

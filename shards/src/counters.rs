@@ -165,6 +165,8 @@ counters! {
     ScrubbedBytes => "scrubbed_bytes",
     /// Truncations that removed committed records from a replica.
     CommittedTruncations => "committed_truncations",
+    /// Warnings that another node has a different bucket or encryption setting.
+    PeerStorageMismatches => "peer_storage_mismatches",
     /// Put requests to remote storage.
     RemotePutRequests => "remote_requests_put",
     /// Get requests to remote storage.

@@ -53,7 +53,7 @@ pub use buf::{
     Arena, ArenaSlice, BLOCK_BYTES, BufferPool, DmaBuf, SharedBuf, allocation_of, footprint,
 };
 pub use busy_time::BusyTime;
-pub use context::{in_shard, shard, shard_count};
+pub use context::{in_shard, shard, shard_count, shard_local};
 pub use counters::{Counter, Counters, count, count_many, counters};
 pub use cpus::{default_shards, usable_cpus};
 pub use embedded::Failure;

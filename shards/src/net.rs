@@ -33,6 +33,9 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
+    if matches!(context::current().engine, EngineHandle::Sim(_)) {
+        return sim::resolve(host, port).await;
+    }
     let name = (host.to_owned(), port);
     crate::spawn_blocking_io(move || Ok(name.to_socket_addrs()?.collect())).await
 }

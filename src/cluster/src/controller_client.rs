@@ -9,7 +9,7 @@ use futures_util::future::{Either, FutureExt, select};
 use tailwater_client::Address;
 use tailwater_metadata::{ControllerCall, ControllerRequest, ControllerResponse, MetadataError};
 use tailwater_raft::{Member, MemberId};
-use tailwater_shards::{Instant, ShardId, now, timeout};
+use tailwater_shards::{ShardId, now, timeout};
 
 use crate::quorum::Quorum;
 use crate::rpc::{self, ControllerOutcome, PeerRequest, PeerResponse, RequestBody};
@@ -49,11 +49,6 @@ impl ControllerClient {
             next_candidate: Cell::new(0),
             idle: RefCell::default(),
         }
-    }
-
-    /// See [`Quorum::last_leader_contact`].
-    pub(crate) fn last_leader_contact(&self) -> Option<Instant> {
-        self.quorum.last_leader_contact()
     }
 
     /// Like [`Self::call`], with the response type of the request.

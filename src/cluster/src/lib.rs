@@ -4,6 +4,7 @@
 //!
 //! - `quorum/` is this node's part in the Raft group that replicates the metadata. On the Raft leader it runs the active
 //!   controller.
+//! - `peer_monitor` measures the round trips to the other nodes, and notices when they fail.
 //! - `controller_client` sends requests to whichever node that is.
 //! - `lifecycle` registers the broker and sends its heartbeats, and `publisher` hands committed metadata to the shards.
 //!
@@ -26,9 +27,11 @@ mod lag_client;
 mod lifecycle;
 mod node;
 mod peer;
+mod peer_monitor;
 mod publisher;
 mod quorum;
 mod replica_fetcher;
+mod resolver;
 mod rpc;
 mod schema_log_client;
 mod transaction_channel;

@@ -14,6 +14,7 @@ use tailwater_shards::{Instant, now, sleep, sleep_until, timeout};
 
 use crate::controller_client::{ControllerClient, NoResponse};
 use crate::publisher::MetadataPublisher;
+use crate::quorum::Quorum;
 use crate::{ClusterConfig, ClusterError};
 
 /// The timeout of one registration attempt.
@@ -22,6 +23,8 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
 const DUPLICATE_RETRY_SESSIONS: u32 = 5;
 /// A broker that does not receive metadata sends one heartbeat in this many sessions.
 const STUCK_HEARTBEAT_SESSIONS: u32 = 10;
+/// A broker reports that it is not ready after this many sessions without a controller.
+const DISCONNECTED_SESSIONS: u32 = 3;
 /// The heartbeat interval during a controlled shutdown.
 const SHUTDOWN_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest that a controlled shutdown takes.
@@ -43,9 +46,8 @@ enum Phase {
 pub(crate) struct BrokerLifecycle {
     identity: BrokerIdentity,
     heartbeat_interval: Duration,
-    session_timeout: Duration,
-    /// The longest that the Raft leader may be silent while the controller responds.
-    leader_silence_max: Duration,
+    election_timeout: Duration,
+    quorum: Rc<Quorum>,
     broker: Broker,
     client: Rc<ControllerClient>,
     publisher: Rc<MetadataPublisher>,
@@ -53,12 +55,15 @@ pub(crate) struct BrokerLifecycle {
     phase_changed: Notify,
     /// When the controller last responded.
     last_response: Cell<Instant>,
+    /// When the controller last both responded and delivered metadata.
+    informed_at: Cell<Instant>,
 }
 
 impl BrokerLifecycle {
     pub(crate) fn new(
         identity: BrokerIdentity,
         config: &ClusterConfig,
+        quorum: Rc<Quorum>,
         broker: Broker,
         client: Rc<ControllerClient>,
         publisher: Rc<MetadataPublisher>,
@@ -66,14 +71,15 @@ impl BrokerLifecycle {
         Self {
             identity,
             heartbeat_interval: config.heartbeat_interval,
-            session_timeout: config.session_timeout,
-            leader_silence_max: config.session_timeout.max(2 * config.election_timeout),
+            election_timeout: config.election_timeout,
+            quorum,
             broker,
             client,
             publisher,
             phase: Cell::new(Phase::Unregistered),
             phase_changed: Notify::new(),
             last_response: Cell::new(now()),
+            informed_at: Cell::new(now()),
         }
     }
 
@@ -82,7 +88,16 @@ impl BrokerLifecycle {
     }
 
     fn has_controller(&self) -> bool {
-        self.is_registered() && now() - self.last_response.get() < self.session_timeout
+        self.is_registered() && now() - self.last_response.get() < self.quorum.session_timeout()
+    }
+
+    /// Returns whether the broker has a controller, or has lacked one for no longer than an election may take.
+    pub(crate) fn is_connected(&self) -> bool {
+        let is_quorum_lost =
+            self.quorum.peer_status.borrow().is_quorum_lost && !self.has_controller();
+        !is_quorum_lost
+            && self.informed_at.get().elapsed()
+                < self.quorum.session_timeout() * DISCONNECTED_SESSIONS
     }
 
     fn set_phase(&self, phase: Phase) {
@@ -111,7 +126,10 @@ impl BrokerLifecycle {
         loop {
             let reason = match self
                 .client
-                .call_typed(request.clone(), REGISTRATION_TIMEOUT)
+                .call_typed(
+                    request.clone(),
+                    REGISTRATION_TIMEOUT.max(self.quorum.session_timeout()),
+                )
                 .await
             {
                 Ok((Ok(broker_epoch), _)) => return Ok(broker_epoch),
@@ -122,8 +140,8 @@ impl BrokerLifecycle {
                     continue;
                 }
             };
-            let give_up_at =
-                *give_up_at.get_or_insert(now() + self.session_timeout * DUPLICATE_RETRY_SESSIONS);
+            let give_up_at = *give_up_at
+                .get_or_insert(now() + self.quorum.session_timeout() * DUPLICATE_RETRY_SESSIONS);
             if !matches!(reason, MetadataError::DuplicateBrokerRegistration(_))
                 || now() >= give_up_at
             {
@@ -142,12 +160,15 @@ impl BrokerLifecycle {
             let (began, phase) = (now(), self.phase.get());
             // Without metadata, a response to a heartbeat does not show that this broker still leads its partitions.
             let is_informed = self.has_controller() && !is_stuck;
+            if is_informed {
+                self.informed_at.set(now());
+            }
             // This returns only while every shard makes progress, so a stuck shard gets the broker fenced.
             let health = self.broker.check_health(is_informed).await;
             let metadata_version = self.publisher.version();
-            is_stuck = progress.stuck_for(metadata_version, now()) > self.session_timeout
-                || progress.leader_silence(self.client.last_leader_contact())
-                    > self.leader_silence_max;
+            is_stuck = progress.stuck_for(metadata_version, now()) > self.quorum.session_timeout()
+                || progress.leader_silence(self.quorum.last_leader_contact())
+                    > self.quorum.session_timeout().max(2 * self.election_timeout);
             let request = BrokerHeartbeatRequest {
                 broker_id: self.identity.id,
                 broker_epoch,
@@ -158,8 +179,8 @@ impl BrokerLifecycle {
             };
             // A broker that does not receive metadata would not act on its elections, so it lets its session expire. It
             // still asks occasionally, to learn whether it has been replaced.
-            let is_overdue =
-                now() - self.last_response.get() > self.session_timeout * STUCK_HEARTBEAT_SESSIONS;
+            let is_overdue = now() - self.last_response.get()
+                > self.quorum.session_timeout() * STUCK_HEARTBEAT_SESSIONS;
             if !is_stuck || !self.publisher.is_unfenced() || is_overdue {
                 self.send_heartbeat(request, &mut progress).await?;
             }
@@ -179,7 +200,7 @@ impl BrokerLifecycle {
     ) -> Result<(), ClusterError> {
         match self
             .client
-            .call_typed(request, self.session_timeout / 2)
+            .call_typed(request, self.quorum.session_timeout() / 2)
             .await
         {
             Ok((Ok(response), committed_version)) => {

@@ -25,7 +25,7 @@ use crate::lifecycle::BrokerLifecycle;
 use crate::publisher::MetadataPublisher;
 use crate::quorum::{Quorum, QuorumParams, discover};
 use crate::rpc::{self, PeerResponse};
-use crate::{ClusterConfig, ClusterError, PeerConnector};
+use crate::{ClusterConfig, ClusterError, PeerConnector, peer_monitor};
 
 /// The name of the cluster listener in a registration.
 const CLUSTER_LISTENER: &str = "CLUSTER";
@@ -121,6 +121,7 @@ impl Node {
             let lifecycle = BrokerLifecycle::new(
                 identity,
                 &config,
+                Rc::clone(&quorum),
                 broker.clone(),
                 Rc::clone(&client),
                 Rc::clone(&publisher),
@@ -139,21 +140,28 @@ impl Node {
                 failure,
                 tasks: Vec::new(),
             };
-            node.spawn("controller", async |quorum, _| {
-                quorum.run().await;
-                Ok(())
-            });
-            node.spawn("metadata log", async |quorum, _| {
-                Err(quorum.raft.failed().await.into())
-            });
-            node.spawn("broker lifecycle", async |_, lifecycle| {
-                lifecycle.run().await
-            });
-            node.spawn("voter discovery", async move |quorum, lifecycle| {
-                discover(quorum, &peers, || lifecycle.is_registered()).await
-            });
+            node.spawn_tasks(peers);
             Ok(node)
         })
+    }
+
+    fn spawn_tasks(&mut self, peers: PeerConnector) {
+        let Services { quorum, broker, .. } = &*self.services;
+        let monitor = peer_monitor::run(Rc::clone(quorum), peers.clone(), broker.clone());
+        self.tasks.push(spawn("peer monitor", Box::pin(monitor)));
+        self.spawn("controller", async |quorum, _| {
+            quorum.run().await;
+            Ok(())
+        });
+        self.spawn("metadata log", async |quorum, _| {
+            Err(quorum.raft.failed().await.into())
+        });
+        self.spawn("broker lifecycle", async |_, lifecycle| {
+            lifecycle.run().await
+        });
+        self.spawn("voter discovery", async move |quorum, lifecycle| {
+            discover(quorum, &peers, || lifecycle.is_registered()).await
+        });
     }
 
     /// Spawns a task whose error stops the node.
@@ -179,6 +187,11 @@ impl Node {
     /// Returns whether this node is the active controller.
     pub fn is_active_controller(&self) -> bool {
         self.services.quorum.is_active_controller()
+    }
+
+    /// Returns whether the node is in contact with a controller, apart from interruptions as short as an election.
+    pub fn is_connected(&self) -> bool {
+        self.lifecycle.is_connected()
     }
 
     /// Returns the latest Raft term that this node knows of.

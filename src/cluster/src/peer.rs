@@ -13,13 +13,14 @@ use tailwater_shards::{ShardId, timeout};
 use tailwater_wire::cluster_rpc;
 use uuid::Uuid;
 
+use crate::resolver::Resolver;
 use crate::rpc;
 
 /// The timeout for the TCP connection, and for each step of the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout for all of [`PeerConnector::connect`], including authentication.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for a response to a Kafka request, in addition to any wait that the request specifies.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,10 +42,18 @@ pub enum PeerError {
     Rejected(String),
 }
 
+impl PeerError {
+    /// Returns whether the peer's machine is up, and nothing listens on its port.
+    pub(crate) fn is_refused(&self) -> bool {
+        matches!(self, Self::Connection(Error::Unreachable { reason, .. }) if reason.kind() == io::ErrorKind::ConnectionRefused)
+    }
+}
+
 /// Opens connections to other nodes, with this node's TLS and SASL settings. Cheap to clone, and `Send`.
 #[derive(Clone, Debug)]
 pub struct PeerConnector {
     config: Arc<RwLock<Arc<Config>>>,
+    resolver: Resolver,
 }
 
 impl PeerConnector {
@@ -60,6 +69,7 @@ impl PeerConnector {
         };
         Self {
             config: Arc::new(RwLock::new(Arc::new(config))),
+            resolver: Resolver::default(),
         }
     }
 
@@ -75,7 +85,7 @@ impl PeerConnector {
     /// Fails if the peer is unreachable or either side does not authenticate the other.
     pub async fn connect(&self, to: &Address, shard: ShardId) -> Result<PeerConnection, PeerError> {
         let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
-        let runtime = ToShard(shard);
+        let runtime = ToShard(shard, self.resolver.clone());
         let opening = Box::pin(Connection::open(&runtime, to, &config));
         let opened = timeout(OPEN_TIMEOUT, opening).await;
         match opened.map_err(|_| timed_out(to, OPEN_TIMEOUT))? {
@@ -129,13 +139,21 @@ fn timed_out(addr: &Address, after: Duration) -> Error {
 }
 
 /// A client runtime whose connections begin with the cluster listener's preamble for this shard.
-struct ToShard(ShardId);
+struct ToShard(ShardId, Resolver);
 
 impl Runtime for ToShard {
     type Stream = ShardStream;
 
     async fn connect(&self, to: &Address, at_most: Duration) -> io::Result<ShardStream> {
-        let mut stream = OnShard.connect(to, at_most).await?;
+        let mut connected = Err(io::ErrorKind::NotFound.into());
+        for ip in self.1.resolve(&to.host).await? {
+            let (host, port) = (ip.to_string(), to.port);
+            connected = OnShard.connect(&Address { host, port }, at_most).await;
+            if connected.is_ok() {
+                break;
+            }
+        }
+        let mut stream = connected?;
         stream
             .send(&cluster_rpc::preamble(self.0.0), at_most)
             .await?;

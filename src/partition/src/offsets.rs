@@ -72,13 +72,18 @@ impl Partition {
     ) -> Result<OffsetFound, PartitionError> {
         self.check_readable()?;
         self.check_epoch(current_leader_epoch)?;
-        self.check_serves_as_leader()?;
-        let may_be_stale = self.replica().is_some()
-            && !self.has_committed_epoch_start()
-            && !mutant::is(Mutant::StaleHighWatermarkListed);
+        let is_survivor = self.is_survivor();
+        if !is_survivor {
+            self.check_serves_as_leader()?;
+        }
+        let may_be_stale = is_survivor
+            || self.replica().is_some()
+                && !self.has_committed_epoch_start()
+                && !mutant::is(Mutant::StaleHighWatermarkListed);
         let found = self.find_offset(spec, self.visible_end(isolation)).await?;
         let depends_on_end = match spec {
             OffsetSpec::Latest => true,
+            OffsetSpec::MaxTimestamp if is_survivor => true,
             OffsetSpec::MaxTimestamp | OffsetSpec::Timestamp(_) => found.offset < 0,
             OffsetSpec::Earliest | OffsetSpec::EarliestLocal | OffsetSpec::LatestTiered => false,
         };
@@ -165,6 +170,9 @@ impl Partition {
     ) -> Result<EpochEnd, PartitionError> {
         self.check_readable()?;
         self.check_epoch(current_leader_epoch)?;
+        if self.is_survivor() && leader_epoch <= self.leader_epoch() {
+            return Ok(self.epoch_end_on_survivor(leader_epoch));
+        }
         self.check_serves_as_leader()?;
         // The consumer has seen a later leader. Kafka returns offset -1, which some clients take for a truncation.
         if self.replica().is_some() && leader_epoch > self.leader_epoch() {

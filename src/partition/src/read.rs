@@ -100,7 +100,7 @@ impl Partition {
     ) -> Result<FetchStart, PartitionError> {
         self.check_readable()?;
         self.check_epoch(position.current_leader_epoch)?;
-        if self.is_isolated() {
+        if self.is_isolated() && !self.is_survivor() {
             return Err(PartitionError::WrongRole);
         }
         let (offset, log_start, end) = (position.offset, self.log_start(), self.log_end());

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_metadata::{BrokerIds, BrokerRegistration, MetadataImage};
+use tailwater_metadata::{BrokerIds, BrokerRegistration, MetadataImage, NO_LEADER, PartitionState};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{Instant, now, poll_began, timeout};
 use tailwater_storage::TopicPartition;
@@ -51,6 +51,19 @@ impl PartitionQueue {
     }
 }
 
+/// What a node has observed on its own connections to the other nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerStatus {
+    /// The longest round trip to a node. It is zero in a local network.
+    pub round_trip: Duration,
+    /// The nodes that closed their connection and have not responded since, each with the time of that.
+    pub disconnected: Vec<(i32, Instant)>,
+    /// The nodes that refuse connections, or have long been silent.
+    pub unreachable: BrokerIds,
+    /// Whether the remaining voters are no majority.
+    pub is_quorum_lost: bool,
+}
+
 /// What the replicas on one shard know about the cluster, and the work that they leave to the broker.
 pub struct ReplicaContext {
     /// The leaders that have a new [ISR proposal](crate::Partition::isr_proposal).
@@ -67,6 +80,7 @@ pub struct ReplicaContext {
     image: RefCell<Arc<MetadataImage>>,
     /// While the controller is unreachable, the brokers that are still in contact.
     reachable_peers: RefCell<Option<BrokerIds>>,
+    peer_status: RefCell<PeerStatus>,
     is_handing_over: Cell<bool>,
     /// The next ISR check of each leader that needs one, by [`Self::clock`]. Idle partitions have none.
     isr_checks: RefCell<BTreeSet<(Duration, TopicPartition)>>,
@@ -91,6 +105,7 @@ impl ReplicaContext {
             broker_id,
             image: RefCell::new(image),
             reachable_peers: RefCell::default(),
+            peer_status: RefCell::default(),
             is_handing_over: Cell::new(false),
             isr_checks: RefCell::default(),
             earlier_check: Notify::new(),
@@ -112,6 +127,32 @@ impl ReplicaContext {
     pub fn set_reachable_peers(&self, peers: Option<BrokerIds>) -> bool {
         let before = self.reachable_peers.replace(peers);
         before != *self.reachable_peers.borrow()
+    }
+
+    /// Returns the latest observations of the other nodes.
+    pub fn peer_status(&self) -> Ref<'_, PeerStatus> {
+        self.peer_status.borrow()
+    }
+
+    /// Replaces the observations of the other nodes.
+    pub fn set_peer_status(&self, status: PeerStatus) {
+        self.peer_status.replace(status);
+    }
+
+    /// Returns whether this broker serves reads in place of a partition's leader: it has a replica, the leader cannot
+    /// serve, and there is no quorum to elect another.
+    #[inline]
+    pub fn is_survivor(&self, state: &PartitionState) -> bool {
+        let (peers, id) = (self.peer_status(), self.broker_id);
+        if !peers.is_quorum_lost || self.has_controller() {
+            return false;
+        }
+        let lacks_leader = match state.leader {
+            NO_LEADER => true,
+            leader if leader == id => self.is_isolated_from(&state.isr),
+            leader => peers.unreachable.contains(&leader),
+        };
+        lacks_leader && state.replicas.contains(&id) && !state.lost_replicas.contains(&id)
     }
 
     /// Makes the leaders that have a successor reject produce requests from now on, for a controlled shutdown.
@@ -214,6 +255,7 @@ impl ReplicaContext {
             lag_max: settings.replica_lag_max,
             stall_max: Some(settings.replica_stall_max)
                 .filter(|max| !max.is_zero())
+                .map(|max| max + 2 * self.peer_status().round_trip)
                 .map(|max| max + self.transfer_times.get().max_at(self.clock())),
         }
     }

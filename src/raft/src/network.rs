@@ -23,7 +23,7 @@ use openraft::{AsyncRuntime, LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
 use tailwater_shards::{Instant, now};
 
 use crate::message::{Body, Request, Response, SnapshotChunk, TERM_STEP_MAX};
-use crate::runtime::{ShardRuntime, without_timeout};
+use crate::runtime::{Clock, ShardRuntime, without_timeout};
 use crate::storage::LogStore;
 use crate::types::{LogId, Metrics, Snapshot, Types, Vote};
 use crate::{Link, Member, MemberId, RaftConfig, Transport};
@@ -44,7 +44,7 @@ fn unexpected(response: &Response) -> Failure {
 }
 
 fn timeout_for(bytes: usize) -> Duration {
-    CALL_TIMEOUT + Duration::from_millis(bytes as u64 / BYTES_PER_MS_MIN)
+    Clock::scaled(CALL_TIMEOUT) + Duration::from_millis(bytes as u64 / BYTES_PER_MS_MIN)
 }
 
 /// A link and the address that it leads to.
@@ -169,9 +169,13 @@ impl Peer {
             let mut is_previous = true;
             if self.heartbeat.is_none() {
                 is_previous = false;
+                // A new leader's first heartbeat must arrive within an election timeout, which connecting can exceed.
+                if self.connection.is_none() {
+                    self.connection = self.network.idle.borrow_mut().remove(&self.member.id);
+                }
                 let (mut connection, request) = (self.take_connection(), request.clone());
                 let call = Box::pin(async move {
-                    let response = connection.call(request, CALL_TIMEOUT).await;
+                    let response = connection.call(request, timeout_for(0)).await;
                     (connection, response)
                 });
                 let sent_at = now();
@@ -179,7 +183,8 @@ impl Peer {
             }
             let heartbeat = self.heartbeat.as_mut().expect("a heartbeat is in flight");
             let (connection, response) = heartbeat.call.as_mut().await;
-            let is_recent = heartbeat.sent_at.elapsed() < 2 * self.network.config.election_timeout;
+            let is_recent = heartbeat.sent_at.elapsed()
+                < Clock::scaled(2 * self.network.config.election_timeout);
             (self.connection, self.heartbeat) = (Some(connection), None);
             if is_recent || !is_previous {
                 return response;
@@ -194,10 +199,10 @@ impl Peer {
         let was_idle = self.connection.is_some();
         let mut connection = self.take_connection();
         let call = ShardRuntime::spawn(async move {
-            let mut response = connection.call(request.clone(), CALL_TIMEOUT).await;
+            let mut response = connection.call(request.clone(), timeout_for(0)).await;
             // The member may have closed the connection while it was idle.
             if response.is_err() && was_idle {
-                response = connection.call(request, CALL_TIMEOUT).await;
+                response = connection.call(request, timeout_for(0)).await;
             }
             if response.is_ok() {
                 network.idle.borrow_mut().insert(id, connection);

@@ -22,6 +22,7 @@ use crate::inbound::Inbound;
 use crate::machine::Machine;
 use crate::message::REQUEST_ENTRIES_MAX;
 use crate::network::Network;
+use crate::runtime::Clock;
 use crate::storage::{self, LogStore};
 use crate::types::{Data, Metrics, Raft, StoredMembership, Types, term_of};
 use crate::{
@@ -34,6 +35,10 @@ const LOG_BYTES_PER_SNAPSHOT: usize = 32 << 20;
 
 /// The interval of [`RaftNode::maintain`].
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The most by which a slow network multiplies the timeouts. Members choose their factors independently, and with this
+/// one the leader's heartbeats are still frequent enough for a member that uses none.
+const TIMEOUT_SCALE_MAX: u32 = 6;
 
 /// The part of the status whose changes [`RaftNode::changed`] reports.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -138,6 +143,15 @@ impl RaftNode {
     pub async fn discard(dir: &Path) -> Result<(), RaftError> {
         let discarded = storage::discard(dir).await;
         discarded.map_err(|error| storage::to_raft_error(dir, &error))
+    }
+
+    /// Lengthens the timeouts, within a limit, so that an election timeout spans two of the longest round trips to a voter.
+    pub fn set_round_trip(&self, round_trip: Duration) {
+        let configured = self.0.config.election_timeout;
+        let scale = (1..TIMEOUT_SCALE_MAX).find(|scale| configured * *scale >= round_trip * 2);
+        if Clock::set_scale(scale.unwrap_or(TIMEOUT_SCALE_MAX)) {
+            tracing::info!(?round_trip, election_timeout = ?Clock::scaled(configured), "adapted the election timeout to the network");
+        }
     }
 
     /// Returns this member's identity.
@@ -328,7 +342,7 @@ impl RaftNode {
 
     /// Returns how long a leader accepts entries without a response from a majority.
     fn lease(&self) -> Duration {
-        2 * self.0.config.election_timeout
+        Clock::scaled(2 * self.0.config.election_timeout)
     }
 
     fn is_stopped(&self) -> bool {

@@ -257,6 +257,10 @@ pub(crate) const CLUSTER_AUTO_CREATE_WAIT_MAX: Duration = Duration::from_millis(
 /// run one at a time, so without a quorum they would otherwise queue up.
 pub(crate) const CLUSTER_AUTO_CREATE_PAUSE: Duration = Duration::from_secs(1);
 
+/// The age up to which a connection is told to read from this node while it has no quorum. Older connections are closed
+/// instead, so that their clients find the majority if this node is only cut off.
+pub(crate) const SURVIVOR_CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
+
 /// Returns the file descriptors that a cluster node with `shards` shards must keep free of client connections: for as
 /// many unauthenticated connections as its cluster listener allows, and as many again to and from other nodes.
 pub const fn cluster_file_descriptors(shards: usize) -> usize {

@@ -195,3 +195,16 @@ impl Stream {
         Ok(())
     }
 }
+
+/// Resolves a name that [`Network::set_host`](crate::sim::Network::set_host) has defined.
+pub(crate) async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    let (ip, delay) = Shard::current()
+        .shared
+        .world(|world| (world.net.hosts.get(host).copied(), world.net.lookup_delay));
+
+    crate::sleep(delay).await;
+    Ok(vec![SocketAddr::new(
+        ip.ok_or(io::ErrorKind::NotFound)?,
+        port,
+    )])
+}

@@ -99,6 +99,8 @@ pub(crate) struct Net {
     /// The delays that replace `delay_us` from one machine, or the clients, to another.
     link_delay_us: BTreeMap<(Party, Party), Range<u64>>,
     client_ip: IpAddr,
+    pub(crate) hosts: BTreeMap<String, IpAddr>,
+    pub(crate) lookup_delay: Duration,
 }
 
 impl Default for Net {
@@ -115,6 +117,8 @@ impl Default for Net {
             unreachable_openings: BTreeSet::new(),
             delay_us: 10..150,
             link_delay_us: BTreeMap::new(),
+            hosts: [("localhost".to_owned(), Ipv4Addr::LOCALHOST.into())].into(),
+            lookup_delay: Duration::ZERO,
             client_ip: IpAddr::V4(Ipv4Addr::LOCALHOST),
         }
     }

@@ -93,6 +93,17 @@ impl Network {
         });
     }
 
+    /// Makes a host name resolve to `ip`.
+    pub fn set_host(&self, name: &str, ip: IpAddr) {
+        self.shared
+            .world(|world| world.net.hosts.insert(name.to_owned(), ip));
+    }
+
+    /// Sets the time that every name lookup takes.
+    pub fn lookup_delay(&self, delay: Duration) {
+        self.shared.world(|world| world.net.lookup_delay = delay);
+    }
+
     /// Sets the range of delivery delays for TCP segments. A few segments take up to 20 ms longer.
     pub fn delay(&self, least: Duration, most: Duration) {
         self.shared

@@ -87,6 +87,9 @@ impl BrokerShard {
             }
             work.spend(1).await;
         }
+        if update.affects_all_leaders {
+            self.replica_manager.failovers.update(&self.image(), image);
+        }
         self.image.replace(Arc::clone(image));
         self.replica_manager.context.set_image(Arc::clone(image));
         let mut partitions = affected;

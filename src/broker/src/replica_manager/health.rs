@@ -56,6 +56,15 @@ impl Broker {
                 .is_isolated_from(&state.isr)
     }
 
+    /// Returns this broker's ID if it serves a partition's reads because the quorum and the leader are lost.
+    pub fn survivor(&self, state: &PartitionState) -> Option<i32> {
+        self.inner
+            .replica_manager
+            .context
+            .is_survivor(state)
+            .then(|| self.inner.broker_id())
+    }
+
     /// Prepares a controlled shutdown: stops accepting produce requests for partitions that can move, and waits briefly
     /// for their followers to catch up.
     pub async fn prepare_handover(&self) {
@@ -94,7 +103,9 @@ impl BrokerShard {
     }
 
     fn peers_in_contact(&self) -> BrokerIds {
-        let silence_max = self.settings().replica_fetch.wait_max + FETCH_GAP_MAX;
+        let silence_max = self.settings().replica_fetch.wait_max
+            + FETCH_GAP_MAX
+            + 2 * self.replica_manager.context.peer_status().round_trip;
         let mut contact = self.replica_manager.peer_contact.borrow_mut();
         contact.retain(|_, at| at.elapsed() < silence_max);
         contact.keys().copied().collect()

@@ -6,12 +6,14 @@
 //! | `assignment` | opens and drops replicas, and applies their roles, as the metadata directs |
 //! | `alter_partition` | sends the leaders' ISR proposals to the controller |
 //! | `lost_replicas` | reports corrupt replicas, so that they can be replaced |
+//! | `failover` | times what clients learn about a failed broker |
 //! | `health` | detects a degraded disk and the loss of contact, and prepares a controlled shutdown |
 //!
 //! A standalone broker has the only replica of every partition, so it needs only the first two.
 
 mod alter_partition;
 mod assignment;
+mod failover;
 mod health;
 mod lost_replicas;
 mod update;
@@ -27,6 +29,7 @@ use tailwater_shards::{Instant, Task, sleep, spawn};
 use tailwater_storage::TopicPartition;
 
 use crate::broker::BrokerShard;
+use failover::Failovers;
 use lost_replicas::LostReplica;
 
 pub(crate) use assignment::LogDrops;
@@ -50,6 +53,7 @@ pub(crate) struct ReplicaManager {
     lost: RefCell<BTreeMap<TopicPartition, LostReplica>>,
     /// When each registered broker last sent a fetch to this shard.
     peer_contact: RefCell<BTreeMap<i32, Instant>>,
+    failovers: Failovers,
     /// The background tasks, which keep the broker alive until [`Self::stop`].
     tasks: RefCell<Vec<Task<()>>>,
 }
@@ -63,6 +67,7 @@ impl ReplicaManager {
             dropped: Notify::new(),
             lost: RefCell::default(),
             peer_contact: RefCell::default(),
+            failovers: Failovers::default(),
             tasks: RefCell::default(),
         }
     }

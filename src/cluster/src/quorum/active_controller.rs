@@ -204,12 +204,17 @@ impl ActiveController {
     }
 
     /// Fences brokers that have died or gone silent, and does the controller's other periodic work. Never returns.
-    pub(super) async fn watch_brokers(&self, refused: &RefusedConnections) {
+    pub(super) async fn watch_brokers(
+        &self,
+        refused: &RefusedConnections,
+        session_timeout: impl Fn() -> Duration,
+    ) {
         // Refusals from before this term say nothing about the processes that run now.
         drop(refused.take());
         loop {
             let _ = timeout(TICK_INTERVAL, refused.added.notified()).await;
             let tick = |controller: &mut Controller| {
+                controller.set_session_timeout(session_timeout());
                 let mut records = Vec::new();
                 for (member, address) in refused.take() {
                     let is_same = |broker: &BrokerRegistration| {

@@ -20,6 +20,7 @@ use tailwater_metadata::config::BrokerSettings;
 use tailwater_metadata::{
     ControllerConfig, ControllerRequest, ControllerResponse, MetadataError, MetadataState,
 };
+use tailwater_partition::PeerStatus;
 use tailwater_raft::{Member, MemberId, RaftConfig, RaftError, RaftNode};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
@@ -29,7 +30,7 @@ use uuid::Uuid;
 use crate::cluster_id::{StoredClusterId, kafka_format};
 use crate::error::Failure;
 use crate::rpc::{self, ControllerOutcome, PeerIdentity, PeerRequest, PeerResponse, RequestBody};
-use crate::{ClusterConfig, ClusterError, PeerConnector, Voter, lag_client};
+use crate::{ClusterConfig, ClusterError, PeerConnector, PeerError, Voter, lag_client};
 use active_controller::ActiveController;
 use membership::MembershipChange;
 use metadata_log::{CommittedMetadata, initial_entry};
@@ -47,6 +48,10 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
 /// The time without requests after which a controller resigns, in tenths of a session. It is longer than a heartbeat's
 /// timeout, and ends before the sessions expire.
 const SILENT_CHECKS_MAX: u32 = 7;
+/// The least length of a session in round trips. Half of it must suffice to connect, authenticate and send a heartbeat.
+const SESSION_ROUND_TRIPS: u32 = 16;
+/// The longest session that round trips can cause.
+const ADAPTED_SESSION_MAX: Duration = Duration::from_secs(10);
 
 /// This node's part in the metadata quorum.
 pub(crate) struct Quorum {
@@ -60,7 +65,10 @@ pub(crate) struct Quorum {
     has_seen_other_cluster: Cell<bool>,
     /// Set by every controller request from another node; see [`Self::resign_if_unreachable`].
     has_peer_request: Cell<bool>,
-    controller_config: ControllerConfig,
+    /// `broker.session.timeout.ms`.
+    session_timeout_min: Duration,
+    /// The latest result of the peer monitor.
+    pub(crate) peer_status: RefCell<PeerStatus>,
     active: RefCell<Option<Rc<ActiveController>>>,
     refused: Rc<RefusedConnections>,
     /// Held during a membership change.
@@ -145,9 +153,8 @@ impl Quorum {
             had_logs: params.had_logs,
             has_seen_other_cluster: Cell::new(false),
             has_peer_request: Cell::new(false),
-            controller_config: ControllerConfig {
-                session_timeout: config.session_timeout,
-            },
+            session_timeout_min: config.session_timeout,
+            peer_status: RefCell::default(),
             active: RefCell::default(),
             refused: transport.refused,
             membership_turn: Semaphore::new(1),
@@ -179,6 +186,23 @@ impl Quorum {
                 .map(|voter| voter.node_id)
                 .collect(),
         }
+    }
+
+    /// Returns the session timeout, which is longer than configured on a slow network.
+    pub(crate) fn session_timeout(&self) -> Duration {
+        let adapted = self.peer_status.borrow().round_trip * SESSION_ROUND_TRIPS;
+        adapted
+            .min(ADAPTED_SESSION_MAX)
+            .max(self.session_timeout_min)
+    }
+
+    /// Checks that `peer` is node `node_id` of this cluster.
+    pub(crate) fn check_peer(&self, node_id: i32, peer: &PeerIdentity) -> Result<(), PeerError> {
+        let ids = peer.cluster_id.zip(self.cluster_id.get());
+        if peer.member.node_id != node_id || ids.is_some_and(|(theirs, ours)| theirs != ours) {
+            return Err(rpc::unexpected_response());
+        }
+        Ok(())
     }
 
     /// Returns the Raft leader, as far as this node knows.
@@ -354,7 +378,9 @@ impl Quorum {
         let voters = membership::voters(&status).len();
         let active = Rc::new(ActiveController::new(
             state,
-            self.controller_config,
+            ControllerConfig {
+                session_timeout: self.session_timeout(),
+            },
             voters,
             previous,
         ));
@@ -365,7 +391,7 @@ impl Quorum {
             tracing::debug!(%error, "metadata commit failed");
         };
         let background = join3(
-            active.watch_brokers(&self.refused),
+            active.watch_brokers(&self.refused, || self.session_timeout()),
             self.resign_if_unreachable(),
             self.maintain_membership(&active, voters),
         );
@@ -378,7 +404,7 @@ impl Quorum {
         // Checks are counted instead of time, so that a pause of this process is not taken for silence.
         let mut silent_checks = 0;
         loop {
-            sleep(self.controller_config.session_timeout / 10).await;
+            sleep(self.session_timeout() / 10).await;
             silent_checks = match self.has_peer_request.take() {
                 true => 0,
                 false => silent_checks + 1,

@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::ErrorKind;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -133,9 +132,7 @@ impl PeerLink {
         let address =
             address.ok_or_else(|| PeerError::Rejected("invalid member address".to_owned()))?;
         let connected = self.transport.peers.connect(&address, ShardId(0)).await;
-        if let Err(PeerError::Connection(ClientError::Unreachable { reason, .. })) = &connected
-            && reason.kind() == ErrorKind::ConnectionRefused
-        {
+        if connected.as_ref().is_err_and(PeerError::is_refused) {
             let refused = &self.transport.refused;
             refused
                 .members

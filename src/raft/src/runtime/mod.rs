@@ -1,6 +1,7 @@
 //! openraft's runtime on the current shard, so that it uses no thread, clock or random generator of its own.
 
 mod channel;
+mod clock;
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -14,6 +15,8 @@ use futures_util::FutureExt;
 use futures_util::lock::{Mutex, MutexGuard};
 use openraft::async_runtime as rt;
 use tailwater_shards::{Elapsed, Instant, Sleep, Task, TaskPanicked, random_u64};
+
+pub(crate) use self::clock::Clock;
 
 /// The runtime. It has no state, because the shard's functions act on the current shard.
 #[derive(Debug)]
@@ -37,7 +40,7 @@ impl rt::AsyncRuntime for ShardRuntime {
     }
 
     fn sleep(duration: Duration) -> Sleep {
-        tailwater_shards::sleep_until(tailwater_shards::now() + duration)
+        tailwater_shards::sleep_until(tailwater_shards::now() + Clock::scaled(duration))
     }
 
     fn sleep_until(deadline: SignedInstant) -> Sleep {
@@ -84,7 +87,7 @@ impl rt::AsyncRuntime for ShardRuntime {
     }
 }
 
-/// Nanoseconds since engine startup. Signed, because openraft subtracts timeouts from the current time.
+/// Nanoseconds on the [`Clock`]. Signed, because openraft subtracts timeouts from the current time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SignedInstant(i64);
 
@@ -94,13 +97,13 @@ fn nanos(duration: Duration) -> i64 {
 
 impl rt::Instant for SignedInstant {
     fn now() -> Self {
-        Self(tailwater_shards::now().as_nanos().cast_signed())
+        Clock::current().to_raft(tailwater_shards::now())
     }
 }
 
 impl From<SignedInstant> for Instant {
     fn from(instant: SignedInstant) -> Self {
-        Instant::from_nanos(instant.0.max(0).cast_unsigned())
+        Clock::current().to_shard(instant)
     }
 }
 

@@ -9,7 +9,7 @@ use tailwater_metadata::error_code::{
     REQUEST_TIMED_OUT, TOPIC_AUTHORIZATION_FAILED, UNKNOWN_SERVER_ERROR, UNKNOWN_TOPIC_ID,
     UNKNOWN_TOPIC_OR_PARTITION,
 };
-use tailwater_metadata::{MetadataImage, NO_LEADER, Topic, check_topic_name};
+use tailwater_metadata::{MetadataImage, NO_LEADER, PartitionState, Topic, check_topic_name};
 use tailwater_security::{Operation, ResourceType};
 use tailwater_shards::{YieldBudget, YieldingIterator, now, timeout};
 use tailwater_wire::messages::metadata_request::MetadataRequestTopic;
@@ -22,7 +22,9 @@ use uuid::Uuid;
 
 use super::common::{broker_id, broker_ids, topic_name};
 use crate::config::advertised_brokers::Node;
-use crate::constants::{CLUSTER_AUTO_CREATE_PAUSE, CLUSTER_AUTO_CREATE_WAIT_MAX};
+use crate::constants::{
+    CLUSTER_AUTO_CREATE_PAUSE, CLUSTER_AUTO_CREATE_WAIT_MAX, SURVIVOR_CONNECTION_AGE_MAX,
+};
 use crate::request::RequestContext;
 use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer, Change};
 use crate::shard::Shard;
@@ -59,6 +61,7 @@ pub(crate) async fn handle(
         authorizer: context.authorizer(shard),
         operations: request.include_topic_authorized_operations,
     };
+    let is_listing = matches!(requested, RequestedTopics::All);
     let topics = match requested {
         RequestedTopics::All => {
             let image = shard.broker.image();
@@ -81,11 +84,14 @@ pub(crate) async fn handle(
     };
     let image = shard.broker.image();
     let live = shard.advertised_nodes(&image);
+    // Producers and consumers fail over faster if a broker outlasts its leaderships. Tools list all topics.
+    let mut leaving = shard.fenced_nodes(&image);
+    leaving.retain(|node| !is_listing && shard.broker.is_recently_fenced(node.id));
     let is_requested = request.include_cluster_authorized_operations;
     let cluster_operations = describer.authorizer.cluster_operations(is_requested);
     Response::Metadata(
         MetadataResponse::default()
-            .with_brokers(live.iter().map(broker).collect())
+            .with_brokers(live.iter().chain(&leaving).map(broker).collect())
             .with_cluster_id(Some(shard.advertised_cluster_id(&image)))
             .with_controller_id(shard.advertised_controller(&live))
             .with_topics(topics)
@@ -255,22 +261,31 @@ impl TopicDescriber<'_> {
         names.iter().map(reply).collect_weighted(partitions).await
     }
 
+    /// Returns the broker to which the client should send a partition's requests, and the partition's error code.
+    fn leader(&self, image: &MetadataImage, state: &PartitionState) -> (i32, i16) {
+        let survivor = self.shard.broker.survivor(state);
+        if let Some(id) = survivor
+            && self.context.session.opened_at.elapsed() < SURVIVOR_CONNECTION_AGE_MAX
+        {
+            return (id, NONE);
+        }
+        if survivor.is_some() || self.shard.broker.is_isolated_leader(state) {
+            // This broker's metadata is probably stale. Some clients ask the same broker for as long as they stay
+            // connected to it.
+            self.context.closes_connection.set(true);
+            return (NO_LEADER, LEADER_NOT_AVAILABLE);
+        }
+        match self.shard.advertised_leader(image, state) {
+            Ok(leader) => (leader, NONE),
+            Err(_) if self.version < LISTENER_NOT_FOUND_FROM => (NO_LEADER, LEADER_NOT_AVAILABLE),
+            Err(error_code) => (NO_LEADER, error_code),
+        }
+    }
+
     fn known(&self, image: &MetadataImage, topic: &Topic) -> MetadataResponseTopic {
         let partition = |index| {
             let state = self.shard.broker.partition_state(topic, index);
-            let (leader, error_code) = match self.shard.advertised_leader(image, &state) {
-                // This broker's metadata is probably stale. Some clients ask the same broker for as long as they stay
-                // connected to it.
-                Ok(_) if self.shard.broker.is_isolated_leader(&state) => {
-                    self.context.closes_connection.set(true);
-                    (NO_LEADER, LEADER_NOT_AVAILABLE)
-                }
-                Ok(leader) => (leader, NONE),
-                Err(_) if self.version < LISTENER_NOT_FOUND_FROM => {
-                    (NO_LEADER, LEADER_NOT_AVAILABLE)
-                }
-                Err(error_code) => (NO_LEADER, error_code),
-            };
+            let (leader, error_code) = self.leader(image, &state);
             MetadataResponsePartition::default()
                 .with_error_code(error_code)
                 .with_partition_index(index)

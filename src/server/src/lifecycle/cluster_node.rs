@@ -49,7 +49,7 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Returns whether the node accepts clients and, as far as it knows, is not fenced.
+    /// Returns whether the node accepts clients and, as far as it knows, is not fenced and has a controller.
     pub fn is_ready(&self) -> bool {
         self.is_ready.load(Ordering::Acquire)
     }
@@ -293,28 +293,30 @@ impl ShardMain {
         );
         join(
             self.accept_clients(listeners, mesh),
-            self.track_readiness(&broker),
+            self.track_readiness(&broker, node),
         )
         .await;
         Ok(())
     }
 
     /// Keeps [`NodeStatus::is_ready`] and [`NodeStatus::replicas_catching_up`] current. Never returns.
-    async fn track_readiness(&self, broker: &Broker) {
+    async fn track_readiness(&self, broker: &Broker, node: &Node) {
         let (status, id) = (&self.cluster().status, self.context.config.node_id);
         let (mut catch_up, mut version) = (CatchUp::new(id), None);
         let mut update = || {
             let image = broker.image();
-            if version.replace(image.version()) == Some(image.version()) {
-                return;
-            }
+
             let registration = image.cluster().and_then(|cluster| cluster.broker(id));
             let is_unfenced = registration.is_some_and(|own| !own.is_fenced);
-            let states = image.topics().flat_map(|topic| &topic.states);
-            let count = catch_up.update(is_unfenced, states);
-            status.replicas_catching_up.store(count, Ordering::Relaxed);
+            if version.replace(image.version()) != Some(image.version()) {
+                let states = image.topics().flat_map(|topic| &topic.states);
+                let count = catch_up.update(is_unfenced, states);
+                status.replicas_catching_up.store(count, Ordering::Relaxed);
+            }
             // A thread that sees the node as ready must also see the count.
-            status.is_ready.store(is_unfenced, Ordering::Release);
+            status
+                .is_ready
+                .store(is_unfenced && node.is_connected(), Ordering::Release);
         };
         loop {
             update();

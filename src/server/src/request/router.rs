@@ -293,6 +293,9 @@ impl Router {
                 .try_park(&self.shard.request_memory);
         }
         let lags = || self.transport.lags();
+        if matches!(body, Request::Metadata(_) | Request::FindCoordinator(_)) {
+            self.shard.broker.wait_for_failover().await;
+        }
         let recorder = Recorder::begin(&self.shard, context, &body).await;
         large
             .acquire_permit(context, self.response_class(context, &body), lags())

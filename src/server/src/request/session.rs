@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_broker::fetch::ReplicaSession;
-use tailwater_shards::now;
+use tailwater_shards::{Instant, now};
 
 use crate::constants::AUTH_TIMEOUT;
 use crate::net::connection::ConnectionControl;
@@ -16,6 +16,7 @@ use crate::security::{Access, QuotaTracker, SaslAuthenticator};
 /// State shared by all requests of a connection.
 pub(crate) struct Session {
     pub(crate) control: Rc<ConnectionControl>,
+    pub(crate) opened_at: Instant,
     /// The client ID of the latest request.
     client_id: RefCell<Option<Arc<str>>>,
     /// Whether the client ID asks for the timings of every request to be recorded.
@@ -41,6 +42,7 @@ impl Session {
     ) -> Self {
         let session = Self {
             control,
+            opened_at: now(),
             client_id: RefCell::default(),
             explains: Cell::new(false),
             fetches_at: Cell::new(None),

@@ -452,6 +452,9 @@ fn validate(
             acknowledgement,
             ..
         } => partition.validate_replica_fetch(*broker_id, part.position, *acknowledgement),
+        _ if partition.is_survivor() => {
+            partition.validate_fetch_on_survivor(part.position, isolation)
+        }
         Reader::LeaderConsumer if !partition.is_leader() => Err(PartitionError::WrongRole),
         Reader::RackConsumer { .. } if !partition.is_leader() => {
             partition.validate_fetch_on_follower(part.position, isolation)

@@ -46,8 +46,9 @@ impl Reader {
         slot: &Slot,
     ) -> Result<Self, BrokerError> {
         let (local_id, request) = (broker.broker_id(), &slot.request);
-        let may_serve =
-            state.leader == local_id || params.rack.is_some() && state.replicas.contains(&local_id);
+        let may_serve = state.leader == local_id
+            || params.rack.is_some() && state.replicas.contains(&local_id)
+            || broker.replica_manager.context.is_survivor(state);
         if !may_serve {
             let (got, current) = (request.current_leader_epoch, state.leader_epoch);
             return Err(match got > current {

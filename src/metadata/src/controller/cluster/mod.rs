@@ -121,6 +121,11 @@ impl Controller {
         self.control_mut().sessions.set_time(now);
     }
 
+    /// Replaces [`ControllerConfig::session_timeout`], also for the current sessions.
+    pub fn set_session_timeout(&mut self, timeout: Duration) {
+        self.control_mut().sessions.timeout = timeout;
+    }
+
     /// Does the periodic work: fences brokers whose session has expired, and returns leadership to preferred replicas.
     /// Call it every few tens of milliseconds.
     pub fn tick(&mut self) -> Vec<MetadataRecord> {

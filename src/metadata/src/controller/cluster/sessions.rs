@@ -30,7 +30,7 @@ pub(super) struct Session {
 /// The sessions of the registered brokers, and the controller's clock.
 #[derive(Clone, Debug)]
 pub(super) struct Sessions {
-    timeout: Duration,
+    pub(super) timeout: Duration,
     now: Duration,
     by_broker: BTreeMap<i32, Session>,
 }

@@ -1,0 +1,104 @@
+//! Times what clients learn about a failed broker, so that they find its successors with their first request.
+//!
+//! A client requests metadata as soon as its connection breaks, which is before the controller has fenced the broker.
+//! If it is told the dead leader, it waits for a timer of up to several seconds. librdkafka also forgets the new leader
+//! if the old one leaves the broker list at the same time.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_metadata::{BrokerRegistration, MetadataImage};
+use tailwater_partition::PeerStatus;
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{Instant, now, timeout};
+
+use crate::Broker;
+use crate::broker::BrokerShard;
+
+/// The longest that requests wait for a disconnected broker to be fenced. It allows for the election of a controller.
+const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The time for which a broker counts as recently fenced.
+const RECENTLY_FENCED_MAX: Duration = Duration::from_secs(3);
+
+/// The recent failovers that one shard has seen.
+#[derive(Default)]
+pub(super) struct Failovers {
+    fenced_at: RefCell<BTreeMap<i32, Instant>>,
+    /// Notified when a registration or the [`PeerStatus`] changes.
+    changed: Notify,
+}
+
+impl Failovers {
+    /// Records the brokers that are fenced in `image` and were not `before`.
+    pub(super) fn update(&self, before: &MetadataImage, image: &MetadataImage) {
+        let Some((before, cluster)) = before.cluster().zip(image.cluster()) else {
+            return;
+        };
+        let mut fenced_at = self.fenced_at.borrow_mut();
+        fenced_at.retain(|_, at| at.elapsed() < RECENTLY_FENCED_MAX);
+        for broker in cluster.brokers().filter(|broker| broker.is_fenced) {
+            let id = broker.identity.id;
+            if before.broker(id).is_some_and(|earlier| !earlier.is_fenced) {
+                fenced_at.insert(id, now());
+            }
+        }
+        self.changed.notify_all();
+    }
+}
+
+impl Broker {
+    /// Passes the observations of the other nodes to all shards.
+    pub async fn set_peer_status(&self, status: PeerStatus) {
+        let set = async move |broker: &Rc<BrokerShard>| {
+            broker.replica_manager.context.set_peer_status(status);
+            broker.replica_manager.failovers.changed.notify_all();
+        };
+        self.inner.broadcast(set).await;
+    }
+
+    /// Waits, for at most a second, while a broker that has just disconnected is still active in the metadata.
+    pub async fn wait_for_failover(&self) {
+        let Some(deadline) = self.failover_deadline() else {
+            return;
+        };
+        let completed = async {
+            while self.failover_deadline().is_some() {
+                self.inner
+                    .replica_manager
+                    .failovers
+                    .changed
+                    .notified()
+                    .await;
+            }
+        };
+        _ = timeout(deadline - now().min(deadline), completed).await;
+    }
+
+    /// Returns whether a broker was fenced within the last few seconds.
+    pub fn is_recently_fenced(&self, id: i32) -> bool {
+        let fenced_at = self.inner.replica_manager.failovers.fenced_at.borrow();
+        fenced_at
+            .get(&id)
+            .is_some_and(|at| at.elapsed() < RECENTLY_FENCED_MAX)
+    }
+
+    fn failover_deadline(&self) -> Option<Instant> {
+        let (image, peers) = (
+            self.image(),
+            self.inner.replica_manager.context.peer_status(),
+        );
+        let cluster = image.cluster().filter(|_| !peers.is_quorum_lost)?;
+        let is_active = |id| {
+            cluster
+                .broker(id)
+                .is_some_and(BrokerRegistration::is_active)
+        };
+        let pending = peers.disconnected.iter().filter(|(id, _)| is_active(*id));
+        pending
+            .map(|(_, at)| *at + FAILOVER_WAIT_MAX)
+            .max()
+            .filter(|deadline| *deadline > now())
+    }
+}

@@ -1,0 +1,216 @@
+//! Keeps a connection to every other node, to measure the round trip and to notice at once when a process exits.
+//!
+//! The timeouts of elections, sessions and followers grow with the round trip. The monitor itself fences nobody.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::future::select;
+use tailwater_broker::Broker;
+use tailwater_client::{Address, Error as ClientError};
+use tailwater_partition::PeerStatus;
+use tailwater_raft::MemberStatus;
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{Instant, ShardId, Task, now, sleep_until, spawn, timeout};
+
+use crate::quorum::Quorum;
+use crate::{PeerConnection, PeerConnector, PeerError, rpc};
+
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// The shortest time between two attempts to connect to a node.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(250);
+/// The round trip is the shortest of this many, so that a node's pauses do not count.
+const SAMPLES: usize = 3;
+/// Shorter round trips count as zero, because the default timeouts allow for them.
+const ROUND_TRIP_MIN: Duration = Duration::from_millis(25);
+/// The time without a response after which a node is unreachable.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// The observations of one node.
+struct Observations {
+    round_trips: VecDeque<Duration>,
+    responded_at: Instant,
+    disconnected_at: Option<Instant>,
+    is_refusing: bool,
+}
+
+impl Observations {
+    fn round_trip(&self) -> Duration {
+        let shortest = self.round_trips.iter().copied().min();
+        shortest
+            .filter(|it| *it >= ROUND_TRIP_MIN && self.round_trips.len() == SAMPLES)
+            .unwrap_or_default()
+    }
+
+    fn record_response(&mut self, sent_at: Instant) {
+        self.round_trips.truncate(SAMPLES - 1);
+        self.round_trips.push_front(sent_at.elapsed());
+        (self.responded_at, self.disconnected_at, self.is_refusing) = (now(), None, false);
+    }
+}
+
+/// Another node, and the task that watches it.
+struct Peer {
+    addresses: Vec<Address>,
+    observations: Rc<RefCell<Observations>>,
+    _task: Task<()>,
+}
+
+struct PeerMonitor {
+    quorum: Rc<Quorum>,
+    connector: PeerConnector,
+    observed: Notify,
+}
+
+/// Watches the other nodes, and passes the results to the quorum and the broker. Never returns.
+pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Broker) {
+    let monitor = Rc::new(PeerMonitor {
+        quorum,
+        connector,
+        observed: Notify::new(),
+    });
+    let (quorum, mut peers) = (&monitor.quorum, BTreeMap::<i32, Peer>::new());
+    loop {
+        let members = quorum.raft.status().members;
+        let addresses = monitor.addresses(&members);
+        peers.retain(|id, peer| addresses.get(id) == Some(&peer.addresses));
+        for (id, addresses) in addresses {
+            peers
+                .entry(id)
+                .or_insert_with(|| monitor.start(id, addresses));
+        }
+
+        let voters = members
+            .iter()
+            .filter(|it| it.is_voter)
+            .map(|it| it.member.id.node_id);
+        let voters: Vec<i32> = voters.collect();
+        let round_trips = voters
+            .iter()
+            .filter_map(|id| Some(peers.get(id)?.observations.borrow().round_trip()));
+        quorum
+            .raft
+            .set_round_trip(round_trips.max().unwrap_or_default());
+        let status = summarize(&peers, &voters);
+        if quorum.peer_status.replace(status.clone()) != status {
+            broker.set_peer_status(status).await;
+        }
+        let (observed, changed) = (
+            pin!(monitor.observed.notified()),
+            pin!(quorum.raft.changed()),
+        );
+        _ = timeout(PING_INTERVAL, select(observed, changed)).await;
+    }
+}
+
+fn summarize(peers: &BTreeMap<i32, Peer>, voters: &[i32]) -> PeerStatus {
+    let mut status = PeerStatus::default();
+    for (id, peer) in peers {
+        let seen = peer.observations.borrow();
+        status.round_trip = status.round_trip.max(seen.round_trip());
+        status
+            .disconnected
+            .extend(seen.disconnected_at.map(|at| (*id, at)));
+        if seen.is_refusing || seen.responded_at.elapsed() > SILENCE_MAX {
+            status.unreachable.push(*id);
+        }
+    }
+    let reachable = voters.iter().filter(|id| !status.unreachable.contains(id));
+    status.is_quorum_lost = !voters.is_empty() && reachable.count() <= voters.len() / 2;
+    status
+}
+
+impl PeerMonitor {
+    /// Returns the addresses of each other member: those in the metadata log, and the one in `--voters`. A node that
+    /// knows no members yet watches the configured voters.
+    fn addresses(&self, members: &[MemberStatus]) -> BTreeMap<i32, Vec<Address>> {
+        let mut all = BTreeMap::<i32, Vec<Address>>::new();
+        for MemberStatus { member, .. } in members {
+            all.entry(member.id.node_id)
+                .or_default()
+                .extend(member.address.parse().ok());
+        }
+        for voter in self.quorum.configured_voters.iter() {
+            if members.is_empty() || all.contains_key(&voter.node_id) {
+                all.entry(voter.node_id)
+                    .or_default()
+                    .push(voter.address.clone());
+            }
+        }
+        all.remove(&self.quorum.raft.id().node_id);
+        all.values_mut().for_each(Vec::dedup);
+        all
+    }
+
+    fn start(self: &Rc<Self>, id: i32, addresses: Vec<Address>) -> Peer {
+        let observations = Rc::new(RefCell::new(Observations {
+            round_trips: VecDeque::new(),
+            responded_at: now(),
+            disconnected_at: None,
+            is_refusing: false,
+        }));
+        let watch = Rc::clone(self).watch(id, addresses.clone(), Rc::clone(&observations));
+        Peer {
+            addresses,
+            observations,
+            _task: spawn("peer monitor", Box::pin(watch)),
+        }
+    }
+
+    async fn watch(
+        self: Rc<Self>,
+        id: i32,
+        addresses: Vec<Address>,
+        seen: Rc<RefCell<Observations>>,
+    ) {
+        loop {
+            let (began, mut is_refusing) = (now(), true);
+            for address in &addresses {
+                let Err(error) = match self.connector.connect(address, ShardId(0)).await {
+                    Ok(connection) => self.ping(id, connection, &seen).await,
+                    Err(error) => Err(error),
+                };
+                is_refusing &= error.is_refused();
+                if matches!(error, PeerError::Connection(ClientError::Broken { .. })) {
+                    seen.borrow_mut().disconnected_at.get_or_insert(now());
+                    self.observed.notify_one();
+                }
+            }
+            if std::mem::replace(&mut seen.borrow_mut().is_refusing, is_refusing) != is_refusing {
+                self.observed.notify_one();
+            }
+            sleep_until(began + CONNECT_INTERVAL).await;
+        }
+    }
+
+    /// Asks node `id` for its identity until the connection fails.
+    async fn ping(
+        &self,
+        id: i32,
+        mut connection: PeerConnection,
+        seen: &RefCell<Observations>,
+    ) -> Result<Infallible, PeerError> {
+        let mut samples = 0;
+        loop {
+            let sent_at = now();
+            self.quorum
+                .check_peer(id, &rpc::identify(&mut connection).await?)?;
+            seen.borrow_mut().record_response(sent_at);
+            if samples < SAMPLES {
+                samples += 1;
+                self.observed.notify_one();
+                continue;
+            }
+            // No response is due, so this ends early only if the peer closes the connection.
+            match connection.wait_for_response(PING_INTERVAL).await {
+                Err(ClientError::TimedOut { .. }) => {}
+                Err(error) => return Err(error.into()),
+                Ok(()) => return Err(rpc::unexpected_response()),
+            }
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! Reads on a replica that has lost both its partition's other replicas and the metadata quorum.
+//!
+//! No leader can be elected, so the replica serves the records below its last high watermark, which are committed. It
+//! may only be cut off from the rest of the cluster, so it never tells a consumer where the log ends.
+
+use crate::{EpochEnd, FetchPosition, FetchStart, Isolation, Partition, PartitionError};
+
+impl Partition {
+    /// See [`ReplicaContext::is_survivor`](crate::ReplicaContext::is_survivor).
+    #[inline]
+    pub fn is_survivor(&self) -> bool {
+        self.replica()
+            .is_some_and(|replica| replica.context.is_survivor(&replica.state))
+    }
+
+    /// Like [`Self::validate_fetch`], on a [survivor](Self::is_survivor).
+    ///
+    /// # Errors
+    /// `WrongRole`, which makes the consumer look for a leader, unless this replica has committed records at its position.
+    #[cold]
+    pub fn validate_fetch_on_survivor(
+        &self,
+        position: FetchPosition,
+        isolation: Isolation,
+    ) -> Result<FetchStart, PartitionError> {
+        let start = self.validate_fetch(position, isolation).ok();
+        start
+            .filter(|start| matches!(start, FetchStart::Records(_)))
+            .ok_or(PartitionError::WrongRole)
+    }
+
+    /// Returns the end of `leader_epoch` if that is committed. Otherwise the epoch counts as open, so that no consumer
+    /// rewinds.
+    pub(crate) fn epoch_end_on_survivor(&self, leader_epoch: i32) -> EpochEnd {
+        let end = self.log().epoch_end(leader_epoch, self.log_end());
+        let committed = end.filter(|(_, end)| *end < self.high_watermark().0);
+        let (leader_epoch, end_offset) = committed.unwrap_or((leader_epoch, i64::MAX));
+        EpochEnd {
+            leader_epoch,
+            end_offset,
+        }
+    }
+}

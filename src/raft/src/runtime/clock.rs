@@ -1,0 +1,69 @@
+//! The clock that openraft sees. Its timeouts are fixed at startup, so they are lengthened by slowing this clock down.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use tailwater_shards::{Instant, now, shard_local};
+
+use super::SignedInstant;
+
+/// A linear mapping between the shard's time and openraft's.
+#[derive(Clone, Copy)]
+pub(crate) struct Clock {
+    /// The shard's time and openraft's when the scale last changed.
+    shard_ns: i64,
+    raft_ns: i64,
+    /// The factor by which all timeouts are longer than configured.
+    scale: u32,
+}
+
+impl Default for Clock {
+    fn default() -> Self {
+        Self {
+            shard_ns: 0,
+            raft_ns: 0,
+            scale: 1,
+        }
+    }
+}
+
+impl Clock {
+    pub(crate) fn current() -> Self {
+        shard_local::<Cell<Self>>().get()
+    }
+
+    /// Changes the scale without making the time jump. Returns whether it was different.
+    pub(crate) fn set_scale(scale: u32) -> bool {
+        let (before, now) = (Self::current(), now());
+        if before.scale != scale {
+            shard_local::<Cell<Self>>().set(Self {
+                shard_ns: now.as_nanos().cast_signed(),
+                raft_ns: before.to_raft(now).0,
+                scale,
+            });
+        }
+        before.scale != scale
+    }
+
+    /// Returns how long one of openraft's durations really takes.
+    pub(crate) fn scaled(duration: Duration) -> Duration {
+        duration.saturating_mul(Self::current().scale)
+    }
+
+    pub(super) fn to_raft(self, at: Instant) -> SignedInstant {
+        let elapsed_ns = at.as_nanos().cast_signed() - self.shard_ns;
+        SignedInstant(self.raft_ns + elapsed_ns / i64::from(self.scale))
+    }
+
+    pub(super) fn to_shard(self, at: SignedInstant) -> Instant {
+        let elapsed_ns =
+            at.0.saturating_sub(self.raft_ns)
+                .saturating_mul(self.scale.into());
+        Instant::from_nanos(
+            self.shard_ns
+                .saturating_add(elapsed_ns)
+                .max(0)
+                .cast_unsigned(),
+        )
+    }
+}
