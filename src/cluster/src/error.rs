@@ -8,6 +8,7 @@ use tailwater_raft::RaftError;
 use tailwater_shards::sync::Notify;
 use uuid::Uuid;
 
+use crate::StorageSettings;
 use crate::cluster_id::kafka_format;
 
 /// The reason why a node cannot start or continue.
@@ -25,6 +26,14 @@ pub enum ClusterError {
         local: Uuid,
         /// The voters' cluster ID.
         remote: Uuid,
+    },
+    /// This node's bucket or encryption setting conflicts with that of most voters.
+    #[error("this node has {local}, but most voters have {remote}; start it with their settings")]
+    StorageMismatch {
+        /// This node's settings.
+        local: StorageSettings,
+        /// The voters' settings.
+        remote: StorageSettings,
     },
     /// The controller rejected this node's registration.
     #[error("the controller rejected the registration of node {node_id}: {reason}")]

@@ -34,6 +34,7 @@ mod replica_fetcher;
 mod resolver;
 mod rpc;
 mod schema_log_client;
+mod storage_settings;
 mod transaction_channel;
 
 pub use config::{ClusterConfig, Voter};
@@ -43,4 +44,5 @@ pub use node::{Node, NodeParams};
 pub use peer::{PeerConnection, PeerConnector, PeerError};
 pub use replica_fetcher::run_replica_fetchers;
 pub use schema_log_client::connect_schema_log_client;
+pub use storage_settings::StorageSettings;
 pub use transaction_channel::connect_transaction_channel;

@@ -23,9 +23,9 @@ use crate::controller_client::{ControllerClient, NoResponse};
 use crate::error::Failure;
 use crate::lifecycle::BrokerLifecycle;
 use crate::publisher::MetadataPublisher;
-use crate::quorum::{Quorum, QuorumParams, discover};
+use crate::quorum::{Quorum, QuorumParams, check_voters, discover};
 use crate::rpc::{self, PeerResponse};
-use crate::{ClusterConfig, ClusterError, PeerConnector, peer_monitor};
+use crate::{ClusterConfig, ClusterError, PeerConnector, StorageSettings, peer_monitor};
 
 /// The name of the cluster listener in a registration.
 const CLUSTER_LISTENER: &str = "CLUSTER";
@@ -60,6 +60,8 @@ pub struct NodeParams {
     pub generation: Generation,
     /// Whether recovery found any partition's log.
     pub has_logs: bool,
+    /// The node's bucket and encryption settings.
+    pub storage_settings: StorageSettings,
     /// The advertised addresses of the client listeners.
     pub listeners: Vec<Endpoint>,
     /// The metadata of a standalone data directory that is to be converted.
@@ -156,7 +158,12 @@ impl Node {
         self.spawn("metadata log", async |quorum, _| {
             Err(quorum.raft.failed().await.into())
         });
-        self.spawn("broker lifecycle", async |_, lifecycle| {
+        let connector = peers.clone();
+        self.spawn("broker lifecycle", async move |quorum, lifecycle| {
+            // A registration would outlast a misconfigured new node, and attract replicas.
+            if quorum.cluster_id.get().is_none() {
+                check_voters(quorum, &connector).await?;
+            }
             lifecycle.run().await
         });
         self.spawn("voter discovery", async move |quorum, lifecycle| {
@@ -280,6 +287,7 @@ async fn open_quorum(
         config: &params.config,
         settings: Arc::clone(&params.settings),
         had_logs: params.has_logs,
+        storage: params.storage_settings.clone(),
         peers: params.peers.clone(),
         failure: Rc::clone(failure),
     });

@@ -19,7 +19,7 @@ use uuid::Uuid;
 use crate::cluster_id::kafka_format;
 use crate::lag_client::{EncodedLag, LagRequest};
 use crate::peer::call_control_plane;
-use crate::{PeerConnection, PeerError};
+use crate::{PeerConnection, PeerError, StorageSettings};
 
 const FORMAT_VERSION: u8 = 1;
 /// The size limit of a CBOR header.
@@ -79,6 +79,9 @@ pub(crate) struct PeerIdentity {
     pub(crate) has_leader: bool,
     /// The node IDs in its `--voters`, in ascending order.
     pub(crate) configured_voters: Vec<i32>,
+    /// `None` from releases that do not send them.
+    #[serde(default)]
+    pub(crate) storage: Option<StorageSettings>,
 }
 
 /// The result of sending a request to the node that was believed to be the active controller.

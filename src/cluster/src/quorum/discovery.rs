@@ -28,8 +28,7 @@ pub(crate) async fn discover(
     let voters = &quorum.configured_voters;
     let mut next_warning = now() + WARNING_INTERVAL;
     loop {
-        let probes = join_all(voters.iter().map(|voter| probe(quorum, peers, voter))).await;
-        check_cluster_id(quorum, &probes)?;
+        let probes = check_voters(quorum, peers).await?;
         if is_registered() {
             return Ok(());
         }
@@ -47,6 +46,29 @@ pub(crate) async fn discover(
         }
         sleep(PROBE_INTERVAL).await;
     }
+}
+
+/// Probes the configured voters once, and fails if this node does not belong with them.
+pub(crate) async fn check_voters(
+    quorum: &Quorum,
+    peers: &PeerConnector,
+) -> Result<Vec<Probe>, ClusterError> {
+    let voters = quorum.configured_voters.iter();
+    let probes = join_all(voters.map(|voter| probe(quorum, peers, voter))).await;
+    check_cluster_id(quorum, &probes)?;
+    let (local, is_new) = (&quorum.storage, quorum.cluster_id.get().is_none());
+    let settings = probes
+        .iter()
+        .flatten()
+        .filter_map(|peer| peer.storage.clone());
+    let mut conflicting = settings.filter(|remote| local.conflicts_with(remote, is_new));
+    if let Some(remote) = conflicting.nth(probes.len() / 2) {
+        return Err(ClusterError::StorageMismatch {
+            local: local.clone(),
+            remote,
+        });
+    }
+    Ok(probes)
 }
 
 async fn probe(quorum: &Quorum, peers: &PeerConnector, voter: &Voter) -> Probe {

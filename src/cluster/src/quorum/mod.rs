@@ -24,19 +24,21 @@ use tailwater_partition::PeerStatus;
 use tailwater_raft::{Member, MemberId, RaftConfig, RaftError, RaftNode};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Instant, random_uuid, sleep, timeout};
+use tailwater_shards::{Counter, Instant, count, now, random_uuid, sleep, timeout};
 use uuid::Uuid;
 
 use crate::cluster_id::{StoredClusterId, kafka_format};
 use crate::error::Failure;
 use crate::rpc::{self, ControllerOutcome, PeerIdentity, PeerRequest, PeerResponse, RequestBody};
-use crate::{ClusterConfig, ClusterError, PeerConnector, PeerError, Voter, lag_client};
+use crate::{
+    ClusterConfig, ClusterError, PeerConnector, PeerError, StorageSettings, Voter, lag_client,
+};
 use active_controller::ActiveController;
 use membership::MembershipChange;
 use metadata_log::{CommittedMetadata, initial_entry};
 use transport::{PeerTransport, RefusedConnections};
 
-pub(crate) use discovery::discover;
+pub(crate) use discovery::{check_voters, discover};
 
 /// The directory of the Raft files, inside the cluster directory.
 const LOG_DIR_NAME: &str = "metadata";
@@ -48,6 +50,7 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(250);
 /// The time without requests after which a controller resigns, in tenths of a session. It is longer than a heartbeat's
 /// timeout, and ends before the sessions expire.
 const SILENT_CHECKS_MAX: u32 = 7;
+const MISMATCH_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The least length of a session in round trips. Half of it must suffice to connect, authenticate and send a heartbeat.
 const SESSION_ROUND_TRIPS: u32 = 16;
 /// The longest session that round trips can cause.
@@ -63,6 +66,8 @@ pub(crate) struct Quorum {
     /// Whether the data directory had partition logs at startup.
     had_logs: bool,
     has_seen_other_cluster: Cell<bool>,
+    storage: StorageSettings,
+    next_mismatch_warning: Cell<Instant>,
     /// Set by every controller request from another node; see [`Self::resign_if_unreachable`].
     has_peer_request: Cell<bool>,
     /// `broker.session.timeout.ms`.
@@ -83,6 +88,7 @@ pub(crate) struct QuorumParams<'a> {
     pub(crate) config: &'a ClusterConfig,
     pub(crate) settings: Arc<BrokerSettings>,
     pub(crate) had_logs: bool,
+    pub(crate) storage: StorageSettings,
     pub(crate) peers: PeerConnector,
     pub(crate) failure: Rc<Failure>,
 }
@@ -151,6 +157,8 @@ impl Quorum {
             cluster_id: transport.cluster_id,
             configured_voters: transport.configured_voters,
             had_logs: params.had_logs,
+            storage: params.storage,
+            next_mismatch_warning: Cell::new(now()),
             has_seen_other_cluster: Cell::new(false),
             has_peer_request: Cell::new(false),
             session_timeout_min: config.session_timeout,
@@ -176,6 +184,7 @@ impl Quorum {
     fn identity(&self) -> PeerIdentity {
         PeerIdentity {
             member: self.raft.id(),
+            storage: Some(self.storage.clone()),
             cluster_id: self.cluster_id.get(),
             // A new cluster would delete existing logs as unassigned.
             is_empty: self.raft.is_empty() && self.cluster_id.get().is_none() && !self.had_logs,
@@ -196,11 +205,22 @@ impl Quorum {
             .max(self.session_timeout_min)
     }
 
-    /// Checks that `peer` is node `node_id` of this cluster.
+    /// Checks that `peer` is node `node_id` of this cluster. Warns if its storage settings differ.
     pub(crate) fn check_peer(&self, node_id: i32, peer: &PeerIdentity) -> Result<(), PeerError> {
         let ids = peer.cluster_id.zip(self.cluster_id.get());
         if peer.member.node_id != node_id || ids.is_some_and(|(theirs, ours)| theirs != ours) {
             return Err(rpc::unexpected_response());
+        }
+        if let Some(theirs) = peer
+            .storage
+            .as_ref()
+            .filter(|theirs| **theirs != self.storage)
+            && now() >= self.next_mismatch_warning.get()
+        {
+            self.next_mismatch_warning
+                .set(now() + MISMATCH_WARNING_INTERVAL);
+            count(Counter::PeerStorageMismatches);
+            tracing::warn!(node = node_id, %theirs, ours = %self.storage, "another node has different storage settings; give all nodes the same");
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::future::{Either, FutureExt, join, select, select_all};
 use tailwater_broker::Broker;
 use tailwater_cluster::{
-    ClusterConfig, LagClient, Node, NodeParams, connect_schema_log_client,
+    ClusterConfig, LagClient, Node, NodeParams, StorageSettings, connect_schema_log_client,
     connect_transaction_channel, run_replica_fetchers,
 };
 use tailwater_metadata::Endpoint;
@@ -220,6 +220,14 @@ impl ShardMain {
             directory: recovery.directory,
             generation: recovery.generation,
             has_logs: recovery.has_logs,
+            storage_settings: StorageSettings::new(
+                context
+                    .config
+                    .remote
+                    .as_ref()
+                    .map(|remote| remote.url.as_str()),
+                context.config.encryption.is_some(),
+            ),
             listeners: context
                 .config
                 .listeners
