@@ -149,6 +149,11 @@ pub enum BrokerError {
         /// The storage error, for logs.
         detail: String,
     },
+    /// The bucket has records at the offsets that an append would use.
+    #[error(
+        "The bucket has records that this partition lacks, as after a start from disk snapshots. Writes resume after `tailwater cluster bucket adopt` or `detach`."
+    )]
+    BehindBucket,
     /// An in-memory broker is at its size limit.
     #[error("{0}")]
     MemoryFull(String),
@@ -195,7 +200,7 @@ impl BrokerError {
             Self::ClusterDenied => code::CLUSTER_AUTHORIZATION_FAILED,
             Self::InconsistentTopicId => code::INCONSISTENT_TOPIC_ID,
             Self::DuplicatePartition => code::INVALID_REQUEST,
-            Self::ResponseTooLarge => code::POLICY_VIOLATION,
+            Self::BehindBucket | Self::ResponseTooLarge => code::POLICY_VIOLATION,
             Self::UnsupportedVersion(_) => code::UNSUPPORTED_VERSION,
             Self::NotLeaderOrFollower | Self::ShuttingDown => code::NOT_LEADER_OR_FOLLOWER,
             Self::NotEnoughReplicas => code::NOT_ENOUGH_REPLICAS,
@@ -259,6 +264,7 @@ impl From<PartitionError> for BrokerError {
             PartitionError::WrongRole => Self::NotLeaderOrFollower,
             PartitionError::ShuttingDown => Self::ShuttingDown,
             PartitionError::TimedOut => Self::RequestTimedOut,
+            PartitionError::BehindBucket => Self::BehindBucket,
             PartitionError::NotEnoughReplicas => Self::NotEnoughReplicas,
             PartitionError::NotEnoughReplicasAfterAppend => Self::NotEnoughReplicasAfterAppend,
             PartitionError::FencedLeaderEpoch { got, current } => {

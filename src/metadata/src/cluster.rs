@@ -18,12 +18,21 @@ pub const METADATA_FORMAT_FEATURE: &str = "tailwater.metadata.version";
 /// The level of [`METADATA_FORMAT_FEATURE`] that introduces tiered topics and remote deletions.
 pub(crate) const TIERED_STORAGE_LEVEL: i16 = 2;
 
+/// The level that introduces [log resets](crate::LogReset), bucket conflicts and recovered quorums.
+pub(crate) const RECOVERY_LEVEL: i16 = 3;
+
+/// The distance by which a recovery raises leader epochs above any that another copy of the cluster may have used.
+pub const LEADER_EPOCH_GAP: i32 = 10_000;
+
+/// The same for producer IDs.
+pub(crate) const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
+
 /// Returns the lowest and highest level of each feature that this build supports, by name (KIP-584). The consumer group
 /// protocol (KIP-848) and implicit partition registration in transactions (KIP-890) cannot be disabled.
 pub fn supported_features() -> BTreeMap<String, (i16, i16)> {
     let features = [
         ("group.version", (1, 1)),
-        (METADATA_FORMAT_FEATURE, (1, TIERED_STORAGE_LEVEL)),
+        (METADATA_FORMAT_FEATURE, (1, RECOVERY_LEVEL)),
         ("transaction.version", (2, 2)),
     ];
     features
@@ -109,6 +118,8 @@ pub struct ClusterImage {
     pub(crate) brokers: RedBlackTreeMapSync<i32, BrokerRegistration>,
     pub(crate) broker_configs: RedBlackTreeMapSync<i32, Overrides>,
     pub(crate) features: BTreeMap<String, i16>,
+    /// The ID of each quorum that a recovery has formed, oldest first.
+    pub(crate) recovered_quorums: Vec<Uuid>,
 }
 
 impl ClusterImage {
@@ -118,12 +129,31 @@ impl ClusterImage {
             brokers: RedBlackTreeMapSync::new_sync(),
             broker_configs: RedBlackTreeMapSync::new_sync(),
             features: BTreeMap::new(),
+            recovered_quorums: Vec::new(),
         }
     }
 
     /// Returns the cluster ID.
     pub fn id(&self) -> Uuid {
         self.id
+    }
+
+    /// Returns the ID by which the nodes recognize each other. It is the cluster ID until a lost quorum is recovered.
+    pub fn quorum_id(&self) -> Uuid {
+        self.recovered_quorums.last().copied().unwrap_or(self.id)
+    }
+
+    /// Returns the IDs of the quorums that recoveries have replaced.
+    pub fn former_quorum_ids(&self) -> Vec<Uuid> {
+        let all = [self.id]
+            .into_iter()
+            .chain(self.recovered_quorums.iter().copied());
+        all.take(self.recovered_quorums.len()).collect()
+    }
+
+    /// Returns whether the metadata format can record [log resets](crate::LogReset) and bucket conflicts.
+    pub fn has_recovery_format(&self) -> bool {
+        self.features.get(METADATA_FORMAT_FEATURE) >= Some(&RECOVERY_LEVEL)
     }
 
     /// Returns a broker's registration.

@@ -91,6 +91,19 @@ pub struct ReportLostReplicasRequest {
     pub partitions: Vec<(Uuid, i32)>,
 }
 
+/// A leader's report that a partition's manifest is not from this cluster's history. The response says whether the
+/// controller has recorded the conflict. It does not if the leader has been replaced, because the manifest may then be
+/// its successor's. Requires the [recovery format](crate::ClusterImage::has_recovery_format).
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ReportBucketConflictRequest {
+    /// The topic's ID.
+    pub topic_id: Uuid,
+    /// The partition index.
+    pub partition: i32,
+    /// The leader epoch in which the manifest was read.
+    pub leader_epoch: i32,
+}
+
 /// A request to remove a broker's registration.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct UnregisterBrokerRequest {

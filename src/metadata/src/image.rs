@@ -37,6 +37,12 @@ pub struct Topic {
 }
 
 impl Topic {
+    /// Returns whether a broker with a bucket copies this topic's records to it.
+    pub fn is_uploaded(&self) -> bool {
+        (self.config.compact || self.config.remote_storage_enable)
+            && &*self.name != crate::TRANSACTIONS_TOPIC
+    }
+
     /// Returns the stored state of a partition, or `None` on a standalone broker or if there is no such partition.
     #[inline]
     pub fn state(&self, partition: i32) -> Option<&PartitionState> {

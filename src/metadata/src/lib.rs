@@ -66,6 +66,7 @@ mod topic_admin;
 mod topic_name;
 mod topic_ref;
 
+pub use cluster::LEADER_EPOCH_GAP;
 pub use cluster::{
     BrokerIdentity, BrokerRegistration, ClusterImage, Endpoint, METADATA_FORMAT_FEATURE,
     supported_features,
@@ -80,7 +81,7 @@ pub use error::MetadataError;
 pub use image::{MetadataImage, Topic};
 pub use nodes::{Nodes, SHARD_IDS, ShardConfigs};
 pub use origin::{Handover, Origin, Phase, SOURCE_CONFIG};
-pub use partition_state::{BrokerIds, NO_LEADER, PartitionState};
+pub use partition_state::{BrokerIds, LogReset, NO_LEADER, PartitionState};
 pub use record::MetadataRecord;
 pub use request::{ControllerCall, ControllerRequest, ControllerResponse};
 pub use state::MetadataState;

@@ -45,6 +45,39 @@ pub struct PartitionState {
     pub adding_replicas: BrokerIds,
     /// The members of `replicas` that an ongoing reassignment removes.
     pub removing_replicas: BrokerIds,
+    /// The last event after which the log may differ from the bucket. Only clusters with a bucket record it.
+    #[serde(default)]
+    pub reset: Option<LogReset>,
+}
+
+/// A break in a partition's history: an unclean election, a recovered quorum or a resolved bucket conflict. It is the
+/// only evidence on which a leader discards records that the log and the bucket disagree about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogReset {
+    /// The first leader epoch after the break.
+    pub leader_epoch: i32,
+    /// Whether the bucket's earlier records replace those of the log, instead of the reverse.
+    pub adopts_bucket: bool,
+}
+
+impl LogReset {
+    fn encode(reset: Option<Self>, out: &mut Writer) {
+        out.u8(reset.is_some().into());
+        if let Some(reset) = reset {
+            out.i32(reset.leader_epoch);
+            out.u8(reset.adopts_bucket.into());
+        }
+    }
+
+    fn decode(from: &mut Reader<'_>) -> Result<Option<Self>, DecodeError> {
+        if from.u8()? == 0 {
+            return Ok(None);
+        }
+        Ok(Some(Self {
+            leader_epoch: from.i32()?,
+            adopts_bucket: from.u8()? != 0,
+        }))
+    }
 }
 
 impl PartitionState {
@@ -70,6 +103,7 @@ impl PartitionState {
             lost_replicas: BrokerIds::new(),
             adding_replicas: BrokerIds::new(),
             removing_replicas: BrokerIds::new(),
+            reset: None,
         }
     }
 
@@ -84,7 +118,8 @@ impl PartitionState {
         )
     }
 
-    pub(crate) fn encode(&self, out: &mut Writer) {
+    /// Encodes the state. Older releases can read it only without the reset.
+    pub(crate) fn encode(&self, out: &mut Writer, with_reset: bool) {
         out.i32(self.leader);
         out.i32(self.leader_epoch);
         out.i32(self.partition_epoch);
@@ -95,9 +130,12 @@ impl PartitionState {
         encode_ids(&self.lost_replicas, out);
         encode_ids(&self.adding_replicas, out);
         encode_ids(&self.removing_replicas, out);
+        if with_reset {
+            LogReset::encode(self.reset, out);
+        }
     }
 
-    pub(crate) fn decode(from: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(from: &mut Reader<'_>, with_reset: bool) -> Result<Self, DecodeError> {
         Ok(Self {
             leader: from.i32()?,
             leader_epoch: from.i32()?,
@@ -109,6 +147,11 @@ impl PartitionState {
             lost_replicas: decode_ids(from)?,
             adding_replicas: decode_ids(from)?,
             removing_replicas: decode_ids(from)?,
+            reset: if with_reset {
+                LogReset::decode(from)?
+            } else {
+                None
+            },
         })
     }
 }

@@ -199,12 +199,13 @@ impl MetadataRecord {
                 out.string_map(values);
             }
             Self::SetPartitionStates { id, states } => {
-                out.u8(13);
+                let with_reset = states.iter().any(|(_, state)| state.reset.is_some());
+                out.u8(if with_reset { 17 } else { 13 });
                 out.uuid(*id);
                 out.count(states.len());
                 for (index, state) in states {
                     out.i32(*index);
-                    state.encode(&mut out);
+                    state.encode(&mut out, with_reset);
                 }
             }
             Self::SetFeatureLevel { name, level } => {
@@ -271,10 +272,10 @@ impl MetadataRecord {
                 id: from.i32()?,
                 values: from.string_map()?,
             },
-            13 => Self::SetPartitionStates {
+            kind @ (13 | 17) => Self::SetPartitionStates {
                 id: from.uuid()?,
                 states: (0..from.count(4 + STATE_BYTES_MIN)?)
-                    .map(|_| Ok((from.i32()?, PartitionState::decode(&mut from)?)))
+                    .map(|_| Ok((from.i32()?, PartitionState::decode(&mut from, kind == 17)?)))
                     .collect::<Result<_, MetadataError>>()?,
             },
             14 => Self::SetFeatureLevel {

@@ -14,7 +14,8 @@ use crate::cluster_request::{
     AddVoterRequest, AlterPartitionRequest, AlterPartitionResponse, AlterReassignmentsRequest,
     BrokerHeartbeatRequest, BrokerHeartbeatResponse, DescribeQuorumRequest, ElectLeadersRequest,
     PartitionResults, QuorumDescription, RegisterBrokerRequest, RemoveVoterRequest,
-    ReportLostReplicasRequest, UnregisterBrokerRequest, UpdateFeaturesRequest,
+    ReportBucketConflictRequest, ReportLostReplicasRequest, UnregisterBrokerRequest,
+    UpdateFeaturesRequest,
 };
 use crate::config::{ConfigChange, ConfigResource};
 use crate::{
@@ -119,6 +120,7 @@ controller_calls! {
     AddVoter(AddVoterRequest) -> Result<(), MetadataError>;
     RemoveVoter(RemoveVoterRequest) -> Result<(), MetadataError>;
     FinishRemoteDeletions(FinishRemoteDeletionsRequest) -> ();
+    ReportBucketConflict(ReportBucketConflictRequest) -> bool;
 }
 
 impl ControllerResponse {
@@ -194,6 +196,7 @@ impl ControllerRequest {
             Self::RegisterBroker(_)
             | Self::BrokerHeartbeat(_)
             | Self::UnregisterBroker(_)
+            | Self::ReportBucketConflict(_)
             | Self::UpdateFeatures(_)
             | Self::DescribeQuorum(_)
             | Self::AddVoter(_)

@@ -52,6 +52,16 @@ impl Partition {
         producer_expiration_ms: i64,
     ) -> Result<(), PartitionError> {
         self.check_follower()?;
+        self.copy_batch(batch, header, producer_expiration_ms)
+    }
+
+    /// Like [`Self::append_as_follower`], without checking the role.
+    pub(crate) fn copy_batch(
+        &self,
+        batch: Bytes,
+        header: &BatchHeader,
+        producer_expiration_ms: i64,
+    ) -> Result<(), PartitionError> {
         let (got, current) = (header.partition_leader_epoch, self.leader_epoch());
         if got > current {
             return Err(PartitionError::UnknownLeaderEpoch { got, current });
@@ -193,7 +203,7 @@ impl Partition {
         }
     }
 
-    async fn truncate_log(&self, truncation: Truncation) -> Result<(), PartitionError> {
+    pub(crate) async fn truncate_log(&self, truncation: Truncation) -> Result<(), PartitionError> {
         match truncation {
             Truncation::TruncateTo(offset) | Truncation::StepTo(offset) => {
                 let rollback = self.producers().rollback_to(offset);

@@ -2,6 +2,7 @@
 
 use tailwater_metadata::PartitionState;
 use tailwater_metadata::cluster_request::IsrChange;
+use tailwater_metadata::config::BucketConflict;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count_many};
 
@@ -39,6 +40,8 @@ impl Partition {
             return;
         }
         let before = std::mem::replace(&mut replica.state, state.clone());
+        replica.has_been_in_sync = (replica.has_been_in_sync && before.reset == state.reset)
+            || (state.isr.len() > 1 && state.isr.contains(&replica.context.broker_id()));
         if (before.leader_epoch, before.leader) == (state.leader_epoch, state.leader) {
             let now = replica.context.clock();
             if let Some(isr) = &mut replica.isr {
@@ -60,6 +63,7 @@ impl Partition {
             return;
         }
         replica.isr = None;
+        replica.is_behind_bucket = false;
         replica.leader_high_watermark = 0;
         replica.schedule_check(self, None);
         drop(replica);
@@ -81,9 +85,9 @@ impl Partition {
         if state.leader != replica.context.broker_id() || self.check_available().is_err() {
             return false;
         }
-        if self.may_have_lost_log(&replica) {
-            tracing::info!(partition = %self.name(), "elected with an empty log; checking remote storage before leading");
-            replica.context.empty_leaders.push(self.tp());
+        if self.pending_bucket_check(&replica).is_some() {
+            tracing::debug!(partition = %self.name(), "elected; checking remote storage before leading");
+            replica.context.unchecked_leaders.push(self.tp());
             return false;
         }
         // The start of the epoch need not be durable before serving, because no process leads twice in one epoch.
@@ -93,6 +97,7 @@ impl Partition {
         }
         let (min_isr, now) = (self.min_isr(state), replica.context.clock());
         replica.isr = Some(Isr::new(state, min_isr, self.log_end(), now));
+        replica.has_been_in_sync = true;
         drop(replica);
         self.forget_source_producers();
         // The tiering task retries after a failure.
@@ -202,7 +207,7 @@ impl Partition {
     /// request will wait for the in-sync replicas.
     ///
     /// # Errors
-    /// Fails if the leader is isolated or is handing over, or if the ISR is needed and too small.
+    /// Fails if the leader is isolated, handing over or behind the bucket, or if the ISR is needed and too small.
     #[inline]
     pub fn check_accepts_produce(&self, needs_isr: bool) -> Result<(), PartitionError> {
         let Some(replica) = self.replica() else {
@@ -214,6 +219,11 @@ impl Partition {
         let (context, members) = (&replica.context, &replica.state.isr);
         if context.is_isolated_from(members) || (context.is_handing_over() && members.len() > 1) {
             return Err(PartitionError::WrongRole);
+        }
+        if replica.is_behind_bucket
+            && context.image().settings().bucket_conflict == BucketConflict::Detected
+        {
+            return Err(PartitionError::BehindBucket);
         }
         match needs_isr && isr.is_below_min() {
             true => Err(PartitionError::NotEnoughReplicas),

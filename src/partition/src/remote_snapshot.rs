@@ -70,6 +70,10 @@ impl RemoteSnapshot {
         if !partition.topic().config.compact || partition.remote_summary().is_some() {
             return Err(PartitionError::WrongRole.into());
         }
+        partition.check_epoch(epoch)?;
+        if let Some(latest) = &latest {
+            partition.check_history(latest, epoch)?;
+        }
         let writer =
             ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Snapshot).await?;
         let is_only_copy =

@@ -72,8 +72,8 @@ pub struct ReplicaContext {
     pub offline: PartitionQueue,
     /// The replicas that became the leader later than their state was applied, because a truncation was running.
     pub deferred_leaders: PartitionQueue,
-    /// The elected replicas of tiered partitions that wait for [`recover_empty_leader`](crate::Partition::recover_empty_leader).
-    pub empty_leaders: PartitionQueue,
+    /// The elected replicas that wait for [`check_bucket_and_lead`](crate::Partition::check_bucket_and_lead).
+    pub unchecked_leaders: PartitionQueue,
     /// Notified when the low watermark of any partition may have changed.
     pub(crate) low_watermark_changed: Notify,
     broker_id: i32,
@@ -99,7 +99,7 @@ impl ReplicaContext {
         Rc::new(Self {
             isr_proposals: PartitionQueue::default(),
             offline: PartitionQueue::default(),
-            empty_leaders: PartitionQueue::default(),
+            unchecked_leaders: PartitionQueue::default(),
             deferred_leaders: PartitionQueue::default(),
             low_watermark_changed: Notify::new(),
             broker_id,

@@ -122,7 +122,7 @@ impl Partition {
         // Within a leader epoch, the leader could still add this replica to the ISR because of an earlier fetch.
         let has_new_source = next.leader_epoch > state.leader_epoch
             && ![NO_LEADER, id].contains(&next.leader)
-            && next.leader != state.leader;
+            && (next.leader != state.leader || next.reset != state.reset);
         is_incomplete
             && has_new_source
             && self.topic().config.compact

@@ -75,9 +75,13 @@ pub(crate) struct Replica {
     pub(crate) leader_high_watermark: i64,
     /// The fetch or ISR removal that last advanced the high watermark, or `None` if the local log did.
     pub(crate) last_ack: Option<FollowerAck>,
-    /// The last leader epoch in which this replica, elected with an empty log, has looked for remote records. There
-    /// can be none in epoch 0.
+    /// The last leader epoch in which this replica has compared its log with the bucket before leading. The bucket
+    /// has no records before epoch 0.
     pub(crate) bucket_checked_epoch: i32,
+    /// Whether this replica has led or has shared the ISR with another, since it was opened and since the last reset.
+    pub(crate) has_been_in_sync: bool,
+    /// Whether this leader has found records in the bucket that it lacks for no known reason.
+    pub(crate) is_behind_bucket: bool,
     /// The time of the scheduled ISR check.
     check_at: Option<Duration>,
     /// The tasks that wait for the high watermark, by awaited offset and waiter ID. Each entry belongs to a live
@@ -98,6 +102,8 @@ impl Replica {
             leader_high_watermark: 0,
             last_ack: None,
             bucket_checked_epoch: 0,
+            has_been_in_sync: false,
+            is_behind_bucket: false,
             check_at: None,
             waiters: BTreeMap::new(),
             last_waiter_id: 0,
@@ -137,6 +143,10 @@ impl Replica {
             self.wake_upto(high_watermark);
         }
         high_watermark
+    }
+
+    pub(crate) fn is_waiting_to_lead(&self) -> bool {
+        self.isr.is_none() && self.state.leader == self.context.broker_id()
     }
 
     pub(crate) fn schedule_check(&mut self, partition: &Partition, at: Option<Duration>) {

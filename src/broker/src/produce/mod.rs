@@ -90,7 +90,7 @@ pub struct ProduceRejection {
 impl From<BrokerError> for Box<ProduceRejection> {
     /// Omits the error message, as Kafka does except for record-level errors. Only the errors that Kafka lacks keep
     /// theirs: a shadow topic's names the source cluster, a read-only broker's the bucket, a full in-memory broker's
-    /// the limit, and a failed schema ID lookup's the reason.
+    /// the limit, and a failed schema ID lookup's or a bucket conflict's the reason.
     fn from(error: BrokerError) -> Self {
         Self::new(ProduceRejection {
             message: matches!(
@@ -98,6 +98,7 @@ impl From<BrokerError> for Box<ProduceRejection> {
                 BrokerError::Metadata(
                     MetadataError::Shadowed { .. } | MetadataError::ReadOnlyBroker(_)
                 ) | BrokerError::MemoryFull(_)
+                    | BrokerError::BehindBucket
                     | BrokerError::SchemasUnavailable(_)
             )
             .then(|| error.to_string()),

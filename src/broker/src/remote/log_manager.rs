@@ -35,7 +35,7 @@ const BACKOFF_INTERVALS_MAX: u32 = 16;
 /// The limit on that delay, unless the task interval is longer.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// The longest delay before a leader that waits for the bucket tries again.
-const EMPTY_LEADER_RETRY_MAX: Duration = Duration::from_secs(1);
+const ELECTED_LEADER_RETRY_MAX: Duration = Duration::from_secs(1);
 /// The shortest time between two log messages of one level on a shard.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -71,8 +71,8 @@ pub(super) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
         last_error: Cell::new(None),
     });
     if broker.is_cluster_node {
-        let task = Box::pin(Rc::clone(&manager).recover_empty_leaders());
-        spawn("empty leaders", task).detach();
+        let task = Box::pin(Rc::clone(&manager).check_elected_leaders());
+        spawn("elected leaders", task).detach();
     }
     spawn("remote log manager", manager.run()).detach();
 }
@@ -123,7 +123,7 @@ impl RemoteLogManager {
             match &result {
                 Err(TieringError::ForeignManifest { .. }) => Box::pin(self.halt()).await,
                 Err(TieringError::ManifestLost { .. }) => partition.set_remote_conflicted(true),
-                Err(_) => {}
+                Err(error) => self.broker.report_bucket_conflict(&partition, error).await,
                 Ok(_) => partition.set_remote_conflicted(self.broker.is_remote_halted()),
             }
             backoff_intervals = match has_failed {
@@ -194,17 +194,31 @@ impl RemoteLogManager {
         Ok(true)
     }
 
-    /// Lets the elected replicas with empty logs lead, once they have looked for remote records.
-    async fn recover_empty_leaders(self: Rc<Self>) {
-        let queue = &self.broker.replica_manager.context.empty_leaders;
-        let recover = async |tp| {
+    /// Lets elected replicas lead, once they have compared their logs with the bucket.
+    async fn check_elected_leaders(self: Rc<Self>) {
+        let queue = &self.broker.replica_manager.context.unchecked_leaders;
+        // After one failure, a round skips the optional checks, so that an outage delays all leaders only once.
+        let (is_unavailable, must_retry) = (Cell::new(false), Cell::new(false));
+        let check = async |tp| {
             let (Some(partition), Some(bucket)) = (self.partition(tp), self.broker.bucket()) else {
                 return;
             };
-            if let Err(error) = Box::pin(partition.recover_empty_leader(&bucket)).await {
-                self.report(&partition, &error);
-                queue.push(tp);
+            if is_unavailable.get() && partition.skip_optional_bucket_check() {
+                return;
             }
+            let Err(error) = Box::pin(partition.check_bucket_and_lead(&bucket)).await else {
+                return;
+            };
+            self.report(&partition, &error);
+            self.broker.report_bucket_conflict(&partition, &error).await;
+            if matches!(error, TieringError::Remote(_) | TieringError::TimedOut) {
+                is_unavailable.set(true);
+                if partition.skip_optional_bucket_check() {
+                    return;
+                }
+            }
+            must_retry.set(true);
+            queue.push(tp);
         };
         loop {
             let (elected, stopping) = (
@@ -215,9 +229,15 @@ impl RemoteLogManager {
                 return;
             };
             stream::iter(tps)
-                .for_each_concurrent(usize::from(MAINTENANCE_MAX), &recover)
+                .for_each_concurrent(usize::from(MAINTENANCE_MAX), &check)
                 .await;
-            if !self.pause(self.interval.min(EMPTY_LEADER_RETRY_MAX)).await {
+            is_unavailable.set(false);
+            if self.broker.is_stopping()
+                || must_retry.take()
+                    && !self
+                        .pause(self.interval.min(ELECTED_LEADER_RETRY_MAX))
+                        .await
+            {
                 return;
             }
         }
@@ -252,7 +272,9 @@ impl RemoteLogManager {
             }
             TieringError::Partition(_)
             | TieringError::Remote(_)
-            | TieringError::NoCurrentManifest(_) => {
+            | TieringError::NoCurrentManifest(_)
+            | TieringError::BucketConflict { .. }
+            | TieringError::TimedOut => {
                 count(Counter::RemoteTieringErrors);
                 if is_due(&self.last_warning) {
                     tracing::warn!(%partition, %error, "tiering failed; keeping local segments and retrying");

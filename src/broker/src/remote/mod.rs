@@ -16,8 +16,11 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use tailwater_partition::Partition;
-use tailwater_shards::{sleep, spawn};
+use tailwater_metadata::cluster_request::ReportBucketConflictRequest;
+use tailwater_metadata::config::BucketConflict;
+use tailwater_metadata::{ClusterImage, PRODUCER_IDS_PER_GENERATION};
+use tailwater_partition::{Partition, TieringError};
+use tailwater_shards::{Counter, count, sleep, spawn};
 use tailwater_tiered::{Bucket, RemoteConfig};
 
 use crate::Broker;
@@ -31,7 +34,8 @@ pub(crate) struct RemoteStorage {
     pub(crate) config: RemoteConfig,
     /// Created once the cluster ID is known.
     bucket: OnceCell<Bucket>,
-    is_halted: Cell<bool>,
+    /// The [generation](BrokerShard::bucket_generation) in which this node found that another cluster owns the bucket.
+    halted_in: Cell<Option<u64>>,
     pending_snapshots: RefCell<snapshot::PendingSnapshots>,
 }
 
@@ -40,7 +44,7 @@ impl RemoteStorage {
         Self {
             config,
             bucket: OnceCell::new(),
-            is_halted: Cell::new(false),
+            halted_in: Cell::new(None),
             pending_snapshots: RefCell::default(),
         }
     }
@@ -119,14 +123,46 @@ impl BrokerShard {
 
     /// Returns whether another cluster was found to write to the bucket. Nothing may then be written or deleted.
     pub(crate) fn is_remote_halted(&self) -> bool {
-        self.remote
-            .as_ref()
-            .is_some_and(|remote| remote.is_halted.get())
+        self.remote.as_ref().is_some_and(|remote| {
+            remote.halted_in.get() == Some(self.bucket_generation())
+                || self.settings().bucket_conflict != BucketConflict::None
+        })
+    }
+
+    /// Returns the generation of this broker's metadata backups. A cluster raises it when it takes the bucket over.
+    fn bucket_generation(&self) -> u64 {
+        match self.is_cluster_node {
+            true => (self.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION).unsigned_abs(),
+            false => self.generation.0,
+        }
+    }
+
+    /// Tells the controller if `error` is a bucket conflict. The step that failed is retried, and this with it.
+    async fn report_bucket_conflict(&self, partition: &Partition, error: &TieringError) {
+        let TieringError::BucketConflict { leader_epoch, .. } = *error else {
+            return;
+        };
+        if !self
+            .image()
+            .cluster()
+            .is_some_and(ClusterImage::has_recovery_format)
+        {
+            return partition.set_remote_conflicted(true);
+        }
+        let request = ReportBucketConflictRequest {
+            topic_id: partition.tp().topic,
+            partition: partition.tp().partition,
+            leader_epoch,
+        };
+        if Box::pin(self.send_to_controller(request)).await == Ok(true) {
+            count(Counter::RemoteManifestMismatches);
+            tracing::error!(partition = %partition.name(), %error, "another copy of this cluster has written to the bucket; see `tailwater cluster bucket --help`");
+        }
     }
 
     fn halt_remote(&self) {
         if let Some(remote) = &self.remote {
-            remote.is_halted.set(true);
+            remote.halted_in.set(Some(self.bucket_generation()));
         }
     }
 }

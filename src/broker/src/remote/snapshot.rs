@@ -105,6 +105,7 @@ async fn update_all(broker: &BrokerShard, bucket: &Bucket, mut previous: Snapsho
                 | PartitionError::ShuttingDown,
             )) => {}
             Err(error) => {
+                broker.report_bucket_conflict(&partition, &error).await;
                 count(Counter::RemoteSnapshotErrors);
                 if !std::mem::replace(&mut has_logged, true) {
                     tracing::warn!(partition = %partition.name(), %error, "failed to update the snapshot of a compacted partition");

@@ -1,6 +1,7 @@
 //! `cluster`: shows the state of a cluster, moves replicas and changes its members.
 
 mod brokers;
+mod bucket;
 mod mover;
 mod planner;
 mod snapshot;
@@ -34,6 +35,8 @@ pub(crate) enum Cluster {
     AddVoter(brokers::VoterChange),
     /// Remove a node from the voters; it remains a broker
     RemoveVoter(brokers::VoterChange),
+    /// Resolve a conflict with another copy of the cluster that has written to the bucket
+    Bucket(bucket::ResolveConflict),
 }
 
 impl Cluster {
@@ -45,6 +48,7 @@ impl Cluster {
             Cluster::Maintenance(maintenance) => maintenance.run(),
             Cluster::AddVoter(change) => change.run(true),
             Cluster::RemoveVoter(change) => change.run(false),
+            Cluster::Bucket(resolve) => resolve.run(),
         }
     }
 }

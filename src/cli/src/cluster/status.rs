@@ -11,6 +11,7 @@ use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{TerminalSafe, notice};
 
+use super::bucket;
 use super::snapshot::{CORDONED, MAINTENANCE, Snapshot, without};
 use crate::output::Output;
 
@@ -113,6 +114,7 @@ impl Problem {
 /// What a broker reports about itself.
 struct Probe {
     state: &'static str,
+    bucket_warning: Option<&'static str>,
     end_offsets: BTreeMap<Position, i64>,
 }
 
@@ -204,10 +206,11 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
     let Ok(mut client) = block_on(Client::connect(Thread::default(), config)) else {
         return Probe {
             state: "unreachable",
+            bucket_warning: None,
             end_offsets: BTreeMap::new(),
         };
     };
-    let configs = block_on(client.broker_configs(id, &[MAINTENANCE, CORDONED]));
+    let configs = block_on(client.broker_configs(id, &[MAINTENANCE, CORDONED, bucket::CONFLICT]));
     let configs = or_warn(configs, &format!("broker {id} may be in maintenance"));
     let has = |key: &str, value: &str| {
         configs
@@ -224,6 +227,9 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
             (false, true) => "cordoned",
             (false, false) => "active",
         },
+        bucket_warning: configs
+            .as_ref()
+            .and_then(|it| bucket::warning(it.get(bucket::CONFLICT)?)),
         end_offsets: block_on(client.replica_end_offsets(id, &names)).unwrap_or_default(),
     }
 }
@@ -267,6 +273,9 @@ impl Report {
             let probes = scope.spawn(|| probe_all(config, &snapshot));
             (block_on(client.quorum()), probes.join().unwrap_or_default())
         });
+        if let Some(warning) = probes.values().find_map(|probe| probe.bucket_warning) {
+            notice!("warning: {warning}");
+        }
         let problem = match &quorum {
             Err(error) if error.is_retriable() => {
                 "no active controller, so leaders and ISRs may be stale and acks=all may block; start a majority of the voters"

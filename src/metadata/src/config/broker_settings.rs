@@ -2,9 +2,9 @@
 
 use super::broker_keys::{broker_key, broker_keys, is_removed_in_kafka_4, unknown_name};
 use super::key::{ConfigType, Effect, Key};
-use super::plugins;
 use super::replica_fetch::ReplicaFetchConfig;
 use super::topic_keys::topic_key;
+use super::{BUCKET_CONFLICT_CONFIG, BucketConflict, plugins};
 use super::{ConfigSource, MIN_ISR_CONFIG, PER_BROKER_CONFIGS, REPLICATED_MARKER};
 use crate::MetadataError;
 use std::collections::BTreeMap;
@@ -34,6 +34,8 @@ pub struct BrokerSettings {
     pub fetch_bytes_max: usize,
     /// `remote.list.offsets.request.timeout.ms`: the time limit of a timestamp lookup in tiered storage.
     pub remote_list_offsets_timeout_ms: u64,
+    /// `remote.storage.conflict`.
+    pub bucket_conflict: BucketConflict,
     /// `max.incremental.fetch.session.cache.slots`, over all shards.
     pub fetch_sessions_max: usize,
     /// `replica.fetch.*`, `replica.selector.class` and `*.replication.throttled.rate`.
@@ -106,6 +108,7 @@ impl BrokerSettings {
             }
             statics.insert(name.clone(), value);
         }
+        BucketConflict::of(statics.get(BUCKET_CONFLICT_CONFIG).map(String::as_str))?;
         Ok(Self::new(
             statics,
             BTreeMap::new(),
@@ -340,6 +343,7 @@ impl BrokerSettings {
             num_partitions: 0,
             fetch_bytes_max: 0,
             remote_list_offsets_timeout_ms: 0,
+            bucket_conflict: BucketConflict::None,
             fetch_sessions_max: 0,
             replica_fetch: ReplicaFetchConfig::default(),
             described_partitions_max: 0,
@@ -367,6 +371,8 @@ impl BrokerSettings {
         settings.fetch_bytes_max = settings.number("fetch.max.bytes");
         settings.remote_list_offsets_timeout_ms =
             settings.number("remote.list.offsets.request.timeout.ms");
+        settings.bucket_conflict = BucketConflict::of(settings.value(BUCKET_CONFLICT_CONFIG))
+            .unwrap_or(BucketConflict::Detected);
         settings.fetch_sessions_max = settings.number("max.incremental.fetch.session.cache.slots");
         settings.replica_fetch = ReplicaFetchConfig::resolve(&settings);
         settings.described_partitions_max = settings.number("max.request.partition.size.limit");

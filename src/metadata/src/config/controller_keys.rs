@@ -4,7 +4,7 @@
 
 use super::broker_keys::{BrokerKey, dynamic, of};
 use super::key::*;
-use super::{CORDON_CONFIG, MAINTENANCE_CONFIG};
+use super::{BUCKET_CONFLICT_CONFIG, CORDON_CONFIG, MAINTENANCE_CONFIG};
 
 /// The controller's keys, sorted by name.
 pub(super) const CONTROLLER_KEYS: &[BrokerKey] = &[
@@ -46,6 +46,16 @@ pub(super) const CONTROLLER_KEYS: &[BrokerKey] = &[
         at_least(1),
         "In a cluster, the replication factor with which __consumer_offsets is created. If it is not set, a cluster that has ever had three voters uses 3.",
     )),
+    BrokerKey {
+        listed: false,
+        ..dynamic(Key::works(
+            BUCKET_CONFLICT_CONFIG,
+            STRING,
+            "none",
+            Check::OneOf(&["none", "detected", "detach", "adopt", "overwrite"]),
+            "A cluster sets this to detected when another copy of it has written to the bucket; resolve that with `tailwater cluster bucket`. Start a copy with detach, so that it never writes to the bucket.",
+        ))
+    },
     of(Key::works(
         "transaction.state.log.min.isr",
         INT,

@@ -27,7 +27,9 @@ pub(crate) use alter::{check_stored_broker, check_stored_topic, topic_overrides}
 pub use broker_settings::{BrokerScope, BrokerSettings};
 pub use describe::{Listing, broker_entries, topic_entries};
 pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};
-pub use tiering::{REMOTE_STORAGE_CONFIG, REMOTE_STORAGE_SYSTEM_CONFIG};
+pub use tiering::{
+    BUCKET_CONFLICT_CONFIG, BucketConflict, REMOTE_STORAGE_CONFIG, REMOTE_STORAGE_SYSTEM_CONFIG,
+};
 pub use topic_config::{Compression, SchemaValidation, TopicConfig};
 
 /// A read-only broker config that says whether the responding broker is an optimized build. DescribeConfigs returns it

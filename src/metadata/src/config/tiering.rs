@@ -8,6 +8,37 @@ pub const REMOTE_STORAGE_CONFIG: &str = "remote.storage.enable";
 /// The broker key that says whether the broker has a bucket.
 pub const REMOTE_STORAGE_SYSTEM_CONFIG: &str = "remote.log.storage.system.enable";
 
+/// The broker key that holds a [`BucketConflict`], and by which the operator resolves it.
+pub const BUCKET_CONFLICT_CONFIG: &str = "remote.storage.conflict";
+
+/// Whether another copy of the cluster has used the bucket. Unless there is no conflict, the bucket is only read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BucketConflict {
+    /// The bucket belongs to this cluster.
+    None,
+    /// A leader has found another copy's manifest. Partitions whose logs are behind the bucket reject writes.
+    Detected,
+    /// The operator has left the bucket to the other copy. All partitions accept writes.
+    Detached,
+}
+
+impl BucketConflict {
+    /// Returns the state that a value of [`BUCKET_CONFLICT_CONFIG`] selects.
+    ///
+    /// # Errors
+    /// `InvalidConfig` for `adopt` and `overwrite`, which are actions and are never stored.
+    pub(crate) fn of(value: Option<&str>) -> Result<Self, MetadataError> {
+        match value {
+            None | Some("none") => Ok(Self::None),
+            Some("detected") => Ok(Self::Detected),
+            Some("detach") => Ok(Self::Detached),
+            Some(action) => Err(MetadataError::InvalidConfig(format!(
+                "{BUCKET_CONFLICT_CONFIG}={action} can be set only for all brokers of a running cluster. To give a standalone broker the bucket's records, use `tailwater restore`."
+            ))),
+        }
+    }
+}
+
 /// Returns whether a topic with these overrides is tiered. The key has no broker default.
 pub(crate) fn is_tiered(overrides: &Overrides) -> bool {
     is_true(overrides, REMOTE_STORAGE_CONFIG)

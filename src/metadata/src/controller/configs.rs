@@ -4,7 +4,8 @@ use super::cluster::check_per_broker_keys;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
 use crate::MetadataError;
 use crate::config::{
-    BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG, REPLICATED_MARKER, ResourceKind,
+    BUCKET_CONFLICT_CONFIG, BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG,
+    REPLICATED_MARKER, ResourceKind,
 };
 use crate::image::Topic;
 use crate::limits::{BROKER_CONFIGS, config_usage};
@@ -48,6 +49,7 @@ impl Controller {
             outcomes.push((change.resource.clone(), outcome));
         }
         if let Some(before) = before.filter(|_| !records.is_empty()) {
+            self.resolve_bucket_conflict(&before, &mut records);
             self.apply_config_changes(&before, &mut records);
         }
         Decision {
@@ -84,6 +86,12 @@ impl Controller {
                 let scope = broker_scope(&resource.name, &self.nodes)?;
                 let current = settings.dynamic(scope);
                 let mut values = change.alteration.of_broker(current)?;
+                // A request that replaces all values must not make a copy of the cluster write to the bucket.
+                if let Some(conflict) = current.get(BUCKET_CONFLICT_CONFIG) {
+                    values
+                        .entry(BUCKET_CONFLICT_CONFIG.to_owned())
+                        .or_insert_with(|| conflict.clone());
+                }
                 if let Some(marker) = current.get(REPLICATED_MARKER) {
                     values.insert(REPLICATED_MARKER.to_owned(), marker.clone());
                 }

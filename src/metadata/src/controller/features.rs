@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::Controller;
-use crate::cluster::TIERED_STORAGE_LEVEL;
+use crate::cluster::{RECOVERY_LEVEL, TIERED_STORAGE_LEVEL};
 use crate::cluster_request::{QuorumDescription, QuorumMember, UpdateFeaturesRequest};
 use crate::{METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord, supported_features};
 use tailwater_shards_api::ShardId;
@@ -71,6 +71,10 @@ impl Controller {
             && self.uses_tiering_format()
         {
             return Err("The cluster uses tiered storage.".to_owned());
+        }
+        if name == METADATA_FORMAT_FEATURE && level < RECOVERY_LEVEL && self.state.has_recoveries()
+        {
+            return Err("The cluster has recorded an unclean election or a recovery.".to_owned());
         }
         Ok(current)
     }

@@ -176,6 +176,9 @@ impl Controller {
             Request::ReportLostReplicas(request) => self
                 .decide_in_cluster(|this, records| this.report_lost_replicas(&request, records))
                 .map(Response::ReportLostReplicas),
+            Request::ReportBucketConflict(request) => self
+                .decide(|this, records| this.report_bucket_conflict(&request, records))
+                .map(Response::ReportBucketConflict),
             Request::UnregisterBroker(request) => self
                 .decide(|this, records| this.unregister_broker(request.broker_id, records))
                 .map(Response::UnregisterBroker),

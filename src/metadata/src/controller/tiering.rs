@@ -46,6 +46,7 @@ impl Controller {
         scope: BrokerScope,
         values: &Overrides,
     ) -> Result<(), MetadataError> {
+        self.check_conflict_resolution(scope, values)?;
         let image = self.state.image();
         if !image.settings().has_remote_storage() {
             return Ok(());

@@ -19,6 +19,8 @@ use uuid::Uuid;
 /// The flag in a snapshot's version that says that it ends with remote deletions. It is set only if there are any, so
 /// a broker without a bucket writes snapshots that older releases can read.
 const HAS_REMOTE_DELETIONS: u8 = 0x80;
+/// The flag that says that the cluster's part includes log resets and recovered quorums. It too is set only if needed.
+const HAS_RECOVERIES: u8 = 0x40;
 /// The snapshot format version of a cluster: a standalone snapshot, followed by the cluster's part.
 const WITH_CLUSTER: u8 = 4;
 /// The snapshot format version of a standalone broker.
@@ -217,11 +219,10 @@ impl MetadataState {
         let mut out = Writer::default();
         let cluster = self.image.cluster();
         let deletions = self.image.remote_deletions();
-        let flags = if deletions.len() > 0 {
-            HAS_REMOTE_DELETIONS
-        } else {
-            0
-        };
+        let with_recoveries = self.has_recoveries();
+        let flag = |is_set, flag| if is_set { flag } else { 0 };
+        let flags =
+            flag(deletions.len() > 0, HAS_REMOTE_DELETIONS) | flag(with_recoveries, HAS_RECOVERIES);
         out.u8(cluster.map_or(SNAPSHOT_VERSION, |_| WITH_CLUSTER) | flags);
         out.i64(self.image.next_producer_id());
         out.string_map(self.image.settings().dynamic(BrokerScope::AllBrokers));
@@ -251,7 +252,7 @@ impl MetadataState {
             origin.encode(&mut out);
         }
         if let Some(cluster) = cluster {
-            self.encode_cluster(cluster, &mut out);
+            self.encode_cluster(cluster, &mut out, with_recoveries);
         }
         if deletions.len() > 0 {
             out.count(deletions.len());
@@ -263,7 +264,7 @@ impl MetadataState {
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let format = from.u8()?;
-        let version = format & !HAS_REMOTE_DELETIONS;
+        let version = format & !(HAS_REMOTE_DELETIONS | HAS_RECOVERIES);
         if !(WITHOUT_SECURITY..=WITH_CLUSTER).contains(&version) {
             return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
@@ -305,7 +306,7 @@ impl MetadataState {
             }
         }
         if version == WITH_CLUSTER {
-            state.decode_cluster(&mut from)?;
+            state.decode_cluster(&mut from, format & HAS_RECOVERIES != 0)?;
         }
         if format & HAS_REMOTE_DELETIONS != 0 {
             for _ in 0..from.count(16)? {

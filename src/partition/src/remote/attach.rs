@@ -6,7 +6,6 @@ use tailwater_tiered::{Bucket, Manifest, ManifestKind};
 
 use super::{TieringError, summary_of};
 use crate::producer_state::ProducerStates;
-use crate::role::Replica;
 use crate::{Partition, PartitionError};
 
 impl Partition {
@@ -52,56 +51,6 @@ impl Partition {
         Ok(())
     }
 
-    /// Lets a replica in [`empty_leaders`](crate::ReplicaContext::empty_leaders) lead, after attaching the remote records
-    /// if there are any. Not cancellation safe.
-    ///
-    /// # Errors
-    /// Fails like [`Self::attach_remote`]. The caller must retry.
-    pub async fn recover_empty_leader(&self, bucket: &Bucket) -> Result<(), TieringError> {
-        let is_elected = |replica: &Replica| replica.state.leader == replica.context.broker_id();
-        if self.is_leader() || !self.replica().is_some_and(|replica| is_elected(&replica)) {
-            return Ok(());
-        }
-        let version = self.version();
-        let must_check = self
-            .replica()
-            .is_some_and(|replica| self.may_have_lost_log(&replica));
-        let manifest = match must_check {
-            true => bucket.load_manifest(self.tp()).await?,
-            false => None,
-        };
-        self.check_version(version)?;
-        if let Some(manifest) = manifest.filter(|manifest| self.is_extended_by(manifest)) {
-            if manifest.leader_epoch >= version.leader_epoch {
-                return Err(TieringError::NoCurrentManifest(version.leader_epoch));
-            }
-            let log_start = manifest.log_start.max(self.log_start());
-            Box::pin(self.attach_from(bucket, &manifest, log_start)).await?;
-            count(Counter::RemoteReplicaAttaches);
-            tracing::warn!(partition = %self.name(), offset = manifest.end_offset(), "leader had an empty log and recovered the remote records; later records are lost");
-        }
-        if let Some(mut replica) = self.replica() {
-            replica.bucket_checked_epoch = version.leader_epoch;
-        }
-        if !self.is_leader() {
-            self.resume_serving();
-        }
-        Ok(())
-    }
-
-    /// Returns whether an elected replica must look for remote records before it leads. Appending to an empty log would
-    /// make all of them diverge. An ISR with other members rules out that the log was lost.
-    pub(crate) fn may_have_lost_log(&self, replica: &Replica) -> bool {
-        let state = &replica.state;
-        let is_only_writer = state.replicas.len() == 1 && self.remote_summary().is_some();
-        self.topic().config.remote_storage_enable
-            && self.log_start() == self.log_end()
-            && state.leader_epoch > replica.bucket_checked_epoch
-            && state.isr.len() == 1
-            && !is_only_writer
-            && !mutant::is(Mutant::EmptyLeaderIgnoresBucket)
-    }
-
     /// Aborts the open transactions that have remote records. Those had ended before the upload, so their markers were
     /// lost with a former leader's log, and no coordinator will write them again.
     pub(crate) fn abort_lost_transactions(&self) -> Result<(), PartitionError> {
@@ -126,7 +75,7 @@ impl Partition {
         manifest.kind == ManifestKind::Tiered && manifest.end_offset() > self.log_end()
     }
 
-    async fn attach_from(
+    pub(super) async fn attach_from(
         &self,
         bucket: &Bucket,
         manifest: &Manifest,

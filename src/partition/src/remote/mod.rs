@@ -1,6 +1,7 @@
 //! A replica's part in tiered storage (KIP-405, KIP-950), apart from reads. See docs/decisions/tiered-storage.md.
 //!
 //! - `leader` uploads segments, applies retention and maintains the manifest; `reconcile` runs first in each session.
+//! - `election` checks, before a replica leads, that the bucket is not ahead of its log.
 //! - `follower` deletes the local segments that the leader has uploaded.
 //! - `upload` copies a range of the log to the bucket, and `attach` replaces the log by the remote records.
 //! - `producers` loads the producer state that both need.
@@ -13,6 +14,7 @@
 
 mod attach;
 mod batch_headers;
+mod election;
 mod follower;
 mod leader;
 mod producers;
@@ -50,6 +52,23 @@ pub enum TieringError {
         /// The evidence.
         reason: &'static str,
     },
+    /// The manifest is that of a later leader, or of another copy of the cluster. Only the controller can tell which.
+    #[error(
+        "the bucket has records up to offset {remote_end} from leader epoch {remote_epoch}, which do not match this log up to offset {log_end} in epoch {leader_epoch}"
+    )]
+    BucketConflict {
+        /// This leader's epoch.
+        leader_epoch: i32,
+        /// The log end offset.
+        log_end: i64,
+        /// The epoch of the manifest's writer.
+        remote_epoch: i32,
+        /// The offset after the last remote record.
+        remote_end: i64,
+    },
+    /// An elected replica has stopped waiting for the manifest.
+    #[error("the bucket did not respond in time")]
+    TimedOut,
     /// The manifest belongs to another leader epoch than the one that this replica knows.
     #[error("the bucket has no usable manifest of leader epoch {0}")]
     NoCurrentManifest(i32),

@@ -15,7 +15,12 @@ use crate::Partition;
 
 /// Returns the offset below which two logs are identical, given their leader epochs and end offsets: the end of the
 /// latest epoch that both have (KIP-279). Returns 0 if there is none.
-fn common_end(ours: &[(i32, i64)], our_end: i64, theirs: &[(i32, i64)], their_end: i64) -> i64 {
+pub(super) fn common_end(
+    ours: &[(i32, i64)],
+    our_end: i64,
+    theirs: &[(i32, i64)],
+    their_end: i64,
+) -> i64 {
     let end_of = |epochs: &[(i32, i64)], index: usize| {
         epochs.get(index + 1).map_or(i64::MAX, |(_, start)| *start)
     };
@@ -200,11 +205,9 @@ impl Reconciliation<'_> {
         let recorded = self.partition.remote_summary();
         // A fence that seemed to fail may have taken effect, but then nothing was committed in its session.
         let is_other_session = ![*self.session, latest.number].contains(&latest.session);
+        self.partition.check_history(latest, epoch)?;
         if latest.leader_epoch > epoch {
-            match is_standalone {
-                true => foreign("its leader epoch is higher than this broker's"),
-                false => Err(TieringError::NoCurrentManifest(epoch)),
-            }
+            foreign("its leader epoch is higher than this broker's")
         } else if latest.kind == ManifestKind::Snapshot {
             Ok(())
         } else if latest.leader_epoch == epoch && is_other_session {
@@ -245,7 +248,7 @@ impl Reconciliation<'_> {
         let local_start = partition.local_log_start();
         if self.diverges(&manifest, kept_end) {
             count(Counter::RemoteTruncations);
-            tracing::error!(partition = %partition.name(), ?kept_end, remote_end = manifest.end_offset(), "deleting remote records that were lost in an unclean election");
+            tracing::error!(partition = %partition.name(), ?kept_end, remote_end = manifest.end_offset(), "deleting remote records that an unclean election or a recovery has discarded");
         }
         if kept_end.is_some_and(|end| end < local_start)
             && self.was_replaced_since(&manifest, recorded).await?

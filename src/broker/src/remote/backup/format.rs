@@ -78,7 +78,7 @@ pub fn choose_cluster(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Provenance {
     /// The number of the producer ID range in use. It rises when a standalone broker restarts or is converted, and by a
-    /// wide margin in a restore. In a running cluster it is constant.
+    /// wide margin in a restore. A cluster raises it only in a recovery.
     pub(crate) generation: u64,
     /// The metadata version, which orders the backups of one generation.
     pub(crate) version: u64,

@@ -16,7 +16,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_metadata::{MetadataImage, MetadataRecord, PRODUCER_IDS_PER_GENERATION};
+use tailwater_metadata::config::BucketConflict;
+use tailwater_metadata::{MetadataImage, MetadataRecord, NO_LEADER};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{
     Counter, Instant, ShardId, count, now, random_uuid, sleep, spawn, spawn_blocking, wall_clock_ms,
@@ -33,6 +34,11 @@ use crate::broker::BrokerShard;
 const DEFERRAL_INTERVALS_MAX: usize = 6;
 /// The shortest time between two log messages about failures.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of checks in a row at which all partitions must have a leader before a node that has started uses the
+/// bucket, the most checks in total, and the longest interval between two.
+const SETTLED_CHECKS: u32 = 5;
+const STARTUP_CHECKS_MAX: u32 = 60;
+const STARTUP_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Returns whether a leader in `leader_epoch` may write the partition's manifest.
 pub(crate) fn is_backed_up(broker: &BrokerShard, tp: TopicPartition, leader_epoch: i32) -> bool {
@@ -97,34 +103,74 @@ struct BackupTask {
     checked_version: Option<u64>,
     /// The time of the next listing, which detects a restore or a lost backup even if the metadata does not change.
     next_refresh: Instant,
-    /// Whether the newest backup is that of a restored or copied cluster. It stays set until a restart.
+    /// Whether the newest backup is that of a restored or copied cluster. It stays set for the generation.
     is_fenced: bool,
 }
 
 impl BackupTask {
     async fn run(mut self) {
-        let mut next_log = now();
-        while !self.broker.is_stopping() && !self.is_fenced {
-            if let Err(error) = self.update().await {
-                count(Counter::RemoteMetadataBackupErrors);
-                if now() >= next_log {
-                    next_log = now() + LOG_INTERVAL;
-                    tracing::warn!(%error, "failed to back up the metadata; new partitions are not uploaded until this succeeds");
+        self.wait_for_leaders().await;
+        let (mut next_warning, mut next_alarm, mut generation) =
+            (now(), now(), self.broker.bucket_generation());
+        while !self.broker.is_stopping() {
+            if generation != self.broker.bucket_generation() {
+                (generation, self.is_fenced, self.next_refresh) =
+                    (self.broker.bucket_generation(), false, now());
+            }
+            let conflict = self.broker.settings().bucket_conflict;
+            if !self.is_fenced && conflict == BucketConflict::None {
+                if let Err(error) = self.update().await {
+                    count(Counter::RemoteMetadataBackupErrors);
+                    if now() >= next_warning {
+                        next_warning = now() + LOG_INTERVAL;
+                        tracing::warn!(%error, "failed to back up the metadata; new partitions are not uploaded until this succeeds");
+                    }
                 }
+                if self.is_fenced && generation == self.broker.bucket_generation() {
+                    self.broker
+                        .broadcast(async |broker: &Rc<BrokerShard>| broker.halt_remote())
+                        .await;
+                }
+            } else if conflict != BucketConflict::Detached && now() >= next_alarm {
+                next_alarm = now() + LOG_INTERVAL;
+                count(Counter::RemoteMetadataBackupConflicts);
+                tracing::error!(
+                    help = "tailwater cluster bucket --help",
+                    "a restored or copied cluster with the same ID writes to the bucket; this broker no longer uploads or deletes objects"
+                );
             }
             sleep(self.interval).await;
         }
-        if self.is_fenced {
-            self.broker
-                .broadcast(async |broker: &Rc<BrokerShard>| broker.halt_remote())
-                .await;
+    }
+
+    /// Gives the first leaders of a cluster that has just started time to report a bucket conflict. Every write to the
+    /// bucket needs a known backup, so this holds back all of them, also for partitions that show no conflict themselves.
+    async fn wait_for_leaders(&self) {
+        let (broker, interval) = (&self.broker, self.interval.min(STARTUP_CHECK_INTERVAL_MAX));
+        while broker.bucket().is_none() && !broker.is_stopping() {
+            sleep(interval).await;
         }
-        while !self.broker.is_stopping() {
-            count(Counter::RemoteMetadataBackupConflicts);
-            tracing::error!(
-                "a restored or copied cluster with the same ID writes to the bucket; this broker no longer uploads or deletes objects"
-            );
-            sleep(LOG_INTERVAL).await;
+        let mut settled = 0;
+        for _ in 0..STARTUP_CHECKS_MAX {
+            let image = broker.image();
+            let mut states = image
+                .topics()
+                .filter(|topic| topic.is_uploaded())
+                .flat_map(|topic| &topic.states)
+                .peekable();
+            if states.peek().is_none() || settled == SETTLED_CHECKS || broker.is_stopping() {
+                return;
+            }
+            let is_active = image
+                .cluster()
+                .and_then(|cluster| cluster.broker(broker.broker_id()))
+                .is_some_and(|own| own.is_active());
+            settled = if is_active && states.all(|state| state.leader != NO_LEADER) {
+                settled + 1
+            } else {
+                0
+            };
+            sleep(interval).await;
         }
     }
 
@@ -161,15 +207,12 @@ impl BackupTask {
     /// Returns the provenance of a backup of `image`, or `None` if this node has not joined its cluster.
     fn provenance(&self, image: &MetadataImage) -> Option<Provenance> {
         let node_id = self.broker.broker_id();
-        let (generation, incarnation) = match self.broker.is_cluster_node {
-            true => (
-                (image.next_producer_id() / PRODUCER_IDS_PER_GENERATION).unsigned_abs(),
-                image.cluster()?.broker(node_id)?.identity.incarnation,
-            ),
-            false => (self.broker.generation.0, self.incarnation),
+        let incarnation = match self.broker.is_cluster_node {
+            true => image.cluster()?.broker(node_id)?.identity.incarnation,
+            false => self.incarnation,
         };
         Some(Provenance {
-            generation,
+            generation: self.broker.bucket_generation(),
             version: image.version(),
             node_id,
             incarnation,

@@ -7,6 +7,7 @@
 
 mod alter_partition;
 mod brokers;
+mod bucket_conflict;
 mod configs;
 mod elections;
 mod partition_change;
@@ -253,11 +254,19 @@ impl Controller {
     fn write_states(
         &mut self,
         topic: &Topic,
-        states: Vec<(i32, PartitionState)>,
+        mut states: Vec<(i32, PartitionState)>,
         records: &mut Records,
     ) {
         if states.is_empty() {
             return;
+        }
+        // A reset prevents a downgrade, so it is recorded only where a leader may need it.
+        let has_bucket = topic.config.remote_storage_enable
+            || self.state.image().settings().has_remote_storage();
+        if !has_bucket || !self.has_recovery_format() {
+            for (index, state) in &mut states {
+                state.reset = topic.state(*index).and_then(|old| old.reset);
+            }
         }
         let control = self.control_mut();
         control

@@ -5,7 +5,7 @@ use tailwater_mutant::{self as mutant, Mutant};
 
 use super::brokers::{ActiveBrokers, Health};
 use crate::config::TopicConfig;
-use crate::{BrokerIds, NO_LEADER, PartitionState};
+use crate::{BrokerIds, LogReset, NO_LEADER, PartitionState};
 
 /// The kind of election that a change holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -238,6 +238,10 @@ impl<'a> PartitionChange<'a> {
         } else {
             // The new leader's log now defines what is committed.
             self.target.elr.clear();
+            self.target.reset = Some(LogReset {
+                leader_epoch: self.old.leader_epoch.saturating_add(1),
+                adopts_bucket: false,
+            });
         }
     }
 }

@@ -1,0 +1,83 @@
+//! `cluster bucket`: resolves a conflict with another copy of the cluster that has written to the bucket.
+
+use clap::{Args, ValueEnum};
+use tailwater_client::{ConfigChange, block_on};
+use tailwater_terminal::notice;
+
+use super::Confirmation;
+use crate::output::ClusterArgs;
+
+/// The cluster-wide configuration key that holds the conflict.
+pub(super) const CONFLICT: &str = "remote.storage.conflict";
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Resolution {
+    /// Leave the bucket to the other copy, and keep new records on the disks. For a restore drill
+    Detach,
+    /// Take the bucket over, with its records. For a restore after the other copy was lost
+    Adopt,
+    /// Take the bucket over, and delete the records that conflict with this cluster's
+    Overwrite,
+}
+
+/// Arguments of `cluster bucket`.
+#[derive(Debug, Args)]
+pub(crate) struct ResolveConflict {
+    /// What to do with the bucket
+    resolution: Resolution,
+    #[command(flatten)]
+    confirmation: Confirmation,
+    #[command(flatten)]
+    cluster_args: ClusterArgs,
+}
+
+const TAKE_OVER: &str = "take the bucket over; the other copy of the cluster can then no longer upload, and must be stopped";
+
+impl ResolveConflict {
+    pub(super) fn run(&self) -> anyhow::Result<()> {
+        let (value, steps) = match self.resolution {
+            Resolution::Detach => (
+                "detach",
+                [
+                    "stop all uploads and deletions in the bucket; uploaded records stay readable until the other copy deletes them",
+                    "accept writes again, and keep all new records on the disks",
+                ],
+            ),
+            Resolution::Adopt => (
+                "adopt",
+                [
+                    TAKE_OVER,
+                    "replace the tiered and compacted partitions that are behind the bucket by its records; topics, their retention, ACLs and committed offsets stay as they are",
+                ],
+            ),
+            Resolution::Overwrite => (
+                "overwrite",
+                [
+                    TAKE_OVER,
+                    "permanently delete the bucket's records that conflict with this cluster's logs",
+                ],
+            ),
+        };
+        self.cluster_args.change(CONFLICT, |target| {
+            let mut client = target.connect()?;
+            if !self.confirmation.confirm(&steps.map(str::to_owned))? {
+                return Ok(false);
+            }
+            let change = ConfigChange::Set(CONFLICT.to_owned(), value.to_owned());
+            block_on(client.alter_broker_configs(None, &[change]))?;
+            notice!("done; `tailwater cluster status` shows when all replicas are in sync");
+            Ok(true)
+        })
+    }
+}
+
+/// Returns the warning for a value of [`CONFLICT`].
+pub(super) fn warning(value: &str) -> Option<&'static str> {
+    match value {
+        "detected" => Some(
+            "another copy of this cluster has written to the bucket, so nothing is uploaded, and partitions that are behind it reject writes; see `tailwater cluster bucket --help`",
+        ),
+        "detach" => Some("the cluster is detached from its bucket, so nothing is uploaded"),
+        _ => None,
+    }
+}

@@ -1,0 +1,246 @@
+//! Compares an elected replica's log with the bucket before it leads, if the log may be the older of the two.
+//!
+//! Uploaded records are committed, so a leader lacks them only after a [`LogReset`](tailwater_metadata::LogReset), or
+//! because its cluster runs on a copy of older disks. That copy must neither delete them nor reuse their offsets.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_metadata::config::BucketConflict;
+use tailwater_metadata::{ClusterImage, LEADER_EPOCH_GAP};
+use tailwater_record::batches;
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Counter, count, timeout, wall_clock_ms};
+use tailwater_tiered::{Bucket, Manifest, ManifestKind, SegmentReader};
+
+use super::reconcile::common_end;
+use super::{ReplicaVersion, TieringError};
+use crate::role::Replica;
+use crate::{Partition, PartitionError, Truncation};
+
+/// The longest wait for the manifest in an optional check.
+const OPTIONAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether an elected replica may lead without its check if the bucket is unavailable.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BucketCheck {
+    Optional,
+    Required,
+}
+
+impl Partition {
+    /// Returns the check that an elected replica has yet to pass. An ordinary failover needs none.
+    pub(crate) fn pending_bucket_check(&self, replica: &Replica) -> Option<BucketCheck> {
+        let (state, image, topic) = (&replica.state, replica.context.image(), self.topic());
+        let (conflict, is_alone) = (image.settings().bucket_conflict, state.isr.len() == 1);
+        if state.leader_epoch <= replica.bucket_checked_epoch
+            || conflict == BucketConflict::Detached
+            || mutant::is(Mutant::EmptyLeaderIgnoresBucket)
+        {
+            return None;
+        }
+        let is_only_writer = state.replicas.len() == 1 && self.remote_summary().is_some();
+        // Appending to an empty log would make all remote records diverge.
+        if topic.config.remote_storage_enable
+            && self.log_start() == self.log_end()
+            && is_alone
+            && !is_only_writer
+        {
+            return Some(BucketCheck::Required);
+        }
+        if !topic.is_uploaded() || !image.settings().has_remote_storage() {
+            return None;
+        }
+        let is_adopting = state.reset.is_some_and(|reset| {
+            reset.adopts_bucket && self.last_epoch() < Some(reset.leader_epoch)
+        });
+        if conflict == BucketConflict::Detected || (is_adopting && !replica.has_been_in_sync) {
+            return Some(BucketCheck::Required);
+        }
+        (!replica.has_been_in_sync).then_some(BucketCheck::Optional)
+    }
+
+    /// Returns the pending check if this replica is elected and does not lead yet.
+    fn awaited_bucket_check(&self) -> Option<BucketCheck> {
+        self.pending_bucket_check(
+            &*self
+                .replica()
+                .filter(|replica| replica.is_waiting_to_lead())?,
+        )
+    }
+
+    /// Lets a replica in [`unchecked_leaders`](crate::ReplicaContext::unchecked_leaders) lead, after taking over the
+    /// bucket's records if a reset allows that. Not cancellation safe.
+    ///
+    /// # Errors
+    /// [`TieringError::BucketConflict`] until the controller has recorded the conflict. Also fails like
+    /// [`Self::attach_remote`]. The caller must retry, or [skip the check](Self::skip_optional_bucket_check).
+    pub async fn check_bucket_and_lead(&self, bucket: &Bucket) -> Result<(), TieringError> {
+        let (version, loading) = (self.version(), bucket.load_manifest(self.tp()));
+        let manifest = match self.awaited_bucket_check() {
+            None => None,
+            Some(BucketCheck::Required) => loading.await?,
+            Some(BucketCheck::Optional) => timeout(OPTIONAL_CHECK_TIMEOUT, loading)
+                .await
+                .map_err(|_| TieringError::TimedOut)??,
+        };
+        self.check_version(version)?;
+        let mut aborts = Vec::new();
+        if let Some(manifest) = manifest
+            && self.must_take_over(&manifest)?
+        {
+            if manifest.kind == ManifestKind::Tiered {
+                let log_start = manifest.log_start.max(self.log_start());
+                Box::pin(self.attach_from(bucket, &manifest, log_start)).await?;
+            } else {
+                Box::pin(self.download_snapshot(bucket, &manifest)).await?;
+                // Their coordinator was in the other copy of the cluster.
+                aborts = self.producers().aborts();
+            }
+            count(Counter::RemoteReplicaAttaches);
+            tracing::warn!(partition = %self.name(), offset = manifest.end_offset(), "leader was behind the bucket and recovered its records; later records are lost");
+        }
+        self.lead_after_check(version.leader_epoch);
+        for marker in aborts.iter().filter(|_| self.is_leader()) {
+            self.write_marker(marker, wall_clock_ms())?;
+        }
+        Ok(())
+    }
+
+    /// Lets the replica lead although the bucket is unavailable, unless its check is required. Returns whether it may.
+    pub fn skip_optional_bucket_check(&self) -> bool {
+        let is_optional = self.awaited_bucket_check() != Some(BucketCheck::Required);
+        if is_optional {
+            self.lead_after_check(self.leader_epoch());
+        }
+        is_optional
+    }
+
+    fn lead_after_check(&self, leader_epoch: i32) {
+        if let Some(mut replica) = self
+            .replica()
+            .filter(|replica| replica.is_waiting_to_lead())
+        {
+            replica.bucket_checked_epoch = leader_epoch;
+            drop(replica);
+            self.resume_serving();
+        }
+    }
+
+    /// Returns whether the manifest's records must replace the log. Fails if they conflict with it, and the controller can
+    /// record that but has not.
+    fn must_take_over(&self, manifest: &Manifest) -> Result<bool, TieringError> {
+        let Some(replica) = self.replica() else {
+            return Ok(false);
+        };
+        let (image, reset) = (replica.context.image().clone(), replica.state.reset);
+        drop(replica);
+        let is_recordable = image
+            .cluster()
+            .is_some_and(ClusterImage::has_recovery_format);
+        let is_tiered = manifest.kind == ManifestKind::Tiered && !self.topic().config.compact;
+        let is_empty = self.log_start() == self.log_end();
+        // This replica has not led in the current epoch yet.
+        if let Err(conflict) = self.check_history(manifest, self.leader_epoch() - 1) {
+            return match image.settings().bucket_conflict {
+                // Without recorded resets, an empty log counts as a lost one.
+                _ if !is_recordable => {
+                    Ok(is_tiered && is_empty && manifest.leader_epoch < self.leader_epoch())
+                }
+                BucketConflict::None => Err(conflict),
+                BucketConflict::Detected | BucketConflict::Detached => Ok(false),
+            };
+        }
+        let is_prefix = is_empty || self.common_end_with(manifest) == self.log_end();
+        let is_adopted = reset.is_some_and(|reset| {
+            reset.adopts_bucket && self.last_epoch() < Some(reset.leader_epoch)
+        });
+        let is_snapshot = manifest.kind == ManifestKind::Snapshot && self.topic().config.compact;
+        Ok(self.lacks_records_of(manifest)
+            && (is_tiered && (is_prefix || is_adopted) || is_snapshot && is_adopted))
+    }
+
+    /// Checks that a leader of this cluster, in epoch `writer_epoch_max` or earlier, can have written the manifest. Does
+    /// nothing on a standalone broker.
+    pub(crate) fn check_history(
+        &self,
+        manifest: &Manifest,
+        writer_epoch_max: i32,
+    ) -> Result<(), TieringError> {
+        let Some(mut replica) = self.replica() else {
+            return Ok(());
+        };
+        let last_epoch = manifest.epochs.last().map_or(-1, |(epoch, _)| *epoch);
+        let is_reset = replica
+            .state
+            .reset
+            .is_some_and(|reset| reset.leader_epoch > last_epoch);
+        // A log that was restored from a snapshot ends before it if compaction had removed the last batches.
+        let is_restored = manifest.kind == ManifestKind::Snapshot
+            && manifest.leader_epoch.saturating_sub(last_epoch) >= LEADER_EPOCH_GAP;
+        replica.is_behind_bucket = self.lacks_records_of(manifest) && !is_reset && !is_restored;
+        if !replica.is_behind_bucket && manifest.leader_epoch <= writer_epoch_max {
+            return Ok(());
+        }
+        Err(TieringError::BucketConflict {
+            leader_epoch: self.leader_epoch(),
+            log_end: self.log_end(),
+            remote_epoch: manifest.leader_epoch,
+            remote_end: manifest.end_offset(),
+        })
+    }
+
+    fn common_end_with(&self, manifest: &Manifest) -> i64 {
+        common_end(
+            &self.leader_epochs(),
+            self.log_end(),
+            &manifest.epochs,
+            manifest.end_offset(),
+        )
+    }
+
+    fn lacks_records_of(&self, manifest: &Manifest) -> bool {
+        let (start, end) = (
+            manifest.log_start.max(self.log_start()),
+            manifest.end_offset(),
+        );
+        // A replica of a compacted log does not know the epochs whose records were removed before it copied them.
+        let has_all_epochs = manifest.kind == ManifestKind::Tiered && !self.topic().config.compact;
+        end > self.log_end() || (has_all_epochs && self.common_end_with(manifest).max(start) < end)
+    }
+
+    /// Replaces the log by a snapshot. After an interruption the log ends before the snapshot, so this runs again.
+    async fn download_snapshot(
+        &self,
+        bucket: &Bucket,
+        manifest: &Rc<Manifest>,
+    ) -> Result<(), TieringError> {
+        let leader_epoch = self.leader_epoch();
+        self.begin_truncation();
+        let emptied = self.truncate_log(Truncation::RestartAt(0)).await;
+        self.end_truncation();
+        emptied?;
+        let version = ReplicaVersion {
+            leader_epoch,
+            is_leader: false,
+            ..self.version()
+        };
+        let mut segments = bucket.segments(self.tp(), manifest, manifest.log_start);
+        while let Some(segment) = segments.next().await? {
+            let mut reader = SegmentReader::new(bucket, self.tp(), &segment);
+            while let Some(bytes) = reader.next().await? {
+                self.check_version(version)?;
+                for batch in batches(&bytes) {
+                    let batch =
+                        batch.map_err(|error| PartitionError::Storage(error.to_string()))?;
+                    self.copy_batch(bytes.slice(batch.range), &batch.header, i64::MAX)?;
+                }
+                self.sync().await?;
+            }
+        }
+        self.check_version(version)?;
+        Ok(self
+            .log()
+            .advance_log_start(manifest.log_start.min(self.log_end()))?)
+    }
+}
