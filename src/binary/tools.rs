@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Args as _, Command, FromArgMatches as _, value_parser};
-use tailwater_cli::{self as cli, canonical_arguments};
+use tailwater_cli::{self as cli, Confirmation, canonical_arguments};
 use tailwater_node::arguments::with_serve_flags;
-use tailwater_node::{Quickstart, Restore, ShadowSource};
+use tailwater_node::{Quickstart, Recover, Restore, ShadowSource};
 use tailwater_service_host::command as services;
 use tailwater_settings::CommandLine;
 
@@ -44,7 +44,15 @@ fn with_shell_commands(root: Command) -> Command {
     );
     let quickstart = Quickstart::augment_args(Command::new("quickstart"))
         .about("Set up a first broker: answer a few questions, check the host and write a configuration file");
-    cli::augment(root).subcommands([restore, quickstart])
+    let recover = Confirmation::augment_args(Recover::augment_args(Command::new("recover")))
+        .about("Form a new quorum from one stopped node, after most voters have lost their disks");
+    let add_recover = |command: Command| match command.get_name() {
+        "cluster" => command.subcommand(recover.clone()),
+        _ => command,
+    };
+    cli::augment(root)
+        .mut_subcommands(add_recover)
+        .subcommands([restore, quickstart])
 }
 
 fn with_playground_flags(command: Command) -> Command {
@@ -98,6 +106,13 @@ pub(super) fn parse() -> ArgMatches {
 /// Runs `serve`, or a command that [`augment`] added.
 pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
     let (name, own) = matches.subcommand().expect("clap requires a subcommand");
+    if let ("cluster", Some(("recover", own))) = (name, own.subcommand()) {
+        let (recover, confirmation) = (
+            Recover::from_arg_matches(own)?,
+            Confirmation::from_arg_matches(own)?,
+        );
+        return Ok(cli::finish(recover.run(|steps| confirmation.confirm(steps))).into());
+    }
     let line = || CommandLine::of(own, service_keys());
     let secure = || own.get_flag("secure");
     Ok(match name {

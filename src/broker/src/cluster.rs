@@ -30,6 +30,13 @@ impl Broker {
         self.inner.is_cluster_node
     }
 
+    /// Returns the [ID by which the nodes recognize each other](tailwater_metadata::ClusterImage::quorum_id).
+    pub fn quorum_id(&self) -> uuid::Uuid {
+        self.image()
+            .cluster()
+            .map_or(self.inner.cluster_id, |cluster| cluster.quorum_id())
+    }
+
     /// Connects a cluster node to its control plane. Must be called once, on shard 0.
     pub fn set_control_plane(&self, control_plane: Rc<dyn ControlPlane>) {
         self.inner.set_control_plane(control_plane);

@@ -69,6 +69,7 @@ use tailwater_schema::RegistryError;
 use tailwater_terminal::{Usage, notice};
 
 pub use check::UNKNOWN;
+pub use cluster::Confirmation;
 pub use completions::complete;
 pub use demo_data::{index_demo_orders, produce_demo_orders};
 pub use spellings::canonical_arguments;

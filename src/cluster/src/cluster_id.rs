@@ -14,7 +14,8 @@ use crate::ClusterError;
 
 const FILE_PREFIX: &str = "cluster-id-";
 
-/// A data directory's cluster ID, which is set once.
+/// A data directory's cluster ID, which is set once. After a recovery it is the new
+/// [quorum's ID](tailwater_metadata::ClusterImage::quorum_id).
 pub(crate) struct StoredClusterId {
     dir: PathBuf,
     id: Cell<Option<Uuid>>,
@@ -36,6 +37,17 @@ impl StoredClusterId {
     /// Returns the ID, or `None` if the directory has not joined a cluster yet.
     pub(crate) fn get(&self) -> Option<Uuid> {
         self.id.get()
+    }
+
+    /// Atomically and durably replaces the ID.
+    pub(crate) async fn replace(&self, id: Uuid) -> Result<(), ClusterError> {
+        if let Some(old) = self.id.take() {
+            let [from, to] = [old, id].map(|id| self.dir.join(format!("{FILE_PREFIX}{id}")));
+            dir::rename(&from, &to)
+                .await
+                .map_err(|error| ClusterError::io(&from, error))?;
+        }
+        self.join(id).await
     }
 
     /// Makes `id` durable as the directory's cluster ID. Fails if the directory has another.

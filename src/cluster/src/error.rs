@@ -58,6 +58,14 @@ pub enum ClusterError {
          omit the flag after the first start, and when you restore all nodes"
     )]
     RestoredWithoutQuorum,
+    /// Another node has formed a new quorum without this one.
+    #[error(
+        "the cluster was recovered without this node, according to node {0}; start it with an empty data directory, or once with --restored-from-backup if it has the only copy of a partition"
+    )]
+    QuorumReplaced(i32),
+    /// A quorum cannot be recovered from the data directory; the message says why.
+    #[error("cannot recover the cluster: {0}")]
+    Recovery(String),
     /// A standalone data directory cannot be converted; the message says why.
     #[error("cannot convert the data directory to a cluster: {0}")]
     Conversion(String),

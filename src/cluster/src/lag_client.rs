@@ -99,7 +99,7 @@ impl LagClient {
         read_time_max: Duration,
     ) -> Result<Vec<Option<PartitionLag>>, PeerError> {
         let kept = self.connections.borrow_mut().remove(&node_id);
-        let (image, cluster_id) = (broker.image(), broker.cluster_id());
+        let (image, cluster_id) = (broker.image(), broker.quorum_id());
         let node = image.cluster().and_then(|cluster| cluster.broker(node_id));
         let node = node.ok_or_else(|| PeerError::Rejected("the node is not registered".into()))?;
         let mut connection = match kept {

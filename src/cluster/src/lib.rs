@@ -42,6 +42,7 @@ pub use error::ClusterError;
 pub use lag_client::LagClient;
 pub use node::{Node, NodeParams};
 pub use peer::{PeerConnection, PeerConnector, PeerError};
+pub use quorum::{Survivor, recover_quorum};
 pub use replica_fetcher::run_replica_fetchers;
 pub use schema_log_client::connect_schema_log_client;
 pub use storage_settings::StorageSettings;

@@ -188,7 +188,12 @@ impl Node {
 
     /// Returns the cluster ID, or `None` until the node has joined a cluster for the first time.
     pub fn cluster_id(&self) -> Option<Uuid> {
-        self.services.quorum.cluster_id.get()
+        let quorum = &self.services.quorum;
+        quorum
+            .former_ids()
+            .first()
+            .copied()
+            .or(quorum.cluster_id.get())
     }
 
     /// Returns whether this node is the active controller.

@@ -134,7 +134,7 @@ impl MetadataPublisher {
             };
             let (version, is_unfenced) = (image.version(), !registration.is_fenced);
             if self.version() == 0 {
-                self.quorum.cluster_id.join(cluster.id()).await?;
+                self.quorum.cluster_id.join(cluster.quorum_id()).await?;
             }
             if !mutant::is(Mutant::WriteCachingNotMarked) {
                 let cached = &self.cached_topics;

@@ -82,6 +82,16 @@ pub(crate) struct PeerIdentity {
     /// `None` from releases that do not send them.
     #[serde(default)]
     pub(crate) storage: Option<StorageSettings>,
+    /// The values that `cluster_id` had before the quorum was recovered.
+    #[serde(default)]
+    pub(crate) former_ids: Vec<Uuid>,
+}
+
+impl PeerIdentity {
+    /// Returns whether a recovery has replaced the quorum `id` by this node's.
+    pub(crate) fn has_replaced(&self, id: Option<Uuid>) -> bool {
+        id.is_some_and(|id| self.former_ids.contains(&id))
+    }
 }
 
 /// The result of sending a request to the node that was believed to be the active controller.

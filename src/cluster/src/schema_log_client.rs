@@ -38,10 +38,7 @@ impl PeerSchemaLogClient {
         node_id: i32,
         request: SchemaLogRead,
     ) -> Result<Option<SchemaLogChunk>, PeerError> {
-        let known = self
-            .broker
-            .upgrade()
-            .map(|it| (it.image(), it.cluster_id()));
+        let known = self.broker.upgrade().map(|it| (it.image(), it.quorum_id()));
         let (image, cluster_id) =
             known.ok_or_else(|| PeerError::Rejected("this node is stopping".into()))?;
         let node = image.cluster().and_then(|cluster| cluster.broker(node_id));

@@ -243,14 +243,16 @@ impl Partition {
         let followers = replica.isr.iter().flat_map(Isr::followers);
         let ends = followers.map(|follower| follower.end_offset);
         let slowest = ends.filter(|end| *end >= 0).min();
+        // After a recovery, the lost replicas are added again, and the partition is under-replicated until then.
+        let added = replica
+            .state
+            .adding_replicas
+            .iter()
+            .filter(|id| !replica.state.lost_replicas.contains(id));
         Some(ReplicationStats {
             is_leader: replica.isr.is_some(),
             leader: replica.state.leader,
-            replication_factor: replica
-                .state
-                .replicas
-                .len()
-                .saturating_sub(replica.state.adding_replicas.len()),
+            replication_factor: replica.state.replicas.len().saturating_sub(added.count()),
             isr_size: replica.state.isr.len(),
             min_isr: self.min_isr(&replica.state),
             follower_lag_max: slowest.map_or(0, |end| self.log_end() - end),

@@ -9,6 +9,7 @@ mod message;
 mod network;
 mod node;
 mod runtime;
+mod stopped;
 mod storage;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ use tailwater_shards::Instant;
 use uuid::Uuid;
 
 pub use self::node::RaftNode;
+pub use self::stopped::StoppedMember;
 
 /// The size limit of an entry.
 pub const ENTRY_BYTES_MAX: usize = 16 << 20;

@@ -72,7 +72,7 @@ pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
 pub use observability::shard_report::DiskSpace;
 pub use tailwater_broker::metrics::{LogMetrics, Traffic};
 pub use tailwater_client::Address;
-pub use tailwater_cluster::{ClusterConfig, Voter};
+pub use tailwater_cluster::{ClusterConfig, Survivor, Voter, recover_quorum};
 pub use tailwater_partition::PartitionStats;
 pub use tailwater_shards::{Counter, Counters, Shutdown};
 pub use tailwater_shards::{Engine, PollMode};

@@ -70,7 +70,7 @@ pub use recovery::{
     MetadataReplay, Recovered, RecoveredShard, RecoveryReport, RecoveryTopicInfo, recover,
     recover_cluster_node,
 };
-pub use replica::is_standalone_directory;
+pub use replica::{is_standalone_directory, open_stopped_node};
 pub use restore::{RestoreIdentity, check_restore_target};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use storage::{Storage, WalPressure};

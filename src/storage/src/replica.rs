@@ -6,10 +6,12 @@ use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
 use tailwater_shards::sync::Semaphore;
-use tailwater_shards::{Shutdown, spawn};
+use tailwater_shards::{File, Shutdown, spawn};
 
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
 use crate::dir_meta::{DataDirMeta, Mode};
+use crate::encryption::{Keyring, StoredKeys};
+use crate::recovery::lock_directory;
 use crate::{Storage, StorageConfig, StorageError, TopicPartition};
 
 /// Returns whether the data directory belongs to a standalone broker, as opposed to being new or a cluster node's.
@@ -130,4 +132,17 @@ impl Storage {
         root.contents.replace(new);
         Ok(())
     }
+}
+
+/// Locks a stopped node's data directory, and lets the current shard read and write its encrypted files. Returns the
+/// node ID and the lock file.
+///
+/// # Errors
+/// Fails like [`check_keys`](crate::check_keys), or if the directory is in use.
+pub async fn open_stopped_node(config: &StorageConfig) -> Result<(i32, File), StorageError> {
+    let root = DataDirMeta::require(&config.data_dir).await?;
+    let lock = lock_directory(config).await?;
+    let keys = StoredKeys::load(config, &root).await?;
+    Keyring::install(keys.as_ref().map(StoredKeys::keyring));
+    Ok((root.node_id, lock))
 }

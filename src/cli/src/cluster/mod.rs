@@ -55,7 +55,7 @@ impl Cluster {
 
 /// The `--yes` and `--dry-run` options.
 #[derive(Debug, Clone, Copy, Args)]
-struct Confirmation {
+pub struct Confirmation {
     /// Do not ask before applying the plan
     #[arg(long, short = 'y', alias = "execute")]
     yes: bool,
@@ -66,7 +66,10 @@ struct Confirmation {
 
 impl Confirmation {
     /// Prints the steps of a plan, and returns whether to run them. Without a terminal, only `--yes` confirms.
-    fn confirm(self, steps: &[String]) -> std::io::Result<bool> {
+    ///
+    /// # Errors
+    /// The terminal cannot be used.
+    pub fn confirm(self, steps: &[String]) -> std::io::Result<bool> {
         if steps.is_empty() {
             notice!("nothing to do");
             return Ok(false);

@@ -90,17 +90,21 @@ async fn identify(peers: &PeerConnector, voter: &Voter) -> Probe {
     })
 }
 
-/// Returns whether a voter other than `node_id` is part of a working quorum of cluster `cluster_id`.
-pub(super) async fn has_running_quorum(
+/// Returns a voter other than `node_id` that is part of a working quorum of cluster `cluster_id`, or of its successor.
+pub(super) async fn find_running_quorum(
     peers: &PeerConnector,
     voters: &[Voter],
     node_id: i32,
     cluster_id: Option<Uuid>,
-) -> bool {
+) -> Option<PeerIdentity> {
     let others = voters.iter().filter(|voter| voter.node_id != node_id);
     let probes = join_all(others.map(|voter| identify(peers, voter))).await;
-    let mut peers = probes.iter().flatten();
-    peers.any(|peer| peer.has_leader && cluster_id.is_none_or(|id| peer.cluster_id == Some(id)))
+    let mut peers = probes.into_iter().flatten();
+    peers.find(|peer| {
+        peer.has_leader
+            && cluster_id
+                .is_none_or(|id| peer.cluster_id == Some(id) || peer.has_replaced(cluster_id))
+    })
 }
 
 /// Fails if a majority of the configured voters belongs to another cluster. A minority may itself be misconfigured.
@@ -108,8 +112,18 @@ fn check_cluster_id(quorum: &Quorum, probes: &[Probe]) -> Result<(), ClusterErro
     let Some(local) = quorum.cluster_id.get() else {
         return Ok(());
     };
+    if let Some(peer) = probes
+        .iter()
+        .flatten()
+        .find(|peer| peer.has_replaced(Some(local)))
+    {
+        return Err(ClusterError::QuorumReplaced(peer.member.node_id));
+    }
+    let former_ids = quorum.former_ids();
     let ids = probes.iter().flatten().filter_map(|peer| peer.cluster_id);
-    let foreign: Vec<_> = ids.filter(|id| *id != local).collect();
+    let foreign: Vec<_> = ids
+        .filter(|id| *id != local && !former_ids.contains(id))
+        .collect();
     match foreign.first() {
         Some(&remote) if foreign.len() > probes.len() / 2 => {
             Err(ClusterError::WrongCluster { local, remote })

@@ -4,6 +4,7 @@ mod active_controller;
 mod discovery;
 mod membership;
 mod metadata_log;
+mod recovery;
 mod transport;
 
 use std::cell::{Cell, RefCell};
@@ -39,6 +40,7 @@ use metadata_log::{CommittedMetadata, initial_entry};
 use transport::{PeerTransport, RefusedConnections};
 
 pub(crate) use discovery::{check_voters, discover};
+pub use recovery::{Survivor, recover_quorum};
 
 /// The directory of the Raft files, inside the cluster directory.
 const LOG_DIR_NAME: &str = "metadata";
@@ -78,6 +80,7 @@ pub(crate) struct Quorum {
     refused: Rc<RefusedConnections>,
     /// Held during a membership change.
     membership_turn: Semaphore,
+    failure: Rc<Failure>,
 }
 
 /// What a [`Quorum`] starts from.
@@ -128,17 +131,7 @@ impl Quorum {
         };
         let has_other_voters = config.voters.iter().any(|voter| voter.node_id != node_id);
         if config.restored_from_backup && has_other_voters {
-            // The restored log lacks votes and entries that this member has acknowledged, so it needs a new identity.
-            // If most voters did this at once, the metadata would be lost.
-            let cluster_id = transport.cluster_id.get();
-            if !discovery::has_running_quorum(&transport.peers, &config.voters, node_id, cluster_id)
-                .await
-            {
-                return Err(ClusterError::RestoredWithoutQuorum);
-            }
-            if !mutant::is(Mutant::RestoredNodeKeepsRaftIdentity) {
-                RaftNode::discard(&log_dir).await?;
-            }
+            discard_restored_log(&log_dir, &transport, node_id).await?;
         }
         let (raft, metadata) = match open().await {
             Err(RaftError::Corrupt(reason)) if has_other_voters => {
@@ -166,6 +159,7 @@ impl Quorum {
             active: RefCell::default(),
             refused: transport.refused,
             membership_turn: Semaphore::new(1),
+            failure: params.failure,
         })
     }
 
@@ -181,9 +175,19 @@ impl Quorum {
         self.raft.propose(initial_entry(state)).await
     }
 
+    /// Returns the IDs of the quorums that recoveries have replaced, starting with the cluster ID.
+    pub(crate) fn former_ids(&self) -> Vec<Uuid> {
+        let ids = self
+            .metadata
+            .state()
+            .and_then(|state| Some(state.image().cluster()?.former_quorum_ids()));
+        ids.unwrap_or_default()
+    }
+
     fn identity(&self) -> PeerIdentity {
         PeerIdentity {
             member: self.raft.id(),
+            former_ids: self.former_ids(),
             storage: Some(self.storage.clone()),
             cluster_id: self.cluster_id.get(),
             // A new cluster would delete existing logs as unassigned.
@@ -205,8 +209,12 @@ impl Quorum {
             .max(self.session_timeout_min)
     }
 
-    /// Checks that `peer` is node `node_id` of this cluster. Warns if its storage settings differ.
+    /// Checks that `peer` is node `node_id` of this cluster. Warns if its storage settings differ, and stops this
+    /// node if the cluster was recovered without it.
     pub(crate) fn check_peer(&self, node_id: i32, peer: &PeerIdentity) -> Result<(), PeerError> {
+        if peer.has_replaced(self.cluster_id.get()) {
+            self.failure.report(ClusterError::QuorumReplaced(node_id));
+        }
         let ids = peer.cluster_id.zip(self.cluster_id.get());
         if peer.member.node_id != node_id || ids.is_some_and(|(theirs, ours)| theirs != ours) {
             return Err(rpc::unexpected_response());
@@ -309,7 +317,7 @@ impl Quorum {
 
     /// Returns the cluster ID, even if it has not been stored apart from the metadata log yet.
     fn known_cluster_id(&self) -> Option<Uuid> {
-        let in_log = || Some(self.metadata.state()?.image().cluster()?.id());
+        let in_log = || Some(self.metadata.state()?.image().cluster()?.quorum_id());
         self.cluster_id.get().or_else(in_log)
     }
 
@@ -477,4 +485,29 @@ impl Quorum {
             let _ = timeout(MEMBERSHIP_INTERVAL, self.metadata.changed()).await;
         }
     }
+}
+
+/// Gives a restored node a new Raft identity, because its log lacks votes and entries that it has acknowledged. That needs
+/// a running quorum: if most voters did it at once, the metadata would be lost.
+async fn discard_restored_log(
+    log_dir: &Path,
+    transport: &PeerTransport,
+    node_id: i32,
+) -> Result<(), ClusterError> {
+    let own_id = transport.cluster_id.get();
+    let peer = discovery::find_running_quorum(
+        &transport.peers,
+        &transport.configured_voters,
+        node_id,
+        own_id,
+    )
+    .await;
+    let peer = peer.ok_or(ClusterError::RestoredWithoutQuorum)?;
+    if !mutant::is(Mutant::RestoredNodeKeepsRaftIdentity) {
+        RaftNode::discard(log_dir).await?;
+    }
+    if let Some(id) = peer.cluster_id.filter(|_| peer.has_replaced(own_id)) {
+        transport.cluster_id.replace(id).await?;
+    }
+    Ok(())
 }

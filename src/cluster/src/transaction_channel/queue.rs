@@ -209,7 +209,7 @@ impl<C: Call> CallQueues<C> {
         let previous = kept.take();
         let found = self.broker.upgrade().and_then(|broker| {
             let registration = broker.image().cluster()?.broker(broker_id)?.clone();
-            Some((broker.cluster_id(), registration))
+            Some((broker.quorum_id(), registration))
         });
         let (cluster_id, registration) =
             found.ok_or_else(|| rejected("the broker is not registered"))?;

@@ -2,6 +2,7 @@
 
 mod backup;
 mod cluster;
+mod recovery;
 
 use super::Origin;
 use super::image::{MetadataImage, Topic};

@@ -1,0 +1,137 @@
+//! `tailwater cluster recover`: shows what one node has of its cluster, and forms a new quorum from it.
+
+use std::io::{self, Write as _};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::bail;
+use clap::Args;
+use serde_json::json;
+use tailwater_metadata::{BrokerRegistration, Endpoint, PartitionState};
+use tailwater_server::{Survivor, recover_quorum};
+use tailwater_storage::StorageConfig;
+use tailwater_terminal::table::{Column, Row, table};
+use tailwater_terminal::{TerminalSafe, counted, notice};
+
+use crate::encryption::KeyArgs;
+use crate::offline::run_on_shard;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+const COLUMNS: [Column; 5] = [
+    Column("topic", "topic name"),
+    Column("partition", "partition number"),
+    Column("replicas", "broker IDs of the replicas"),
+    Column("isr", "broker IDs of the last known in-sync replicas"),
+    Column("loss", "the records that this node lacks"),
+];
+
+/// The arguments of `cluster recover`.
+#[derive(Debug, Args)]
+pub struct Recover {
+    /// Data directory of the surviving node, which must be stopped. Among several, choose the highest metadata version
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+    #[command(flatten)]
+    keys: KeyArgs,
+}
+
+impl Recover {
+    /// Prints what may be lost, and recovers the quorum if `confirm` accepts the steps.
+    ///
+    /// # Errors
+    /// The directory is unusable, or another node is still running.
+    pub fn run(&self, confirm: impl FnOnce(&[String]) -> io::Result<bool>) -> anyhow::Result<()> {
+        let config = StorageConfig {
+            encryption: self.keys.load().map_err(anyhow::Error::msg)?,
+            ..StorageConfig::new(&self.data_dir)
+        };
+        let recover = |is_dry_run| -> anyhow::Result<Survivor> {
+            let config = config.clone();
+            Ok(
+                run_on_shard(async move || recover_quorum(config, is_dry_run).await)
+                    .map_err(anyhow::Error::msg)??,
+            )
+        };
+        let survivor = recover(true)?;
+        print_losses(&survivor)?;
+        let (id, brokers) = (
+            survivor.node_id,
+            survivor
+                .image
+                .cluster()
+                .into_iter()
+                .flat_map(|it| it.brokers()),
+        );
+        let others: Vec<_> = brokers.filter(|broker| broker.identity.id != id).collect();
+        others.iter().copied().try_for_each(check_stopped)?;
+        let ids: Vec<_> = others.iter().map(|broker| broker.identity.id).collect();
+        let steps = [
+format!("make node {id} the only voter, with new epochs and producer IDs"),
+format!("unregister the nodes {ids:?}, and reject them until they are wiped"),
+"acknowledge writes with one replica, whatever min.insync.replicas is, until all replicas are back".to_owned(),
+];
+        if confirm(&steps)? {
+            recover(false)?;
+            notice!(
+                "recovered: start node {id} as before, start the others with empty data directories, and run `tailwater cluster add-voter` for each"
+            );
+        }
+        Ok(())
+    }
+}
+
+fn check_stopped(broker: &BrokerRegistration) -> anyhow::Result<()> {
+    let (id, Endpoint { host, port, .. }) = (broker.identity.id, &broker.identity.cluster_endpoint);
+    let mut addresses = (host.as_str(), *port)
+        .to_socket_addrs()
+        .into_iter()
+        .flatten();
+    if addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()) {
+        bail!(
+            "node {id} is running at {host}:{port}; if most voters still have their disks, start them instead, and otherwise stop all nodes first"
+        );
+    }
+    Ok(())
+}
+
+fn loss(state: &PartitionState, node_id: i32) -> Option<&'static str> {
+    if !state.replicas.contains(&node_id) {
+        return Some("all: no replica here, so it stays offline");
+    }
+    let is_complete = state.isr.contains(&node_id) || state.elr.contains(&node_id);
+    (!is_complete).then_some("the newest: this replica was not in sync")
+}
+
+fn print_losses(Survivor { node_id, image }: &Survivor) -> io::Result<()> {
+    let mut rows: Vec<Row> = Vec::new();
+    for topic in image.topics() {
+        for (index, state) in topic.states.iter().enumerate() {
+            rows.extend(loss(state, *node_id).map(|loss| {
+                vec![
+                    json!(&*topic.name),
+                    json!(index),
+                    json!(&state.replicas[..]),
+                    json!(&state.isr[..]),
+                    json!(loss),
+                ]
+            }));
+        }
+    }
+    if !rows.is_empty() {
+        TerminalSafe::stdout(io::stdout().lock())
+            .write_all(table(&COLUMNS, &rows, None).as_bytes())?;
+    }
+    let total = image.partition_count();
+    notice!(
+        "at metadata version {}, node {node_id} had all committed records for {} of {}",
+        image.version(),
+        total - rows.len(),
+        counted(total, "partition")
+    );
+    notice!(
+        "if the other nodes ran without it afterwards, their later records, topics and ACL changes are lost too"
+    );
+    Ok(())
+}
