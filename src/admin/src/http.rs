@@ -258,7 +258,7 @@ async fn readyz(State(state): State<Arc<BrokerState>>) -> Response {
             (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         }
         Readiness::Fenced => {
-            let message = "not joined to the cluster, or fenced\n";
+            let message = "not joined to the cluster, fenced, or without a controller\n";
             (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
         }
         Readiness::Starting => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),

@@ -11,8 +11,8 @@ use crate::{Broker, BrokerError};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
-use tailwater_metadata::PRODUCER_ID_BLOCK;
 use tailwater_metadata::request::AllocateProducerIdsRequest;
+use tailwater_metadata::{PRODUCER_ID_BLOCK, PRODUCER_IDS_PER_GENERATION};
 use tailwater_shards::sync::{Notify, Semaphore};
 use tailwater_shards::{sleep, spawn, timeout};
 use tailwater_transaction::TransactionError;
@@ -86,6 +86,12 @@ impl Broker {
         if !broker.is_cluster_node {
             return ids.allocate(async || request_block(broker).await).await;
         }
+        // After a recovery, another copy of the cluster may have allocated the blocks of earlier generations too.
+        let first_valid = broker.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION
+            * PRODUCER_IDS_PER_GENERATION;
+        ids.next.update(|next| next.max(first_valid));
+        ids.spare
+            .update(|spare| spare.filter(|first| *first >= first_valid));
         let allocated = ids.allocate(async || Ok(take_spare(broker).await));
         let allocated = Box::pin(timeout(BLOCK_WAIT_MAX, allocated)).await;
         allocated.unwrap_or(Err(BrokerError::Transaction(

@@ -182,8 +182,16 @@ impl Partition {
     }
 
     /// Makes a new leader of a promoted topic forget the source's producers, which it may have learned of again by
-    /// replication, by a replay or from remote storage.
+    /// replication, by a replay or from remote storage. The same goes for the producers of an adopted bucket.
     pub(crate) fn forget_source_producers(&self) {
+        let reset = self.replica().and_then(|replica| replica.state.reset);
+        if let Some(reset) = reset.filter(|reset| reset.adopts_bucket)
+            && let Some((_, end)) = self
+                .log()
+                .epoch_end(reset.leader_epoch.saturating_sub(1), self.log_end())
+        {
+            self.producers().forget_mirrored(end, 0);
+        }
         let (topic, index) = (self.topic(), self.tp().partition);
         if let Some(origin) = &topic.origin
             && let Some(handover) = origin.handover(index)

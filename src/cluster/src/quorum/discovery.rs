@@ -192,6 +192,8 @@ mod tests {
         };
         let voters = [voter(1), voter(2)];
         let empty = |node_id| PeerIdentity {
+            storage: None,
+            former_ids: Vec::new(),
             member: MemberId {
                 node_id,
                 directory: Uuid::nil(),
