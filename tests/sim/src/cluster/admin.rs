@@ -13,6 +13,7 @@ use tailwater_client::kafka_protocol::messages::{
     create_topics_request as create, delete_records_request as delete,
     elect_leaders_request as elect, incremental_alter_configs_request as alter,
 };
+use tailwater_metadata::config::ResourceKind;
 use tailwater_partition::Isolation;
 
 use super::batch::{Record, build_batch};
@@ -33,7 +34,10 @@ pub enum Election {
 }
 
 /// Treats `code` as success, because it means that an earlier attempt took effect.
-fn ignoring(code: ResponseError, result: Result<(), RequestError>) -> Result<(), RequestError> {
+pub(super) fn ignoring(
+    code: ResponseError,
+    result: Result<(), RequestError>,
+) -> Result<(), RequestError> {
     result.or_else(|error| {
         if error == RequestError::Code(code) {
             Ok(())
@@ -99,15 +103,25 @@ impl KafkaClient {
         topic: &str,
         configs: &[(&str, &str)],
     ) -> Result<(), RequestError> {
-        const TOPIC_RESOURCE: i8 = 2;
+        self.alter_configs(node, (ResourceKind::Topic, topic), configs)
+            .await
+    }
+
+    /// Sets configurations of a resource, given by its kind and name.
+    pub async fn alter_configs(
+        &mut self,
+        node: i32,
+        (kind, name): (ResourceKind, &str),
+        configs: &[(&str, &str)],
+    ) -> Result<(), RequestError> {
         let config = |(key, value): &(&str, &str)| {
             alter::AlterableConfig::default()
                 .with_name(text(key))
                 .with_value(Some(text(value)))
         };
         let resource = alter::AlterConfigsResource::default()
-            .with_resource_type(TOPIC_RESOURCE)
-            .with_resource_name(text(topic))
+            .with_resource_type(kind.number())
+            .with_resource_name(text(name))
             .with_configs(configs.iter().map(config).collect());
         let request = m::IncrementalAlterConfigsRequest::default().with_resources(vec![resource]);
         RequestError::check(self.call(node, 1, &request).await?.responses[0].error_code)

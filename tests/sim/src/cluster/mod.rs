@@ -33,6 +33,7 @@ mod fixture;
 mod history;
 mod monitor;
 mod node;
+mod operator;
 mod replicas;
 mod requests;
 pub(crate) mod trace;

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use tailwater_sim::cluster::{ClusterSpec, SimCluster};
+use tailwater_sim::cluster::messages::MetadataRequest;
+use tailwater_sim::cluster::messages::metadata_request::MetadataRequestTopic;
+use tailwater_sim::cluster::{ClusterSpec, SimCluster, text};
 
 use crate::scenario::*;
 use crate::steady_producer::{ProducerOptions, SteadyProducer};
@@ -93,4 +95,29 @@ fn follower_with_a_hung_disk_stalls_producers_for_at_most_200_ms() {
 #[test]
 fn controller_with_a_hung_disk_stalls_producers_for_at_most_200_ms() {
     check_stall(Victim::FollowerAndController, hang_disk, ms(200));
+}
+
+#[test]
+fn first_metadata_response_after_a_kill_names_the_new_leader_and_still_lists_the_old() {
+    let mut cluster = SimCluster::started(seed(), ClusterSpec::new(3));
+    let old = cluster.controller();
+    let new = old % 3 + 1;
+    cluster.create_topic(TOPIC, &[&[old, new]], &[]);
+    cluster.run_for(ms(1000));
+    let describe = |cluster: &mut SimCluster| {
+        let topic = MetadataRequestTopic::default().with_name(Some(text(TOPIC)));
+        let request = MetadataRequest::default().with_topics(Some(vec![topic]));
+        let response = cluster
+            .run(async move |client| client.call(new, 12, &request).await)
+            .unwrap();
+        (
+            response.topics[0].partitions[0].leader_id.0,
+            response.brokers.len(),
+        )
+    };
+    cluster.kill(old);
+    cluster.run_for(ms(25));
+    assert_eq!(describe(&mut cluster), (new, 3));
+    cluster.run_for(ms(3000));
+    assert_eq!(describe(&mut cluster), (new, 2));
 }

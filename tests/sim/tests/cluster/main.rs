@@ -17,6 +17,7 @@ mod log_divergence;
 mod mild_trouble;
 mod nodes;
 mod promotion;
+mod quorum_loss;
 mod scale;
 mod scenario;
 mod scenario_mutants;

@@ -1,7 +1,7 @@
 //! Brief stalls, as on a noisy cloud, must not leave a cluster with default settings under-replicated.
 
 use tailwater_shards::sim::{IoKind, Matching};
-use tailwater_sim::cluster::{ClusterSpec, SimCluster};
+use tailwater_sim::cluster::{CLUSTER_PORT, ClusterSpec, SimCluster};
 
 use crate::scenario::*;
 use crate::steady_producer::{ProducerOptions, SteadyProducer};
@@ -95,4 +95,53 @@ fn disk_that_is_always_slow_stays_out_of_the_isr() {
     cluster.require(percent > 90, &format!("{percent}% is above 90%"));
     cluster.repair_disk(node);
     producer.finish(&mut cluster);
+}
+
+/// Kills or powers off the controller twice, on the network that `slow_down` creates.
+fn check_controller_failover(slow_down: fn(&mut SimCluster)) {
+    for is_slow_at_startup in [false, true] {
+        let mut cluster = SimCluster::new(seed(), ClusterSpec::new(3));
+        cluster.check_interval = ms(TICK_MS);
+        cluster.use_host_names(CLUSTER_PORT);
+        if is_slow_at_startup {
+            slow_down(&mut cluster);
+        }
+        cluster.start_all();
+        cluster.wait_until_ready();
+        cluster.create_topic(TOPIC, &[&[1, 2, 3]], &[]);
+        let options = ProducerOptions {
+            timeout: ms(2000),
+            ..ProducerOptions::default()
+        };
+        let producer = SteadyProducer::start(&mut cluster, options);
+        slow_down(&mut cluster);
+        for fault in [SimCluster::kill, SimCluster::power_off] {
+            let controller = cluster.controller();
+            fault(&mut cluster, controller);
+            producer.wait_for_progress(&mut cluster);
+            println!("acks=all stalled for {:?}", producer.take_latency_max());
+            cluster.start(controller);
+            cluster.wait_until_in_sync();
+        }
+        cluster.require_for(ms(10_000), "the ISR stays full", |cluster| {
+            cluster.isr().len() == 3
+        });
+        producer.finish(&mut cluster);
+    }
+}
+
+#[test]
+fn controller_fails_over_with_slow_name_lookups() {
+    check_controller_failover(|cluster| cluster.sim.network().lookup_delay(ms(1500)));
+}
+
+#[test]
+fn controller_fails_over_with_long_round_trips() {
+    check_controller_failover(|cluster| {
+        (1..=3).for_each(|node| cluster.delay_links(node, Some(ms(95)..ms(110))))
+    });
+    check_controller_failover(|cluster| {
+        (1..=3).for_each(|node| cluster.delay_links(node, Some(ms(40)..ms(50))))
+    });
+    check_controller_failover(|cluster| cluster.delay_links(1, Some(ms(140)..ms(160))));
 }

@@ -13,13 +13,6 @@ use uuid::Uuid;
 use crate::scenario::*;
 use crate::steady_producer::{ProducerOptions, SteadyProducer};
 
-/// Returns the ID of a node's metadata log, according to its registration.
-pub(crate) fn directory_id(cluster: &SimCluster, node: i32) -> Uuid {
-    let image = cluster.newest_image().unwrap();
-    let broker = image.cluster().unwrap().broker(node).unwrap();
-    broker.identity.metadata_directory
-}
-
 async fn voters(client: &mut KafkaClient) -> Result<BTreeMap<i32, Uuid>, RequestError> {
     let topic = m::describe_quorum_request::TopicData::default()
         .with_topic_name(text("__cluster_metadata"))
@@ -38,7 +31,7 @@ async fn voters(client: &mut KafkaClient) -> Result<BTreeMap<i32, Uuid>, Request
 
 /// Waits until the voters are `nodes`, each with its current metadata log.
 pub(crate) fn wait_for_voters(cluster: &mut SimCluster, nodes: &[i32]) {
-    let expected = nodes.iter().map(|id| (*id, directory_id(cluster, *id)));
+    let expected = nodes.iter().map(|id| (*id, cluster.directory_id(*id)));
     let expected: BTreeMap<_, _> = expected.collect();
     cluster.retry(
         &format!("see the voters {nodes:?}"),
@@ -47,31 +40,6 @@ pub(crate) fn wait_for_voters(cluster: &mut SimCluster, nodes: &[i32]) {
             false => error(ResponseError::VoterNotFound),
         },
     );
-}
-
-fn add_voter(cluster: &mut SimCluster, node: i32) {
-    let request = m::AddRaftVoterRequest::default()
-        .with_cluster_id(None)
-        .with_timeout_ms(4000)
-        .with_voter_id(node)
-        .with_voter_directory_id(directory_id(cluster, node));
-    cluster.retry(&format!("add voter {node}"), async move |client| {
-        RequestError::check(client.call(node, 0, &request).await?.error_code)
-    });
-}
-
-fn remove_voter(cluster: &mut SimCluster, node: i32) {
-    let request = m::RemoveRaftVoterRequest::default()
-        .with_cluster_id(None)
-        .with_voter_id(node)
-        .with_voter_directory_id(directory_id(cluster, node));
-    cluster.retry(&format!("remove voter {node}"), async move |client| {
-        let to = client.any_node();
-        match RequestError::check(client.call(to, 0, &request).await?.error_code) {
-            Err(RequestError::Code(ResponseError::VoterNotFound)) => Ok(()),
-            result => result,
-        }
-    });
 }
 
 /// Starts a node that must exit, and returns its error.
@@ -99,9 +67,9 @@ fn acknowledged_records_survive_crashes_while_nodes_are_added_and_removed() {
     producer.wait_for_progress(&mut cluster);
     cluster.start_all();
     cluster.wait_until_in_sync();
-    add_voter(&mut cluster, added);
+    cluster.add_voter(added);
     cluster.power_off(2);
-    remove_voter(&mut cluster, 1);
+    cluster.remove_voter(1);
     producer.wait_for_progress(&mut cluster);
     cluster.power_off_all();
     for node in [2, 3, added] {
@@ -222,11 +190,11 @@ fn empty_disk_replaces_a_voter() {
     let producer = SteadyProducer::start(&mut cluster, ProducerOptions::default());
     // In the end, no original disk is left.
     for node in 1..=3 {
-        let old = directory_id(&cluster, node);
+        let old = cluster.directory_id(node);
         cluster.wipe(node);
         cluster.start(node);
         cluster.wait_until_in_sync();
-        assert_ne!(directory_id(&cluster, node), old);
+        assert_ne!(cluster.directory_id(node), old);
         wait_for_voters(&mut cluster, &[1, 2, 3]);
         producer.wait_for_progress(&mut cluster);
     }
@@ -241,13 +209,8 @@ fn cluster_starts_after_all_addresses_have_changed() {
     for (port, stop) in (9100..).zip([SimCluster::stop, SimCluster::kill]) {
         for node in cluster.node_ids() {
             stop(&mut cluster, node);
-            let config = cluster.config_mut(node).cluster.as_mut().unwrap();
-            config.listen.set_port(port);
-            config.advertise.port = port;
-            for voter in &mut config.voters {
-                voter.address.port = port;
-            }
         }
+        cluster.use_host_names(port);
         cluster.start_all();
         cluster.wait_until_ready();
         cluster.wait_until_in_sync();
@@ -261,7 +224,7 @@ fn cluster_starts_after_all_addresses_have_changed() {
 #[test]
 fn default_replication_survives_the_removal_of_a_voter() {
     let mut cluster = SimCluster::started(seed(), ClusterSpec::new(4));
-    remove_voter(&mut cluster, 3);
+    cluster.remove_voter(3);
     wait_for_voters(&mut cluster, &[1, 2]);
     cluster.power_off_all();
     cluster.start_all();
@@ -382,8 +345,8 @@ fn converted_node_grows_to_three_and_can_then_be_lost() {
     cluster.add_node(2);
     cluster.start_all();
     cluster.wait_until_ready();
-    add_voter(&mut cluster, 2);
-    add_voter(&mut cluster, 3);
+    cluster.add_voter(2);
+    cluster.add_voter(3);
     wait_for_voters(&mut cluster, &[1, 2, 3]);
     for (topic, partition) in [
         PARTITION,

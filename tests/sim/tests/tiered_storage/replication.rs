@@ -312,9 +312,13 @@ fn follower_fetches_the_surviving_records_of_a_dropped_remote_segment_again() {
         ("remote.log.copy.disable", "true"),
     ]);
     tiered.kill(A);
+    // With the bucket, B would recover the lost record.
+    tiered.bucket.inject(BucketFault::Down);
     tiered.kill(C);
     tiered.restart(B);
     tiered.elect(TOPIC, 0, Election::Unclean);
+    tiered.wait_for_leader(TOPIC, 0, &[]);
+    tiered.bucket.heal();
     tiered.wait_for_counter(B, Counter::RemoteTruncations);
     tiered.restart(A);
     tiered.restart(C);
@@ -345,4 +349,50 @@ fn new_replica_rebuilds_a_missing_producer_state() {
         assert_eq!(produce_as(&mut tiered, producer, 0, "once"), original);
     }
     tiered.check_log();
+}
+
+#[test]
+fn unclean_leader_recovers_the_remote_records_that_it_lacks() {
+    let mut tiered = offloaded_on(&[A, B]);
+    tiered.allow_data_loss(TOPIC);
+    tiered.kill(B);
+    tiered.write_segments(2);
+    tiered.wait_until_offloaded();
+    tiered.kill(A);
+    tiered.restart(B);
+    tiered.elect(TOPIC, 0, Election::Unclean);
+    tiered.write_segments(1);
+    tiered.restart(A);
+    tiered.check_offloaded();
+}
+
+#[test]
+fn node_with_other_storage_settings_does_not_join_silently() {
+    let mut tiered = Tiered::cluster();
+    let node = tiered.add_node(1);
+    tiered
+        .config_mut(node)
+        .remote
+        .as_mut()
+        .unwrap()
+        .url
+        .push_str("-typo");
+    tiered.allow_exit(node, true);
+    tiered.start(node);
+    tiered.wait_for("the node to exit", |tiered| !tiered.is_running(node));
+    assert!(tiered.failure(node).unwrap().contains("most voters have"));
+    assert!(
+        tiered
+            .newest_image()
+            .unwrap()
+            .cluster()
+            .unwrap()
+            .broker(node)
+            .is_none()
+    );
+
+    // This also happens while a bucket is introduced.
+    tiered.config_mut(node).remote = None;
+    tiered.restart(node);
+    tiered.wait_for_counter(A, Counter::PeerStorageMismatches);
 }

@@ -6,10 +6,12 @@
 //! | `workload` | the clients, and the properties that they check at once |
 //! | `ledger` | what the clients were acknowledged and shown |
 //! | `nemesis` | the faults |
+//! | `operations` | the faults of operators and clouds, and their properties |
 //! | `verify` | the properties that are checked at the end |
 
 mod ledger;
 mod nemesis;
+mod operations;
 mod topics;
 mod verify;
 mod workload;
@@ -21,11 +23,12 @@ use std::time::Duration;
 
 use tailwater_metadata::NO_LEADER;
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::sim::DiskBackup;
 
 use self::ledger::Ledger;
 use self::topics::CACHED;
 use super::fixture::panic_message;
-use super::{ClusterSpec, Election, SimCluster, WAIT_MAX};
+use super::{CLUSTER_PORT, ClusterSpec, Election, SimCluster, WAIT_MAX};
 use crate::choices::Rng;
 use crate::encryption::master_keys;
 use crate::{Features, SimBucket, TieringStats, check_disk_is_encrypted};
@@ -73,6 +76,8 @@ struct Run {
     ledger: Rc<RefCell<Ledger>>,
     /// The node whose disk was corrupted or wiped.
     damaged: Option<i32>,
+    /// An earlier copy of all disks, if one was made.
+    snapshots: Vec<DiskBackup>,
 }
 
 impl Run {
@@ -93,6 +98,9 @@ impl Run {
             cluster.config_mut(node).staging_dir = rng.one_in(3).then(|| "staging".into());
             cluster.config_mut(node).encryption = features.is_encrypted.then(master_keys);
         }
+        if rng.one_in(2) {
+            cluster.use_host_names(CLUSTER_PORT);
+        }
         if features.is_tiered {
             cluster.use_bucket(&SimBucket::new(features.is_encrypted));
         }
@@ -102,6 +110,7 @@ impl Run {
             rng,
             ledger: Rc::default(),
             damaged: None,
+            snapshots: Vec::new(),
         }
     }
 
@@ -120,7 +129,7 @@ impl Run {
         let faults = self.inject_faults();
         self.cluster.note("the faults have ended");
         self.check_disks_are_encrypted();
-        self.wait_until_recovered();
+        self.check_healthy_means_readable();
         ledger.borrow_mut().is_ending = true;
         if !self.wait_restarting(|_| ledger.borrow().running.is_empty()) {
             self.cluster.fail(&format!(
@@ -149,6 +158,7 @@ impl Run {
         if stats.leader_changes == 0 {
             self.cluster.fail("the history has no leader change");
         }
+        self.check_restore_drill();
         stats
     }
 

@@ -36,9 +36,20 @@ enum Fault {
     Corrupt,
     Wipe,
     ClockOffset,
+    ReadError,
+    RemoveSegment,
+    /// A node is started from an earlier copy of its disk.
+    RestoreDisk,
+    /// All disks are copied, for a restore drill at the end of the history.
+    SnapshotAll,
+    ChangeAddresses,
+    SlowLookups,
+    LongRoundTrips,
+    LongAbsence,
+    ChangeVoters,
 }
 
-const FAULTS: [Fault; 21] = {
+const FAULTS: [Fault; 30] = {
     use Fault::*;
     [
         Kill,
@@ -62,6 +73,15 @@ const FAULTS: [Fault; 21] = {
         Corrupt,
         Wipe,
         ClockOffset,
+        ReadError,
+        RemoveSegment,
+        RestoreDisk,
+        SnapshotAll,
+        ChangeAddresses,
+        SlowLookups,
+        LongRoundTrips,
+        LongAbsence,
+        ChangeVoters,
     ]
 };
 
@@ -71,6 +91,10 @@ impl Run {
         // Each history uses a subset of the faults, so that rare combinations become likely in some.
         let mut mix = vec![Fault::Kill];
         mix.extend(FAULTS.into_iter().filter(|_| self.rng.one_in(3)));
+        if self.rng.one_in(12) {
+            let node = self.any_node();
+            self.check_mild_trouble(node);
+        }
         self.force_leader_change();
         let count = self.rng.between(4, 12);
         let mut tp = PLAIN;
@@ -93,8 +117,7 @@ impl Run {
             }
             self.pause_randomly();
         }
-        self.repair_network();
-        self.cluster.node_ids().for_each(|node| self.repair(node));
+        self.repair_all();
         count + 1
     }
 
@@ -170,13 +193,26 @@ impl Run {
                 cluster.allow_exit(node, true);
                 cluster.fill_disk(node, self.rng.pick(&[0, 64 << 10, 900 << 10]));
             }
-            Fault::Corrupt | Fault::Wipe => self.damage(node, fault),
+            Fault::Corrupt
+            | Fault::Wipe
+            | Fault::ReadError
+            | Fault::RemoveSegment
+            | Fault::RestoreDisk => self.damage(node, fault),
+            Fault::SnapshotAll => self.snapshot_all(),
+            Fault::ChangeAddresses => self.change_addresses(),
+            Fault::SlowLookups => cluster
+                .sim
+                .network()
+                .lookup_delay(Duration::from_millis(1_500)),
+            Fault::LongRoundTrips => self.lengthen_round_trips(node),
+            Fault::LongAbsence => self.stay_away(node),
+            Fault::ChangeVoters => self.change_voters(node),
             Fault::ClockOffset => cluster
                 .set_clock_offset_ms(node, self.rng.pick(&[-3_600_000, -2_000, 2_000, 3_600_000])),
         }
     }
 
-    fn allow_cached_loss(&mut self) {
+    pub(super) fn allow_cached_loss(&mut self) {
         self.ledger.borrow_mut().cached_may_lose = true;
         self.cluster.allow_data_loss(CACHED.0);
     }
@@ -201,14 +237,16 @@ impl Run {
         if self.damaged.is_some() {
             return;
         }
-        self.repair_network();
-        self.cluster.node_ids().for_each(|node| self.repair(node));
+        self.repair_all();
         self.wait_until_recovered();
         self.damaged = Some(node);
         // The other replicas of that topic are not eligible leaders after a kill.
         self.allow_cached_loss();
-        if fault == Fault::Wipe {
-            return self.cluster.wipe(node);
+        match fault {
+            Fault::Wipe => return self.cluster.wipe(node),
+            Fault::RestoreDisk => return self.restore_disk(node),
+            Fault::RemoveSegment => return self.remove_segment(node),
+            _ => {}
         }
         // Corruption of some files ends in a startup error, after which the disk is replaced.
         self.cluster.allow_exit(node, true);
@@ -225,8 +263,23 @@ impl Run {
         );
         let bytes = machine.read_file(path).expect("the file exists");
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-        self.cluster
-            .corrupt(node, path, self.rng.between(0, used as u64));
+        let offset = self.rng.between(0, used as u64);
+        if fault == Fault::ReadError {
+            self.cluster.note(format!(
+                "fail reads of {} at {offset} on node {node}",
+                path.display()
+            ));
+            return machine
+                .faults()
+                .unreadable(path, offset)
+                .expect("the file exists");
+        }
+        self.cluster.corrupt(node, path, offset);
+    }
+
+    pub(super) fn repair_all(&mut self) {
+        self.repair_network();
+        self.cluster.node_ids().for_each(|node| self.repair(node));
     }
 
     fn repair_some(&mut self) {
@@ -246,15 +299,10 @@ impl Run {
         if let Some(bucket) = &self.cluster.bucket {
             bucket.heal();
         }
-        for from in self.cluster.node_ids() {
-            for to in self.cluster.node_ids() {
-                self.cluster.sim.network().link_delay(
-                    self.cluster.party(from),
-                    self.cluster.party(to),
-                    None,
-                );
-            }
-        }
+        self.cluster.sim.network().lookup_delay(Duration::ZERO);
+        self.cluster
+            .node_ids()
+            .for_each(|node| self.cluster.delay_links(node, None));
     }
 
     fn repair(&mut self, node: i32) {

@@ -14,7 +14,7 @@ struct Contents {
     committed: Log,
 }
 
-fn read(cluster: &mut SimCluster, tp: Tp, isolation: Isolation) -> Log {
+pub(super) fn read(cluster: &mut SimCluster, tp: Tp, isolation: Isolation) -> Log {
     let records = cluster.consume(tp.0, tp.1, isolation);
     records
         .iter()

@@ -1,11 +1,9 @@
 //! Metadata backups, snapshots of compacted topics, and restores from the bucket alone.
 
 pub(crate) mod backups;
+mod disk_snapshots;
 mod restores;
 mod snapshots;
-
-use std::cell::RefCell;
-use std::rc::Rc;
 
 use tailwater_broker::restore::{
     RestoreConfig, RestoreError, RestoreReport, RestoredPartition, restore,
@@ -51,17 +49,7 @@ fn try_restore(
     tiered: &mut Tiered,
     config: RestoreConfig,
 ) -> Option<Result<RestoreReport, RestoreError>> {
-    let (machine, result) = (
-        tiered.machine(config.node_id).clone(),
-        Rc::new(RefCell::new(None)),
-    );
-    let shared = Rc::clone(&result);
-    let process = tiered.sim.boot_on(&machine, 1, move |_| {
-        let (config, result) = (config.clone(), Rc::clone(&shared));
-        async move { drop(result.replace(Some(restore(config).await))) }
-    });
-    tiered.wait_for("the restore", |tiered| !tiered.sim.is_running(process));
-    result.take()
+    tiered.run_offline(config.node_id, async move || restore(config).await)
 }
 
 fn restore_to(tiered: &mut Tiered, node: i32) -> RestoreReport {

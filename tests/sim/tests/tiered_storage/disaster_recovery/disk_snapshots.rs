@@ -1,0 +1,126 @@
+//! A cluster that starts from snapshots of its disks, and finds the bucket ahead of them.
+
+use tailwater_metadata::config::{BUCKET_CONFLICT_CONFIG, ResourceKind};
+use tailwater_shards::sim::DiskBackup;
+use tailwater_sim::BucketFault;
+use tailwater_sim::cluster::{RequestError, ResponseError};
+
+use super::*;
+use crate::log_capture::assert_logged;
+
+/// Stopped nodes with disks from offset 6, and a bucket at offset 12. Also returns the disks at offset 12.
+fn roll_back(replicas: &[i32]) -> (Tiered, Vec<DiskBackup>) {
+    let mut tiered = Tiered::cluster();
+    populate(&mut tiered, replicas);
+    let old = tiered.snapshot_all();
+    let mut tiered = tiered.started();
+    tiered.write_segments(2);
+    put(&mut tiered, "c", Some("3"));
+    commit_offset(&mut tiered, PARTITION, 9);
+    tiered.wait_until_offloaded();
+    wait_for_snapshot(&mut tiered, TABLE);
+    wait_for_snapshot(&mut tiered, OFFSETS);
+    let live = tiered.snapshot_all();
+    tiered.run_for(ms(1000));
+    tiered.restore_all(&old);
+    (tiered, live)
+}
+
+fn resolve(tiered: &mut Tiered, resolution: &'static str) {
+    tiered.retry(resolution, async move |client| {
+        client
+            .alter_configs(
+                1,
+                (ResourceKind::Broker, ""),
+                &[(BUCKET_CONFLICT_CONFIG, resolution)],
+            )
+            .await
+    });
+}
+
+fn check_rejects_writes(tiered: &mut Tiered) {
+    tiered.wait_until_in_sync();
+    tiered.run_for(ms(3000));
+    let leader = tiered.wait_for_leader(TOPIC, 0, &[]);
+    assert_eq!(
+        tiered.send(leader, -1, "rejected"),
+        Err(RequestError::Code(ResponseError::PolicyViolation))
+    );
+}
+
+#[test]
+fn copy_changes_nothing_in_the_bucket_and_rejects_writes_until_it_is_detached() {
+    for replicas in [&[A, B, C][..], &[A]] {
+        let (mut tiered, live) = roll_back(replicas);
+        let (version, written) = (tiered.store().version(), tiered.written.clone());
+        tiered.written.truncate(6);
+        tiered.start_all();
+        for node in replicas {
+            check_rejects_writes(&mut tiered);
+            tiered.restart(*node);
+        }
+        assert_logged("another copy of this cluster has written to the bucket");
+        check_populated(&mut tiered);
+        resolve(&mut tiered, "detach");
+        tiered.write_segments(3);
+        tiered.restart(A);
+        tiered.check_log();
+        tiered.retry("delete the topic", async |client| {
+            client.delete_topic(1, TOPIC).await
+        });
+        tiered.run_for(ms(3000));
+        assert_eq!(tiered.store().version(), version);
+
+        tiered.restore_all(&live);
+        tiered.written = written;
+        tiered.start_all();
+        tiered.write_segments(1);
+        tiered.wait_until_offloaded();
+        tiered.check_log();
+    }
+}
+
+#[test]
+fn copy_adopts_the_records_of_the_bucket() {
+    for is_interrupted in [false, true] {
+        let mut tiered = roll_back(&[A, B, C]).0.started();
+        check_rejects_writes(&mut tiered);
+        // The leader empties its log before it downloads the snapshot.
+        tiered.allow_data_loss(TABLE);
+        resolve(&mut tiered, "adopt");
+        if is_interrupted {
+            tiered.power_off_all();
+            tiered.start_all();
+        }
+        assert_eq!(tiered.write(), 12);
+        for node in [A, B, C] {
+            tiered.wait_until_in_sync();
+            tiered.move_leader(TOPIC, 0, node);
+            tiered.move_leader(TABLE, 0, node);
+            tiered.write_segments(1);
+            tiered.wait_until_offloaded();
+            tiered.check_log();
+            assert_eq!(read_table(&mut tiered).len(), 3);
+        }
+        assert_eq!(committed_offset(&mut tiered, PARTITION), 2);
+        tiered.check_bucket();
+        lose_disks_and_restore(&mut tiered);
+        tiered.check_log();
+    }
+}
+
+#[test]
+fn copy_that_wrote_during_an_outage_overwrites_the_bucket_only_on_request() {
+    let (mut tiered, _) = roll_back(&[A, B, C]);
+    tiered.written.truncate(6);
+    tiered.bucket.inject(BucketFault::Down);
+    tiered.start_all();
+    tiered.write_segments(1);
+    tiered.bucket.heal();
+    check_rejects_writes(&mut tiered);
+    assert_eq!(tiered.manifest().unwrap().end_offset(), 12);
+    resolve(&mut tiered, "overwrite");
+    tiered.write_segments(2);
+    tiered.wait_until_offloaded();
+    check_populated(&mut tiered);
+}
