@@ -361,7 +361,13 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if no broker responds.
     pub async fn describe(&mut self, topics: Option<&[&str]>) -> Result<Cluster, Error> {
-        retry!(self, |client| client.metadata(topics, false).await).await
+        let mut cluster = retry!(self, |client| client.metadata(topics, false).await).await?;
+        // Tailwater lists a fenced broker for a few more seconds, which must not reach a caller that wants only the brokers.
+        if topics.is_some_and(<[_]>::is_empty) && cluster.brokers.len() > 1 {
+            let fenced = Box::pin(self.fenced_brokers()).await.unwrap_or_default();
+            cluster.brokers.retain(|id, _| !fenced.contains_key(id));
+        }
+        Ok(cluster)
     }
 
     /// Fetches topic metadata from one specific broker, whose view may be stale. Does not retry.
