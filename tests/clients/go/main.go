@@ -180,6 +180,9 @@ func main() {
 	case "member":
 		exitOnError(member(a[0], a[1], a[2], a[3], a[4], a[5], a[6:]...))
 		return
+	case "probe":
+		exitOnError(probe(a[0], a[1]))
+		return
 	case "sequence":
 		exitOnError(sequence(a[0], a[1], a[2], a[3]))
 		return

@@ -106,19 +106,34 @@ def test_convert(cluster):
     grow(cluster, first, write_history(cluster, first))
 
 
+def roll_back(cluster, promoted, source):
+    """Promotes a second topic, writes to it, and copies the new record back, as docs/migrate.md describes."""
+    cluster.command("shadow", "promote", "returns", "--until-caught-up")
+    cluster.command("produce", "returns", "after", at=promoted)
+    added = cluster.command("consume", "returns", "-p", 0, "-o", 1, "--format", "jsonl", at=promoted)
+    cluster.command("produce", "returns", "-p", 0, "--input", "jsonl", at=source, stdin=added)
+    source.restart()
+    cluster.wait("the source has restarted", source.metadata)
+    cluster.command("produce", "returns", "again", at=source)
+    assert cluster.command("consume", "returns", "-o", 0, at=source).split() == ["before", "after", "again"]
+
+
 def test_convert_shadow(cluster):
     cluster.configure(AUTHORIZER)
     source = cluster.nodes[1] = NamespaceNode(cluster, 1, [], host=6)
     start_standalone(source)
     consumed = write_history(cluster, source)
+    cluster.create_topic("returns", 1)
+    cluster.command("produce", "returns", "before")
     first = cluster.add(1)
-    start_standalone(first, "--from", source.address, "--topics", TOPIC, "--groups", GROUP, command="shadow")
+    start_standalone(first, "--from", source.address, "--topics", f"{TOPIC}|returns", "--groups", GROUP, command="shadow")
     cluster.wait("the shadow has the topic", lambda: first.partitions(TOPIC))
     first.stop()
     first.start("--convert-to-cluster", "--voters", FIRST_VOTER, "--cluster-secret-file", cluster.secret_file())
     first.expect_error("promote")
-    start_standalone(first, "--from", source.address, "--topics", TOPIC, "--groups", GROUP, command="shadow")
+    start_standalone(first, "--from", source.address, "--topics", f"{TOPIC}|returns", "--groups", GROUP, command="shadow")
     cluster.command("shadow", "promote", TOPIC, "--until-caught-up")
+    roll_back(cluster, first, source)
     source.kill()
     grow(cluster, first, consumed)
 

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections import Counter
 
-from clients.groups.clients import JAVA, SCRATCH, clients
+from clients.groups.clients import JAVA, SCRATCH, Client, clients
 from clients.groups.lane import PARTITIONS, TestGroup
 from confluent_kafka import Consumer, TopicPartition
 
@@ -146,6 +146,8 @@ class Workload:
         known = clients(self.cluster.bootstrap, SCRATCH / "classes" / "java")
         group = TestGroup(known["java"], protocol, EVENTS, self.cluster.work / "members.log")
         group.group = f"{protocol}-group"
+        if protocol == "classic":
+            known["franz-go"] = Client("franz-go", self.cluster.bootstrap, [SCRATCH / "go" / "matrix-old", "member"])
         for name in ("java", "confluent", "franz-go"):
             group.client = known[name]
             group.start(f"{name}-", session_ms=SESSION_MS)

@@ -99,6 +99,18 @@ class Cluster(Deployment):
 
         return self.wait(f"{topic}-{index} has a leader", find)
 
+    def move_leader(self, topic, index, node):
+        """Makes an in-sync replica the preferred leader, and elects it."""
+
+        def attempt():
+            state = node.partitions(topic)[topic, index]
+            moved = {"partition_index": index, "replicas": sorted(state["replica_nodes"], key=lambda replica: replica != node.id)}
+            node.call(45, 0, {"timeout_ms": 10_000, "topics": [{"name": topic, "partitions": [moved]}]})
+            node.call(43, 1, {"timeout_ms": 10_000, "topic_partitions": [{"topic": topic, "partitions": [index]}]})
+            return state["leader_id"] == node.id
+
+        self.wait(f"{node} leads {topic}-{index}", attempt)
+
     def create_topic(self, name, partitions, factor=-1):
         """Creates a topic with small segments. Unlike `topic`, this authenticates and outlasts a failover."""
         configs = [{"name": "segment.bytes", "value": str(1 << 20)}]

@@ -53,6 +53,8 @@ class Login:
 class Node(Process):
     """A `tailwater serve` process on loopback. Its files are named after `host`, which defaults to its ID."""
 
+    binary = BINARY
+
     def __init__(self, cluster, node_id, flags, host=None):
         self.cluster, self.id, self.flags, self.host = cluster, node_id, list(flags), host or node_id
         super().__init__(cluster.work / f"h{self.host}.log", {"TAILWATER_LOG": LOG_FILTER, **cluster.environment})
@@ -70,7 +72,7 @@ class Node(Process):
         return [f"127.0.0.1:{free_port()}" for _ in range(3)]
 
     def command_line(self, command):
-        return [BINARY, command, "--listen", self.listeners, "--admin", self.admin, "--poll", "park"]
+        return [self.binary, command, "--listen", self.listeners, "--admin", self.admin, "--poll", "park"]
 
     def start(self, *flags, command="serve"):
         """Starts the process without waiting for it. `flags` apply only to this startup."""
@@ -134,4 +136,4 @@ class NamespaceNode(Node):
         return f"h{self.host}:{network.CLIENT_PORT}", f"h{self.host}:{network.CLUSTER_PORT}", None
 
     def command_line(self, command):
-        return [*network.on(self.host), BINARY, command]
+        return [*network.on(self.host), self.binary, command]

@@ -1,4 +1,4 @@
-"""The end-to-end scenario: an encrypted cluster loses nodes, then a disk, then all disks, and is restored."""
+"""Clusters that lose nodes and disks, and are restored from the bucket or from disk snapshots."""
 import json
 import re
 import shutil
@@ -132,7 +132,58 @@ def test_disaster(deployment, megabytes):
     deployment.say("records, configurations, ACLs, users, quotas and offsets are restored")
 
     grow(deployment, *nodes)
+    deployment.move_leader("events", 0, deployment.others(deployment.leader("events", 0))[0])
     events.write(1)
     deployment.wait("the new cluster uploads", lambda: deployment.uploaded("events") == events.ends)
-    events.check([end - 10 for end in ends])
+    events.check()
+    deployment.verify()
+
+
+def start_from_snapshots(deployment):
+    """Checks that the copy rejects writes and says why. Returns the bucket's objects from before its startup."""
+    for node in deployment.running():
+        node.kill()
+    objects = deployment.objects()
+    for node in deployment.nodes.values():
+        shutil.rmtree(node.data)
+        shutil.copytree(node.data.with_suffix(".snapshot"), node.data)
+        node.start()
+    deployment.wait_until_replicated()
+    deployment.cli.run("produce", "events", "rejected", status=1, says="cluster bucket adopt")
+    deployment.cli.run("cluster", "status", says="another copy of this cluster")
+    return objects
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+def test_disk_snapshots(deployment):
+    nodes = deployment.start(*deployment.remote_flags).running()
+    deployment.create_tiered("events", 1)
+    events, table = Sequence(deployment.bootstrap, "events", [0]), CompactedTopic(deployment, "table")
+    events.write(2)
+    table.write(20)
+    snapshot_ends = list(events.ends)
+    for node in nodes:
+        node.kill()
+    for node in nodes:
+        shutil.copytree(node.data, node.data.with_suffix(".snapshot"))
+        node.start()
+    events.write(4)
+    table.write(25)
+    deployment.wait_until_offloaded("events")
+    wait_for_snapshots(deployment, ["table"])
+
+    for resolution, ends in (("detach", snapshot_ends), ("adopt", events.ends)):
+        objects = start_from_snapshots(deployment)
+        deployment.command("cluster", "bucket", resolution, "--yes")
+        copy = Sequence(deployment.bootstrap, "events", ends)
+        for node in nodes:
+            for topic in ("events", "table"):
+                deployment.move_leader(topic, 0, node)
+            copy.write(1)
+            copy.check()
+        if resolution == "detach":
+            assert deployment.objects() == objects
+    table.check()
+    deployment.wait_until_offloaded("events")
     deployment.verify()

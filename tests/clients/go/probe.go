@@ -1,0 +1,36 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kgo"
+)
+
+// probe runs a producer and a consumer with default settings. See tests/system/cluster/test_client_failover.py.
+func probe(bootstrap, topic string) error {
+	seeds, ctx := kgo.SeedBrokers(strings.Split(bootstrap, ",")...), context.Background()
+	producer, err := kgo.NewClient(seeds)
+	if err != nil {
+		return err
+	}
+	consumer, err := kgo.NewClient(seeds, kgo.ConsumeTopics(topic))
+	if err != nil {
+		return err
+	}
+	go func() {
+		for {
+			consumer.PollFetches(ctx).EachRecord(func(r *kgo.Record) { fmt.Printf("consumer %s\n", r.Value) })
+		}
+	}()
+	for number := 0; ; number++ {
+		producer.Produce(ctx, &kgo.Record{Topic: topic, Value: []byte(strconv.Itoa(number))}, func(r *kgo.Record, err error) {
+			exitOnError(err)
+			fmt.Printf("producer %s\n", r.Value)
+		})
+		time.Sleep(10 * time.Millisecond)
+	}
+}

@@ -1,0 +1,93 @@
+"""Scenarios that follow the recovery and upgrade procedures of docs/cluster.md while producers run."""
+import os
+import shutil
+
+import pytest
+from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
+
+from cli import BINARY
+from system.cluster import faults, replicas
+from system.cluster.workload import EVENTS, PARTITIONS, Workload
+from system.harness.cluster import VOTERS
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def finish(cluster, workload):
+    faults.recover(cluster, workload)
+    faults.inject(cluster, workload, faults.killed, "a leader", cluster.leader(EVENTS, 0))
+    replicas.finish(cluster, workload)
+
+
+def read_every_partition(cluster, node):
+    consumer, seen = Consumer({"bootstrap.servers": node.address, "group.id": "unused", "enable.auto.commit": False, "log_level": 0}), set()
+    consumer.assign([TopicPartition(EVENTS, index, OFFSET_BEGINNING) for index in range(PARTITIONS)])
+    cluster.wait(f"{node} serves all partitions", lambda: seen.update(it.partition() for it in consumer.consume(100, 1) if not it.error()) or len(seen) == PARTITIONS)
+    consumer.close()
+
+
+def test_recover(cluster):
+    # The survivor must be in sync when the others fail.
+    cluster.configure({"broker.session.timeout.ms": 3000, "replica.stall.time.max.ms": 0})
+    cluster.cli.run("keys", "generate", cluster.work / "key")
+    key = ["--encryption-key", f"file:{cluster.work / 'key'}"]
+    survivor, *lost = cluster.start(*key).running()
+    workload = Workload(cluster, producers_only=True)
+    recover = ["cluster", "recover", "--data-dir", survivor.data, *key]
+    with faults.stopped(cluster, survivor):
+        cluster.cli.run(*recover, "--yes", status=1, says="is running at")
+    faults.recover(cluster, workload)
+    for node in lost:
+        node.kill()
+    read_every_partition(cluster, survivor)
+    survivor.stop()
+    cluster.cli.run(*recover, says="dry run")
+    cluster.cli.run(*recover, "--yes", says="recovered")
+    survivor.start()
+    workload.wait_for_progress()
+    for node in lost:
+        node.start()
+        node.expect_error("recovered without this node")
+        shutil.rmtree(node.data)
+        node.start_and_wait()
+        cluster.command("cluster", "add-voter", node.id, "--yes")
+    finish(cluster, workload)
+
+
+def test_restore_node_and_change_addresses(cluster):
+    node, backup = cluster.start().nodes[2], cluster.work / "backup"
+    workload = Workload(cluster, producers_only=True)
+    with faults.stopped(cluster, node):
+        shutil.copytree(node.data, backup)
+    faults.recover(cluster, workload)
+    node.kill()
+    shutil.rmtree(node.data)
+    backup.rename(node.data)
+    faults.wait_for_failover(cluster, workload, node)
+    node.start("--restored-from-backup")
+    faults.recover(cluster, workload)
+    with faults.stopped(cluster, node):
+        next(node.data.rglob("*.log")).unlink()
+    node.wait_for_log("keeping the files of a discarded replica")
+    faults.recover(cluster, workload)
+    for node in cluster.running():
+        node.stop()
+    for node in cluster.nodes.values():
+        node.flags[-1] = VOTERS.replace("9093", "9193")
+        node.start()
+    finish(cluster, workload)
+
+
+@pytest.mark.skipif("OLD_BROKER_BIN" not in os.environ, reason="OLD_BROKER_BIN does not name an earlier release")
+def test_upgrade(cluster):
+    for node in cluster.add_voters():
+        node.binary = os.environ["OLD_BROKER_BIN"]
+        node.start()
+    cluster.wait_until_replicated()
+    workload = Workload(cluster, producers_only=True)
+    for node in cluster.running():
+        node.binary = BINARY
+        faults.inject(cluster, workload, faults.stopped, "for its upgrade, a node", node)
+        faults.inject(cluster, workload, faults.killed, "the controller", cluster.controller())
+    cluster.tool("FeatureCommand", "upgrade", "--feature", "tailwater.metadata.version=3")
+    finish(cluster, workload)
