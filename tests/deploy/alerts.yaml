@@ -140,11 +140,13 @@ tests:
         eval_time: 100m
         exp_samples: []
 
-  - name: a partition is corrupt
+  - name: stored records are corrupt, discarded or unprotected
     interval: 1m
     input_series:
       - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
       - {series: 'tailwater_corrupt_partitions_total{job="tailwater", instance="a", shard="0"}', values: 0 0 1}
+      - {series: 'tailwater_committed_truncations_total{job="tailwater", instance="a", shard="0"}', values: 0 0 1}
+      - {series: 'tailwater_peer_storage_mismatches_total{job="tailwater", instance="a", shard="0"}', values: 0 0 1}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
@@ -153,6 +155,8 @@ tests:
         eval_time: 2m
         exp_samples:
           - {labels: '{alertname="TailwaterCorruptPartitions"}', value: 1}
+          - {labels: '{alertname="TailwaterCommittedRecordsDiscarded"}', value: 1}
+          - {labels: '{alertname="TailwaterStorageSettingsDiffer"}', value: 1}
 
   - name: one of two brokers is overloaded
     interval: 1m

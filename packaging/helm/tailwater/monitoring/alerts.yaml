@@ -108,6 +108,20 @@ groups:
         annotations:
           summary: Broker {{ $labels.instance }} has found corrupt partitions since it started.
           description: Its log names them. Check the disk. A cluster node copies them from the other replicas.
+      - alert: TailwaterCommittedRecordsDiscarded
+        expr: |-
+          sum by (job, instance) (tailwater_committed_truncations_total{job=~".*tailwater.*"}) > 0
+          or sum by (job, instance) (tailwater_remote_truncations_total{job=~".*tailwater.*"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: Broker {{ $labels.instance }} has discarded committed records since it started.
+          description: This follows an unclean election or a recovery. Its log names the partitions and offsets.
+      - alert: TailwaterStorageSettingsDiffer
+        expr: sum by (job) (rate(tailwater_peer_storage_mismatches_total{job=~".*tailwater.*"}[5m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The nodes of {{ $labels.job }} differ in their bucket or encryption setting.
+          description: Their logs name the node. Give all the same --remote-storage and --encryption-key.
   - name: tailwater-tiered-storage
     rules:
       - alert: TailwaterRemoteStorageConflict
