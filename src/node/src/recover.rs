@@ -70,7 +70,8 @@ impl Recover {
         let steps = [
 format!("make node {id} the only voter, with new epochs and producer IDs"),
 format!("unregister the nodes {ids:?}, and reject them until they are wiped"),
-"acknowledge writes with one replica, whatever min.insync.replicas is, until all replicas are back".to_owned(),
+"acknowledge writes with one replica, whatever min.insync.replicas is, until a second is back".to_owned(),
+"take over the bucket, if there is one, unless the node starts with --set remote.storage.conflict=detach".to_owned(),
 ];
         if confirm(&steps)? {
             recover(false)?;

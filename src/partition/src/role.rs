@@ -80,7 +80,7 @@ pub(crate) struct Replica {
     pub(crate) bucket_checked_epoch: i32,
     /// Whether this replica has led or has shared the ISR with another, since it was opened and since the last reset.
     pub(crate) has_been_in_sync: bool,
-    /// Whether this leader has found records in the bucket that it lacks for no known reason.
+    /// Whether this leader has found records in the bucket that it lacks for no known reason, or was unable to look.
     pub(crate) is_behind_bucket: bool,
     /// The time of the scheduled ISR check.
     check_at: Option<Duration>,

@@ -112,8 +112,8 @@ def roll_back(cluster, promoted, source):
     cluster.command("produce", "returns", "after", at=promoted)
     added = cluster.command("consume", "returns", "-p", 0, "-o", 1, "--format", "jsonl", at=promoted)
     cluster.command("produce", "returns", "-p", 0, "--input", "jsonl", at=source, stdin=added)
-    source.restart()
-    cluster.wait("the source has restarted", source.metadata)
+    source.kill()
+    start_standalone(source)
     cluster.command("produce", "returns", "again", at=source)
     assert cluster.command("consume", "returns", "-o", 0, at=source).split() == ["before", "after", "again"]
 

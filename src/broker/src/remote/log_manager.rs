@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use futures_util::{StreamExt, stream};
 use tailwater_partition::{
-    FollowerTiering, LeaderTiering, Partition, PartitionError, TieringError,
+    FollowerTiering, LeaderTiering, Partition, PartitionError, PartitionQueue, TieringError,
 };
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{
@@ -45,6 +45,8 @@ struct RemoteLogManager {
     interval: Duration,
     /// The partitions that have a task.
     running: RefCell<BTreeSet<TopicPartition>>,
+    /// The elected replicas that must wait for the bucket, apart from those that an outage may not delay.
+    required_checks: PartitionQueue,
     uploads: Semaphore,
     maintenance: Semaphore,
     last_warning: Cell<Option<Instant>>,
@@ -65,14 +67,17 @@ pub(super) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
         broker: Rc::clone(broker),
         interval,
         running: RefCell::default(),
+        required_checks: PartitionQueue::default(),
         uploads: Semaphore::new(UPLOADS_MAX),
         maintenance: Semaphore::new(MAINTENANCE_MAX.into()),
         last_warning: Cell::new(None),
         last_error: Cell::new(None),
     });
     if broker.is_cluster_node {
-        let task = Box::pin(Rc::clone(&manager).check_elected_leaders());
-        spawn("elected leaders", task).detach();
+        for are_required in [false, true] {
+            let task = Box::pin(Rc::clone(&manager).check_elected_leaders(are_required));
+            spawn("elected leaders", task).detach();
+        }
     }
     spawn("remote log manager", manager.run()).detach();
 }
@@ -195,14 +200,20 @@ impl RemoteLogManager {
     }
 
     /// Lets elected replicas lead, once they have compared their logs with the bucket.
-    async fn check_elected_leaders(self: Rc<Self>) {
-        let queue = &self.broker.replica_manager.context.unchecked_leaders;
+    async fn check_elected_leaders(self: Rc<Self>, are_required: bool) {
+        let queue = match are_required {
+            true => &self.required_checks,
+            false => &self.broker.replica_manager.context.unchecked_leaders,
+        };
         // After one failure, a round skips the optional checks, so that an outage delays all leaders only once.
         let (is_unavailable, must_retry) = (Cell::new(false), Cell::new(false));
         let check = async |tp| {
             let (Some(partition), Some(bucket)) = (self.partition(tp), self.broker.bucket()) else {
                 return;
             };
+            if !are_required && partition.requires_bucket_check() {
+                return self.required_checks.push(tp);
+            }
             if is_unavailable.get() && partition.skip_optional_bucket_check() {
                 return;
             }

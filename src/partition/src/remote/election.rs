@@ -107,13 +107,24 @@ impl Partition {
         Ok(())
     }
 
+    /// Returns whether this replica is elected, and may not lead while the bucket is unavailable.
+    pub fn requires_bucket_check(&self) -> bool {
+        self.awaited_bucket_check() == Some(BucketCheck::Required)
+    }
+
     /// Lets the replica lead although the bucket is unavailable, unless its check is required. Returns whether it may.
     pub fn skip_optional_bucket_check(&self) -> bool {
-        let is_optional = self.awaited_bucket_check() != Some(BucketCheck::Required);
-        if is_optional {
-            self.lead_after_check(self.leader_epoch());
+        if self.requires_bucket_check() {
+            return false;
         }
-        is_optional
+        if let Some(mut replica) = self
+            .replica()
+            .filter(|replica| replica.is_waiting_to_lead())
+        {
+            replica.is_behind_bucket = true;
+        }
+        self.lead_after_check(self.leader_epoch());
+        true
     }
 
     fn lead_after_check(&self, leader_epoch: i32) {
@@ -204,9 +215,18 @@ impl Partition {
             manifest.log_start.max(self.log_start()),
             manifest.end_offset(),
         );
-        // A replica of a compacted log does not know the epochs whose records were removed before it copied them.
-        let has_all_epochs = manifest.kind == ManifestKind::Tiered && !self.topic().config.compact;
-        end > self.log_end() || (has_all_epochs && self.common_end_with(manifest).max(start) < end)
+        let diverges_at = if manifest.kind == ManifestKind::Tiered && !self.topic().config.compact {
+            self.common_end_with(manifest)
+        } else {
+            // A replica of a compacted log does not know the epochs whose records were removed before it copied them.
+            let last_epoch = manifest.epochs.last().map_or(i32::MAX, |(epoch, _)| *epoch);
+            let later = self
+                .leader_epochs()
+                .into_iter()
+                .find(|(epoch, _)| *epoch > last_epoch);
+            later.map_or(end, |(_, start)| start)
+        };
+        end > self.log_end() || diverges_at.max(start) < end
     }
 
     /// Replaces the log by a snapshot. After an interruption the log ends before the snapshot, so this runs again.

@@ -298,6 +298,19 @@ impl BackupTask {
         {
             self.is_fenced = self.is_foreign(latest).await?;
         }
+        // Publishing this backup would let a copy of older disks upload.
+        if let Some(Provenance {
+            generation,
+            version,
+            ..
+        }) = latest.as_ref().map(|latest| latest.provenance)
+            && !self.is_fenced
+            && self.latest.is_none()
+            && generation == self.broker.bucket_generation()
+            && version > self.broker.image().version()
+        {
+            return Err(BackupError::AheadOfNode(version));
+        }
         if !is_known || self.is_fenced {
             self.set_latest(latest.filter(|_| !self.is_fenced)).await;
         }

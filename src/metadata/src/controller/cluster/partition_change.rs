@@ -46,6 +46,14 @@ pub(super) fn is_reassigning(state: &PartitionState) -> bool {
     !state.adding_replicas.is_empty() || !state.removing_replicas.is_empty()
 }
 
+/// Returns whether the reassignment only adds the replicas that were lost with the quorum.
+pub(super) fn is_recovering(state: &PartitionState) -> bool {
+    state.reset.is_some()
+        && state.removing_replicas.is_empty()
+        && !state.adding_replicas.is_empty()
+        && without(&state.adding_replicas, &state.lost_replicas).is_empty()
+}
+
 impl<'a> PartitionChange<'a> {
     pub(super) fn new(
         old: &'a PartitionState,
@@ -122,6 +130,9 @@ impl<'a> PartitionChange<'a> {
     /// Completes a reassignment once the added replicas are in sync, and enough complete replicas remain.
     fn complete_reassignment(&mut self) {
         let state = &mut self.target;
+        if is_recovering(state) {
+            state.adding_replicas = without(&state.adding_replicas, &state.isr);
+        }
         if !is_reassigning(state) {
             return;
         }
@@ -238,9 +249,12 @@ impl<'a> PartitionChange<'a> {
         } else {
             // The new leader's log now defines what is committed.
             self.target.elr.clear();
+            // An adoption is incomplete while its followers are lost.
+            let adopts_bucket = self.old.reset.is_some_and(|reset| reset.adopts_bucket)
+                && !self.old.lost_replicas.is_empty();
             self.target.reset = Some(LogReset {
                 leader_epoch: self.old.leader_epoch.saturating_add(1),
-                adopts_bucket: false,
+                adopts_bucket,
             });
         }
     }

@@ -1,7 +1,7 @@
 //! Starting and cancelling reassignments (KIP-455). [`PartitionChange`] completes them.
 
 use super::brokers::ActiveBrokers;
-use super::partition_change::{PartitionChange, is_reassigning, without};
+use super::partition_change::{PartitionChange, is_reassigning, is_recovering, without};
 use super::{PendingStates, REPLICAS_MAX, Records};
 use crate::cluster_request::AlterReassignmentsRequest;
 use crate::{BrokerIds, Controller, MetadataError, PartitionState, Topic};
@@ -79,6 +79,12 @@ fn start(
 fn cancel(state: &mut PartitionState, topic: &Topic, index: i32) -> Result<(), MetadataError> {
     if !is_reassigning(state) {
         return Err(MetadataError::NoReassignmentInProgress);
+    }
+    if is_recovering(state) {
+        return Err(MetadataError::InvalidReplicaAssignment(format!(
+            "The replicas of {}:{index} are being restored after a recovery. Assign other replicas instead of cancelling.",
+            topic.name
+        )));
     }
     let replicas = without(&state.replicas, &state.adding_replicas);
     let is_complete = |id: &i32| state.isr.contains(id) || state.elr.contains(id);

@@ -78,12 +78,13 @@ impl Controller {
             records,
         );
         // A disk from a backup can have keys whose tombstones all other replicas have removed since.
+        let confirmed = self.control().sessions.confirmed();
         self.change_partitions(
             |topic, state| {
                 is_unclean
                     && topic.config.compact
                     && state.replicas.contains(&id)
-                    && state.isr.iter().any(|other| *other != id)
+                    && state.isr.iter().any(|other| confirmed.contains(other))
             },
             |change| change.remove_lost(id),
             records,

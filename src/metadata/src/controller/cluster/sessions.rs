@@ -103,6 +103,15 @@ impl Sessions {
         self.has_expired(last_contact).then_some(id)
     }
 
+    /// Returns the brokers that have served since this controller was activated. Any other may have died before that.
+    pub(super) fn confirmed(&self) -> Vec<i32> {
+        let confirmed = self
+            .by_broker
+            .iter()
+            .filter(|(_, session)| session.metadata_version > 0);
+        confirmed.map(|(id, _)| *id).collect()
+    }
+
     pub(super) fn is_degraded(&self, id: i32) -> bool {
         self.by_broker
             .get(&id)
