@@ -1,5 +1,10 @@
 //! `tailwater cluster recover`: shows what one node has of its cluster, and forms a new quorum from it.
 
+#![allow(
+    clippy::disallowed_types,
+    reason = "this command runs outside the shards"
+)]
+
 use std::io::{self, Write as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::PathBuf;
