@@ -25,6 +25,9 @@ pub(crate) const LARGE_BATCH_BYTES: usize = 2 << 20;
 /// That extra time per MiB of the batch. It lets a follower receive and store 50 MiB per second.
 const TRANSFER_TIME_PER_MIB: Duration = Duration::from_millis(20);
 
+/// The round trips that followers get in addition. One that joins the ISR must connect and authenticate again.
+const STALL_ROUND_TRIPS: u32 = 8;
+
 /// Partitions that wait for one task. Each is listed once, so the number of partitions bounds the queue.
 #[derive(Default)]
 pub struct PartitionQueue {
@@ -255,7 +258,7 @@ impl ReplicaContext {
             lag_max: settings.replica_lag_max,
             stall_max: Some(settings.replica_stall_max)
                 .filter(|max| !max.is_zero())
-                .map(|max| max + 2 * self.peer_status().round_trip)
+                .map(|max| max + STALL_ROUND_TRIPS * self.peer_status().round_trip)
                 .map(|max| max + self.transfer_times.get().max_at(self.clock())),
         }
     }

@@ -72,7 +72,11 @@ fn clean_shutdown_syncs_cached_records_and_keeps_the_node_eligible() {
     cluster.power_off(A);
     register_again(&mut cluster, A);
     let state = cluster.partition_state(TOPIC, 0).unwrap();
-    cluster.require(state.elr.contains(&A), "A stays in the ELR");
+    // A may already have been elected from the ELR.
+    cluster.require(
+        state.elr.contains(&A) || state.leader == A,
+        "A stays eligible",
+    );
     assert_eq!(cluster.wait_for_leader(TOPIC, 0, &[]), A);
     assert_eq!(cluster.view(A).log_end, end);
 

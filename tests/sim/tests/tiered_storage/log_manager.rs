@@ -151,8 +151,12 @@ fn second_unclean_election_keeps_the_remote_records_before_the_lost_ones() {
     tiered.written.truncate(3);
     for (old, new) in [(A, B), (B, A)] {
         tiered.kill(old);
+        // With the bucket, B would recover the lost records.
+        tiered.bucket.inject(BucketFault::Down);
         tiered.restart(new);
         tiered.elect(TOPIC, 0, Election::Unclean);
+        tiered.wait_for_leader(TOPIC, 0, &[old]);
+        tiered.bucket.heal();
         tiered.wait_for_counter(new, Counter::RemoteTruncations);
         tiered.run_for(ms(300));
     }
