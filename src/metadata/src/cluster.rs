@@ -15,6 +15,10 @@ use crate::config::Overrides;
 /// level that introduces it is finalized, which requires that every registered broker supports it.
 pub const METADATA_FORMAT_FEATURE: &str = "tailwater.metadata.version";
 
+/// Kafka's `metadata.version` and its fixed level, 4.0-IV3. Tools such as kafka-ui derive the broker's capabilities from
+/// it, and treat a level that is newer than they are as unknown. It is only reported, and never stored.
+pub const KAFKA_METADATA_VERSION: (&str, i16) = ("metadata.version", 25);
+
 /// The level of [`METADATA_FORMAT_FEATURE`] that introduces tiered topics and remote deletions.
 pub(crate) const TIERED_STORAGE_LEVEL: i16 = 2;
 

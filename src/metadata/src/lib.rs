@@ -67,8 +67,8 @@ mod topic_name;
 mod topic_ref;
 
 pub use cluster::{
-    BrokerIdentity, BrokerRegistration, ClusterImage, Endpoint, METADATA_FORMAT_FEATURE,
-    supported_features,
+    BrokerIdentity, BrokerRegistration, ClusterImage, Endpoint, KAFKA_METADATA_VERSION,
+    METADATA_FORMAT_FEATURE, supported_features,
 };
 pub use controller::{
     AlteredCredentials, Controller, ControllerConfig, Decision, PRODUCER_ID_BLOCK,

@@ -5,7 +5,10 @@ use uuid::Uuid;
 use super::Controller;
 use crate::cluster::TIERED_STORAGE_LEVEL;
 use crate::cluster_request::{QuorumDescription, QuorumMember, UpdateFeaturesRequest};
-use crate::{METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord, supported_features};
+use crate::{
+    KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord,
+    supported_features,
+};
 use tailwater_shards_api::ShardId;
 
 impl Controller {
@@ -42,6 +45,15 @@ impl Controller {
         level: i16,
         may_downgrade: bool,
     ) -> Result<i16, String> {
+        let (fixed_name, fixed) = KAFKA_METADATA_VERSION;
+        if name == fixed_name {
+            return match level == fixed {
+                true => Ok(fixed),
+                false => Err(format!(
+                    "It is fixed at {fixed}. The metadata format is {METADATA_FORMAT_FEATURE}."
+                )),
+            };
+        }
         let Some((min, max)) = supported_features().remove(name) else {
             return Err("The controller does not support this feature.".to_owned());
         };

@@ -1,7 +1,9 @@
 //! ApiVersions: the supported API versions and features.
 
 use tailwater_metadata::error_code::INVALID_REQUEST;
-use tailwater_metadata::{METADATA_FORMAT_FEATURE, MetadataImage, supported_features};
+use tailwater_metadata::{
+    KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataImage, supported_features,
+};
 use tailwater_wire::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use tailwater_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use tailwater_wire::{Encoded, RequestHeader, Response, StrBytes, api_versions};
@@ -55,7 +57,7 @@ fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {
             .with_max_version_level(level)
             .with_min_version_level(level)
     };
-    let (epoch, finalized) = match image.cluster() {
+    let (epoch, mut levels) = match image.cluster() {
         Some(cluster) => {
             let enabled = cluster.features().iter().filter(|(_, level)| **level > 0);
             let enabled = enabled.map(|(name, level)| finalized(name.clone().into(), *level));
@@ -67,9 +69,12 @@ fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {
             (0, all.to_vec())
         }
     };
+    let (kafka_name, kafka_level) = KAFKA_METADATA_VERSION;
+    let kafka_name = StrBytes::from_static_str(kafka_name);
+    levels.push(finalized(kafka_name.clone(), kafka_level));
     let response = response
         .with_finalized_features_epoch(epoch)
-        .with_finalized_features(finalized);
+        .with_finalized_features(levels);
     if version < FEATURES_OF_ZERO_FROM {
         return response;
     }
@@ -79,6 +84,12 @@ fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {
             .with_max_version(level)
     });
     let mut supported = supported.to_vec();
+    let kafka = SupportedFeatureKey::default().with_name(kafka_name);
+    supported.push(
+        kafka
+            .with_min_version(kafka_level)
+            .with_max_version(kafka_level),
+    );
     if image.cluster().is_some() {
         let (min, max) = supported_features()[METADATA_FORMAT_FEATURE];
         let name = StrBytes::from_static_str(METADATA_FORMAT_FEATURE);

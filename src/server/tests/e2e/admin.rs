@@ -50,7 +50,14 @@ fn api_versions_lists_what_is_served() {
                 .collect();
             match version {
                 0..3 => assert!(features.is_empty()),
-                _ => assert_eq!(features, [("group.version", 1), ("transaction.version", 2)]),
+                _ => assert_eq!(
+                    features,
+                    [
+                        ("group.version", 1),
+                        ("transaction.version", 2),
+                        ("metadata.version", 25)
+                    ]
+                ),
             }
         }
         let nameless = client.call(3, &ApiVersionsRequest::default()).await;
