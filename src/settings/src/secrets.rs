@@ -1,5 +1,7 @@
 //! Secret values: which keys hold them, how they are resolved, and how they are kept out of messages.
 
+use std::collections::BTreeMap;
+
 use tailwater_security::tls::Secret;
 
 use super::providers::{PROVIDERS_KEY, Providers, has_placeholder};
@@ -24,6 +26,21 @@ pub(super) fn is_hidden(name: &str, value: &str) -> bool {
         || embeds_secret(value)
 }
 
+/// Returns `value`, or a placeholder if it may be a secret. This hides more than error messages do, because it is for
+/// files that are sent to others.
+pub fn redact<'a>(name: &str, value: &'a str) -> &'a str {
+    const WORDS: [&str; 6] = ["password", "secret", "jaas", "token", "credential", ".key"];
+    let name = name.to_lowercase();
+    let has_url_credentials = value.contains("://") && value.contains(['@', '?']);
+    match WORDS.iter().any(|word| name.contains(word))
+        || has_url_credentials
+        || is_hidden(&name, value)
+    {
+        true => HIDDEN,
+        false => value,
+    }
+}
+
 /// Returns whether a value contains a private key or another setting's secret. The latter happens when a stray trailing
 /// backslash joins the next line of a properties file to this value.
 fn embeds_secret(value: &str) -> bool {
@@ -46,6 +63,20 @@ pub(super) fn is_plausible_key(key: &str, value: &str) -> bool {
 }
 
 impl Settings {
+    /// Returns all values by key, with a placeholder for those that may be secret. That includes the keys of plug-ins.
+    pub fn redacted(&self) -> BTreeMap<String, String> {
+        let kafka = self.known.broker_keys;
+        let entries = self.values.iter().map(|(name, (value, _))| {
+            let is_defined = self.known.is_own(name) || kafka.base_name(name).is_some();
+            let shown = match is_defined && !kafka.is_secret(name) {
+                true => redact(name, value),
+                false => HIDDEN,
+            };
+            (name.clone(), shown.to_owned())
+        });
+        entries.collect()
+    }
+
     /// Resolves config provider placeholders, and warns of secrets on the command line.
     ///
     /// # Errors

@@ -60,6 +60,17 @@ impl Target {
         }
     }
 
+    /// Returns whether a flag selects the cluster, rather than the environment or the active profile.
+    pub fn is_explicit(&self) -> bool {
+        self.bootstrap.is_some()
+            || self.profile.is_some()
+            || self.file.is_some()
+            || self
+                .setting
+                .iter()
+                .any(|setting| servers_of(setting).is_some())
+    }
+
     /// Returns the bootstrap servers and the unparsed settings, with the profile's settings first.
     pub fn resolved(&self) -> anyhow::Result<(String, Vec<String>)> {
         let mut profile = profiles::chosen(self.profile.as_deref())?;

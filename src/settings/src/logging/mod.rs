@@ -1,13 +1,24 @@
 //! The log of the broker and of the services: one line on standard error for each event, whatever its fields contain.
 
+mod levels;
+mod recent;
+mod summary;
+
 use std::io::IsTerminal as _;
+use std::sync::Arc;
 
 use tailwater_terminal::{IS_OPTIMIZED, UNOPTIMIZED, one_line};
-use tracing_subscriber::Layer as _;
+use tracing::level_filters::LevelFilter;
+use tracing::{Event, Level, Metadata};
 use tracing_subscriber::field::MakeExt as _;
-use tracing_subscriber::filter::{FilterExt as _, Targets, filter_fn};
 use tracing_subscriber::fmt::format::debug_fn;
-use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::fmt::{self, MakeWriter};
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::{Layer, Registry};
+
+pub use levels::Levels;
+pub use recent::RecentLines;
+use summary::Summarizer;
 
 use crate::{Settings, Warning, words};
 
@@ -15,14 +26,21 @@ use crate::{Settings, Warning, words};
 /// untrusted text.
 pub const COUNTERS_TARGET: &str = "tailwater::counters";
 
-/// The log filter if `TAILWATER_LOG` is not set. It includes a cluster's elections and fencings, and the console's
-/// sign-ins and changes.
-const LOG_DEFAULT: &str =
-    "warn,tailwater::counters=info,tailwater_cluster=info,tailwater_console=info";
+/// The log target of changes to topics, partitions, groups and transactions, as in `tailwater_coordinator::state_log`.
+pub const STATE_TARGET: &str = "tailwater::state";
 
-/// The Raft library's log target, which is off unless the filter names it. It would log every failed heartbeat, 20 times
-/// a second for each stopped broker. Its fatal errors are reported by the broker.
-const RAFT_TARGET: &str = "openraft";
+/// The log filter if `TAILWATER_LOG` is not set. It includes state changes, a cluster's elections and fencings, and the
+/// console's sign-ins and changes.
+const LOG_DEFAULT: &str = "warn,tailwater::counters=info,tailwater::state=info,tailwater_cluster=info,tailwater_console=info";
+
+/// The handles to the log of this process.
+#[derive(Debug, Clone)]
+pub struct Log {
+    /// The levels, which can be changed at run time.
+    pub levels: Arc<Levels>,
+    /// The end of the log, as text.
+    pub recent: Arc<RecentLines>,
+}
 
 /// The format of log events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -60,40 +78,87 @@ pub fn log_build() {
 ///
 /// # Errors
 /// `TAILWATER_LOG` is invalid.
-pub fn start(format: LogFormat) -> Result<(), String> {
+pub fn start(format: LogFormat) -> Result<Log, String> {
     let text = std::env::var("TAILWATER_LOG").unwrap_or_else(|_| LOG_DEFAULT.to_owned());
-    let mut levels: Targets = text
+    let targets = text
         .parse()
         .map_err(|error| format!("invalid log filter `{text}` in `TAILWATER_LOG`: {error}"))?;
-    if !levels.iter().any(|(target, _)| target == RAFT_TARGET) {
-        levels = levels.with_target(RAFT_TARGET, tracing::level_filters::LevelFilter::OFF);
-    }
-    if format == LogFormat::Json {
-        let events = tracing_subscriber::fmt::layer().json().flatten_event(true);
-        let events = events.with_writer(std::io::stderr).with_filter(levels);
-        return install(tracing_subscriber::registry().with(events));
-    }
+    let log = Log {
+        levels: Arc::new(Levels::new(targets)),
+        recent: Arc::default(),
+    };
     let has_colour = std::io::stderr().is_terminal()
         && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
-    let escaped_fields = debug_fn(|out, field, value| {
+    let stderr = || fmt::layer().with_writer(std::io::stderr);
+    let json = || stderr().json().flatten_event(true).boxed();
+    let (events, counters) = match format {
+        LogFormat::Json => (json(), json()),
+        LogFormat::Text => (
+            escaped_text(std::io::stderr, has_colour),
+            stderr().with_ansi(has_colour).boxed(),
+        ),
+    };
+    install(tracing_subscriber::registry().with(EventRouter {
+        levels: Arc::clone(&log.levels),
+        summarizer: Arc::default(),
+        events,
+        counters,
+        recent: escaped_text(Arc::clone(&log.recent), false),
+    }))?;
+    Ok(log)
+}
+
+type Output = Box<dyn Layer<Registry> + Send + Sync>;
+
+/// Returns an output that writes each event as one line of text.
+fn escaped_text(
+    writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+    has_colour: bool,
+) -> Output {
+    let fields = debug_fn(|out, field, value| {
         let value = one_line(&format!("{value:?}"));
         match field.name() {
             "message" => out.write_str(&value),
             name => write!(out, "{name}={value}"),
         }
     });
-    let is_counters = filter_fn(|event| event.target() == COUNTERS_TARGET);
-    let is_other = filter_fn(|event| event.target() != COUNTERS_TARGET);
-    let events = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(has_colour)
-        .fmt_fields(escaped_fields.delimited(" "))
-        .with_filter(levels.clone().and(is_other));
-    let counters = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(has_colour)
-        .with_filter(levels.and(is_counters));
-    install(tracing_subscriber::registry().with(events).with(counters))
+    let layer = fmt::layer().with_writer(writer).with_ansi(has_colour);
+    layer.fmt_fields(fields.delimited(" ")).boxed()
+}
+
+/// The layer that filters events and passes them to their outputs. It disables spans, which only libraries use.
+struct EventRouter {
+    levels: Arc<Levels>,
+    summarizer: Arc<Summarizer>,
+    events: Output,
+    counters: Output,
+    recent: Output,
+}
+
+impl Layer<Registry> for EventRouter {
+    // `tracing` caches the result for each call site, so a disabled event takes no lock.
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, Registry>) -> bool {
+        !metadata.is_span() && self.levels.enables(metadata.target(), *metadata.level())
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(self.levels.most_verbose())
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, Registry>) {
+        let output = match event.metadata().target() {
+            STATE_TARGET
+                if !self.levels.enables(STATE_TARGET, Level::DEBUG)
+                    && !self.summarizer.admit(event) =>
+            {
+                return;
+            }
+            COUNTERS_TARGET => &self.counters,
+            _ => &self.events,
+        };
+        self.recent.on_event(event, context.clone());
+        output.on_event(event, context);
+    }
 }
 
 /// Sets the process's subscriber. Unlike `SubscriberInitExt::init`, it never forwards the records of the `log` crate, with

@@ -1,0 +1,90 @@
+//! Limits the log of state changes. One failover can change every partition, and clients can rebalance at will.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tracing::Event;
+use tracing::field::{Field, Visit};
+
+const WINDOW: Duration = Duration::from_secs(5);
+/// The most events of one kind that are logged in a window. Further ones are counted.
+const EVENTS_MAX: u64 = 50;
+
+/// The message and the `reason` field of an event. Both are fixed phrases, which limits the number of kinds.
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
+struct EventKind {
+    message: String,
+    reason: Option<String>,
+}
+
+impl Visit for EventKind {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        if field.name() == "reason" {
+            self.reason = Some(value.to_owned());
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        if field.name() == "message" {
+            self.message = format!("{value:?}");
+        }
+    }
+}
+
+#[derive(Default)]
+struct Window {
+    end: Option<Instant>,
+    counts: BTreeMap<EventKind, u64>,
+    /// Whether a thread is waiting to end this window and log its summary.
+    is_summary_due: bool,
+}
+
+/// A rate limiter that logs how many events it has omitted. It has a thread only while it omits some.
+#[derive(Default)]
+pub(super) struct Summarizer(Mutex<Window>);
+
+impl Summarizer {
+    /// Returns whether to log `event`. If not, it is counted in a summary at the end of the window.
+    pub(super) fn admit(self: &Arc<Self>, event: &Event<'_>) -> bool {
+        let (mut kind, now) = (EventKind::default(), Instant::now());
+        event.record(&mut kind);
+        let mut window = self.window();
+        if !window.is_summary_due && window.end.is_some_and(|end| end <= now) {
+            *window = Window::default();
+        }
+        let end = *window.end.get_or_insert(now + WINDOW);
+        let count = window.counts.entry(kind).or_default();
+        *count += 1;
+        if *count <= EVENTS_MAX {
+            return true;
+        }
+        if !window.is_summary_due {
+            let this = Arc::clone(self);
+            let thread = std::thread::Builder::new().name("log summary".to_owned());
+            window.is_summary_due = thread
+                .spawn(move || this.summarize_after(end - now))
+                .is_ok();
+        }
+        !window.is_summary_due
+    }
+
+    fn summarize_after(&self, delay: Duration) {
+        std::thread::sleep(delay);
+        let counts = std::mem::take(&mut *self.window()).counts;
+        for (kind, count) in counts.into_iter().filter(|(_, count)| *count > EVENTS_MAX) {
+            tracing::info!(
+                target: "tailwater::state::summary",
+                change = kind.message,
+                reason = kind.reason,
+                count = count - EVENTS_MAX,
+                "similar state changes omitted"
+            );
+        }
+    }
+
+    fn window(&self) -> MutexGuard<'_, Window> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
