@@ -32,6 +32,7 @@ mod routing;
 mod schema_ids;
 mod security;
 mod shadow;
+mod state_log;
 #[cfg(test)]
 mod tests;
 pub mod transaction;

@@ -9,6 +9,7 @@
 
 mod memory_budget;
 mod record;
+pub mod state_log;
 mod state_machine;
 mod timers;
 mod topics;

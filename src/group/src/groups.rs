@@ -17,6 +17,7 @@ use crate::records::{GroupValue, Key, OffsetValue};
 use crate::reply::{Description, Listed, Reply};
 use crate::request::{Heartbeat, JoinGroup, LeaveGroup, ListGroups, Request, SyncGroup};
 use crate::snapshot::{SnapshotCursor, SnapshotPosition};
+use crate::state_log;
 use crate::step::Step;
 use crate::timers::Timer;
 
@@ -380,6 +381,7 @@ impl Groups {
         }
         self.offsets.remove_all(id, &mut step.outcome.records);
         group.tombstones(&mut step.outcome.records);
+        state_log::deleted(id, "requested");
         self.remove_group(step, id);
         Ok(())
     }

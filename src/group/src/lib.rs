@@ -31,6 +31,7 @@ mod reply;
 mod request;
 mod size;
 mod snapshot;
+mod state_log;
 mod step;
 #[cfg(test)]
 mod testing;

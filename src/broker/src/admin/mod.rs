@@ -164,8 +164,9 @@ impl Broker {
             {
                 work.spend(1).await;
                 match outcome {
+                    Ok(_) => crate::state_log::log_auto_creation(&name),
                     // Another client may have created the topic concurrently.
-                    Ok(_) | Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))) => {}
+                    Err(BrokerError::Metadata(MetadataError::TopicAlreadyExists(_))) => {}
                     Err(error) => {
                         rejected.insert(name, error);
                     }
@@ -289,6 +290,11 @@ impl Broker {
             (query.resource, entries)
         };
         queries.into_iter().map(describe).collect()
+    }
+
+    /// Returns whether this process is advertised under the broker ID `id`.
+    pub fn has_broker_id(&self, id: i32) -> bool {
+        self.inner.nodes.has(id)
     }
 
     fn entries_of(

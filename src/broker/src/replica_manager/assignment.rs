@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::LostReplica;
 use super::update::MetadataUpdate;
 use crate::broker::BrokerShard;
-use crate::{BrokerError, coordinator};
+use crate::{BrokerError, coordinator, state_log};
 
 /// Whether the publication of metadata waits until the logs of the replicas that it closes are dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,6 +64,7 @@ impl BrokerShard {
         if let Some(changes) = &changes {
             self.clamp_warning.log_for(&image, changes);
         }
+        state_log::log_update(&self.image(), &image, changes.as_deref());
         let update = Arc::new(MetadataUpdate::new(&self.image(), image, changes));
         let apply = async move |broker: &Rc<BrokerShard>| {
             broker.apply_metadata(&update).await;

@@ -130,8 +130,11 @@ impl ActiveController {
         } else {
             self.controller.borrow_mut().handle(request)
         };
-        let is_registration = matches!(decision.response, ControllerResponse::RegisterBroker(_));
-        log_broker_changes(&decision.records, is_registration);
+        let reason = match decision.response {
+            ControllerResponse::RegisterBroker(_) => None,
+            _ => Some("its heartbeat"),
+        };
+        log_broker_changes(&decision.records, reason);
         self.enqueue(&decision.records);
         (
             decision.response,
@@ -145,7 +148,6 @@ impl ActiveController {
         let mut controller = self.controller.borrow_mut();
         controller.set_time(since_origin(now()));
         let records = change(&mut controller);
-        log_broker_changes(&records, false);
         self.enqueue(&records);
     }
 
@@ -224,7 +226,10 @@ impl ActiveController {
                         records.extend(controller.end_session(member.node_id));
                     }
                 }
-                records.extend(controller.tick());
+                log_broker_changes(&records, Some("it refuses connections"));
+                let periodic = controller.tick();
+                log_broker_changes(&periodic, Some("its session timed out"));
+                records.extend(periodic);
                 records
             };
             self.update(tick).await;
@@ -236,8 +241,9 @@ fn since_origin(instant: Instant) -> Duration {
     instant - Instant::from_nanos(0)
 }
 
-/// Logs the changes to brokers. A registration starts fenced, which is not logged as a state, because it is no failure.
-fn log_broker_changes(records: &[MetadataRecord], is_registration: bool) {
+/// Logs the changes to brokers. `reason` is `None` for a registration. That starts fenced, which is not logged as a state,
+/// because it is no failure.
+fn log_broker_changes(records: &[MetadataRecord], reason: Option<&str>) {
     for record in records {
         match record {
             MetadataRecord::SetBroker(broker) => {
@@ -247,9 +253,11 @@ fn log_broker_changes(records: &[MetadataRecord], is_registration: bool) {
                     (false, true) => "shutting down",
                     (false, false) => "active",
                 };
-                match is_registration {
-                    true => tracing::info!(broker = id, epoch, "broker registered"),
-                    false => tracing::info!(broker = id, epoch, state, "broker state changed"),
+                match reason {
+                    None => tracing::info!(broker = id, epoch, "broker registered"),
+                    Some(reason) => {
+                        tracing::info!(broker = id, epoch, state, reason, "broker state changed")
+                    }
                 }
             }
             MetadataRecord::RemoveBroker { id } => {

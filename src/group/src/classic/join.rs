@@ -10,6 +10,7 @@ use crate::error::GroupError;
 use crate::memory::MEMBER_BYTES;
 use crate::reply::Reply;
 use crate::request::JoinGroup;
+use crate::state_log;
 use crate::step::Step;
 use crate::timers::Timer;
 
@@ -149,8 +150,8 @@ impl ClassicGroup {
         // of the session timeout.
         let timeout_ms = step.config.new_member_join_timeout_ms;
         member.touch(step, &self.id, &id, timeout_ms);
-        self.insert(id, member);
-        self.rebalance_or_complete(step);
+        self.insert(id.clone(), member);
+        self.rebalance_or_complete(step, &id, state_log::MEMBER_JOINED);
     }
 
     fn join_known(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
@@ -174,7 +175,11 @@ impl ClassicGroup {
         if rebalances {
             self.update(step, id, join);
             self.wait_in_join(step, id, to);
-            return self.rebalance_or_complete(step);
+            let reason = match changed {
+                true => "member's subscription or owned partitions changed",
+                false => "leader rejoined",
+            };
+            return self.rebalance_or_complete(step, id, reason);
         }
         let members = if is_leader {
             self.joined_members()
@@ -256,7 +261,7 @@ impl ClassicGroup {
             }
             State::Stable | State::CompletingRebalance => {
                 self.wait_in_join(step, &id, to);
-                self.prepare_rebalance(step);
+                self.prepare_rebalance(step, Some(&id), "static member rejoined");
             }
             State::PreparingRebalance | State::Empty => {
                 self.wait_in_join(step, &id, to);

@@ -75,7 +75,7 @@ impl ClassicGroup {
             member.touch(step, &group.id, id, member.session_timeout_ms);
         }
         if rebalance {
-            group.prepare_rebalance(step);
+            group.prepare_rebalance(step, None, "downgraded to the classic protocol");
         }
         group
     }

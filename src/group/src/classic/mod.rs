@@ -171,7 +171,7 @@ impl ClassicGroup {
             member.touch(step, &self.id, id, member.session_timeout_ms);
         }
         if self.members.len() > step.config.classic_members_max {
-            self.prepare_rebalance(step);
+            self.prepare_rebalance(step, None, "group exceeds group.max.size");
         }
     }
 

@@ -8,6 +8,7 @@ use super::{ClassicGroup, InitialDelay, State};
 use crate::error::GroupError;
 use crate::records::GroupValue;
 use crate::reply::{Joined, JoinedMember, Reply};
+use crate::state_log;
 use crate::step::Step;
 use crate::timers::Timer;
 
@@ -17,17 +18,28 @@ const REBALANCE_EXTENSION_MIN_MS: i32 = 1_000;
 
 impl ClassicGroup {
     /// Starts a rebalance, or completes the join phase of the current one if all members have joined.
-    pub(super) fn rebalance_or_complete(&mut self, step: &mut Step<'_>) {
+    pub(super) fn rebalance_or_complete(
+        &mut self,
+        step: &mut Step<'_>,
+        member: &str,
+        reason: &'static str,
+    ) {
         match self.state {
             State::Empty | State::CompletingRebalance | State::Stable => {
-                self.prepare_rebalance(step);
+                self.prepare_rebalance(step, Some(member), reason);
             }
             State::PreparingRebalance => self.maybe_complete_join(step),
         }
     }
 
     /// Starts a rebalance. Members that are waiting for an assignment must rejoin.
-    pub(super) fn prepare_rebalance(&mut self, step: &mut Step<'_>) {
+    pub(super) fn prepare_rebalance(
+        &mut self,
+        step: &mut Step<'_>,
+        member: Option<&str>,
+        reason: &'static str,
+    ) {
+        state_log::rebalance_started(&self.id, member, reason);
         if self.state == State::CompletingRebalance {
             self.clear_assignments(step);
         }
@@ -138,6 +150,7 @@ impl ClassicGroup {
             .map(|(id, _)| id.clone())
             .collect();
         for id in absent {
+            state_log::member_removed(&self.id, &id, state_log::JOIN_MISSED);
             self.remove(step, &id);
         }
     }
@@ -275,7 +288,7 @@ impl ClassicGroup {
         for id in &late {
             self.remove(step, id);
         }
-        self.prepare_rebalance(step);
+        self.prepare_rebalance(step, late.first().map(|id| &**id), state_log::SYNC_MISSED);
     }
 
     /// Records that a member has sent SyncGroup.
@@ -314,9 +327,16 @@ impl ClassicGroup {
         }
         self.remove(step, id);
         match self.state {
-            State::Stable | State::CompletingRebalance => self.prepare_rebalance(step),
-            State::PreparingRebalance if self.have_all_joined() => self.complete_join(step),
-            State::PreparingRebalance | State::Empty => {}
+            State::Stable | State::CompletingRebalance => {
+                self.prepare_rebalance(step, Some(id), state_log::SESSION_EXPIRED)
+            }
+            State::PreparingRebalance => {
+                state_log::member_removed(&self.id, id, state_log::SESSION_EXPIRED);
+                if self.have_all_joined() {
+                    self.complete_join(step);
+                }
+            }
+            State::Empty => {}
         }
     }
 

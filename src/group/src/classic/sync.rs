@@ -10,6 +10,7 @@ use super::{ClassicGroup, State};
 use crate::error::GroupError;
 use crate::reply::{MemberResult, Reply, Synced};
 use crate::request::{Heartbeat, LeaveGroup, LeavingMember, SyncGroup};
+use crate::state_log;
 use crate::step::Step;
 
 /// The fixed size of a group record: version, lengths, generation and timestamp.
@@ -108,6 +109,7 @@ impl ClassicGroup {
         }
         self.record(step);
         self.transition(step, State::Stable);
+        state_log::assigned(&self.id, self.generation, self.members.len());
         let template = self.synced(Bytes::new());
         for (id, member) in &mut self.members {
             let Some(to) = member.sync.take() else {
@@ -174,10 +176,15 @@ impl ClassicGroup {
                 result: self.leave_one(step, leaving),
             })
             .collect();
-        if results.iter().any(|left| left.result.is_ok()) {
+        if let Some(left) = results.iter().find(|left| left.result.is_ok()) {
             match self.state {
-                State::Stable | State::CompletingRebalance => self.prepare_rebalance(step),
-                State::PreparingRebalance => self.maybe_complete_join(step),
+                State::Stable | State::CompletingRebalance => {
+                    self.prepare_rebalance(step, Some(&left.member), state_log::MEMBER_LEFT)
+                }
+                State::PreparingRebalance => {
+                    state_log::member_removed(&self.id, &left.member, state_log::MEMBER_LEFT);
+                    self.maybe_complete_join(step);
+                }
                 State::Empty => {}
             }
         }

@@ -23,6 +23,7 @@ use crate::error::GroupError;
 use crate::records::{ClassicMetadata, ConsumerMemberValue};
 use crate::reply::{Joined, MemberResult, Synced};
 use crate::request::{Heartbeat, JoinGroup, LeaveGroup, SyncGroup};
+use crate::state_log;
 
 /// The only protocol type that may join a consumer-protocol group.
 const CONSUMER: &str = "consumer";
@@ -268,7 +269,7 @@ impl ConsumerGroup {
                 result: found.map(|_| ()),
             });
         }
-        let protocol_change = self.remove_members(context, leaving, out);
+        let protocol_change = self.remove_members(context, leaving, state_log::MEMBER_LEFT, out);
         (results, protocol_change)
     }
 

@@ -20,6 +20,7 @@ use crate::error::GroupError;
 use crate::records::ConsumerMemberValue;
 use crate::reply::ConsumerHeartbeatReply;
 use crate::request::{ConsumerHeartbeat, RegexMatches};
+use crate::state_log;
 
 /// The member epoch that signals leaving the group.
 const LEAVE_EPOCH: i32 = -1;
@@ -288,7 +289,15 @@ impl ConsumerGroup {
             self.set_member_metadata(&member.id, meta.clone(), out);
         }
         let regex_changed = self.update_regex(context, &member.meta, &meta, matches, out);
-        regex_changed || member.meta.topic_names != meta.topic_names
+        let changed = regex_changed || member.meta.topic_names != meta.topic_names;
+        if changed {
+            let reason = match is_new {
+                true => state_log::MEMBER_JOINED,
+                false => "member's subscription changed",
+            };
+            state_log::rebalance_started(&self.id, Some(&member.id), reason);
+        }
+        changed
     }
 
     /// Moves a member one step towards its target assignment.
@@ -351,7 +360,10 @@ impl ConsumerGroup {
             return Ok((reply, ProtocolChange::Unchanged));
         }
         let leaving = BTreeSet::from([id.clone()]);
-        Ok((reply, self.remove_members(context, leaving, out)))
+        Ok((
+            reply,
+            self.remove_members(context, leaving, state_log::MEMBER_LEFT, out),
+        ))
     }
 
     /// Removes members, or requests a downgrade if only classic-protocol members would remain.
@@ -359,6 +371,7 @@ impl ConsumerGroup {
         &mut self,
         context: &Context<'_>,
         leaving: BTreeSet<Arc<str>>,
+        reason: &'static str,
         out: &mut Vec<Record>,
     ) -> ProtocolChange {
         if leaving.is_empty() {
@@ -371,6 +384,7 @@ impl ConsumerGroup {
             };
         }
         for id in &leaving {
+            state_log::rebalance_started(&self.id, Some(id), reason);
             self.timers.cancel_all(id);
             let regex = self.members[id].regex().cloned();
             self.remove(id, out);
@@ -410,7 +424,13 @@ impl ConsumerGroup {
             if matches!(due, DeadlineKind::Rebalance(epoch) if epoch != member.epoch) {
                 continue;
             }
-            let protocol_change = self.remove_members(context, BTreeSet::from([id]), out);
+            let reason = match due {
+                DeadlineKind::Session => state_log::SESSION_EXPIRED,
+                DeadlineKind::Rebalance(_) => "member did not revoke its partitions in time",
+                DeadlineKind::Join => state_log::JOIN_MISSED,
+                DeadlineKind::Sync => state_log::SYNC_MISSED,
+            };
+            let protocol_change = self.remove_members(context, BTreeSet::from([id]), reason, out);
             if protocol_change != ProtocolChange::Unchanged {
                 return protocol_change;
             }

@@ -12,6 +12,7 @@ use super::heartbeat::Context;
 use super::member::Member;
 use super::reconcile::Reconciler;
 use crate::assignor::{Partitions, Subscriber};
+use crate::state_log;
 
 /// A subscription's topic names and regular expression.
 type Subscribed<'a> = (&'a [Arc<str>], Option<&'a Arc<str>>);
@@ -31,6 +32,9 @@ impl ConsumerGroup {
         self.topics_seen = version;
         let hash = self.hash_of_topics(context.topics);
         if changed || self.epoch == 0 || hash != self.metadata_hash {
+            if !changed {
+                state_log::rebalance_started(&self.id, None, "subscribed topics changed");
+            }
             self.metadata_hash = hash;
             self.set_epoch(self.epoch + 1, out);
         }
@@ -114,6 +118,7 @@ impl ConsumerGroup {
         }
         self.partition_counts = sizes;
         self.set_target_epoch(self.epoch, out);
+        state_log::assigned(&self.id, self.epoch, self.members.len());
     }
 
     /// Returns the number of partitions to assign for each subscribed topic. Without memory for added partitions, only

@@ -11,6 +11,7 @@ use super::{Offsets, key};
 use crate::group::Group;
 use crate::groups::Groups;
 use crate::records::OffsetValue;
+use crate::state_log;
 use crate::step::Step;
 use crate::timers::Timer;
 
@@ -179,6 +180,7 @@ impl Groups {
             }
             if !self.has_offsets(&id) && group.is_idle() {
                 group.tombstones(&mut step.outcome.records);
+                state_log::deleted(&id, "no members or unexpired offsets");
                 self.remove_group(step, &id);
             }
             next = self.next_scan_position(Some(&id));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use tailwater_coordinator::state_log::{STATE_TARGET, truncated};
 use tailwater_coordinator::{
     CoordinatorShard, Record, RecordError, ReplyTo, StepContext, Timers, Topics,
 };
@@ -154,6 +155,13 @@ impl CoordinatorShard for TransactionCoordinatorShard {
                     let entry = self.ids.get_mut(&id);
                     if let Some(entry) = entry.filter(|entry| entry.timeout == Some(timer_id)) {
                         entry.timeout = None;
+                        tracing::info!(
+                            target: STATE_TARGET,
+                            transactional_id = truncated(&id),
+                            timeout_ms = entry.metadata.timeout_ms,
+                            reason = "timed out",
+                            "aborting transaction"
+                        );
                         let version = crate::metadata::COORDINATOR_TXN_VERSION;
                         self.decide(&mut outcome, inputs, &id, false, version, -1);
                     }

@@ -1,0 +1,141 @@
+//! Logs the metadata changes that this node applies. The active controller logs those of brokers.
+
+mod partitions;
+
+use std::collections::BTreeMap;
+
+use tailwater_coordinator::state_log::{STATE_TARGET, truncated};
+use tailwater_metadata::config::{BrokerSettings, Overrides};
+use tailwater_metadata::security::SecurityRecord;
+use tailwater_metadata::{MetadataImage, MetadataRecord, Phase};
+use tracing::{Level, info};
+use uuid::Uuid;
+
+use partitions::PartitionLogger;
+
+/// Logs the `records` that turned `before` into `after`. They are `None` if `after` comes from a snapshot.
+pub(crate) fn log_update(
+    before: &MetadataImage,
+    after: &MetadataImage,
+    records: Option<&[MetadataRecord]>,
+) {
+    if !tracing::enabled!(target: STATE_TARGET, Level::WARN) {
+        return;
+    }
+    let Some(records) = records else {
+        let (version, topics) = (after.version(), after.topic_count());
+        return info!(target: STATE_TARGET, version, topics, "metadata loaded");
+    };
+    let mut partitions = PartitionLogger::new(before, after);
+    for record in records {
+        log_record(record, before, after, &mut partitions);
+    }
+}
+
+/// Logs the reason for a topic that no CreateTopics request named. Only the node that asked for it knows that.
+pub(crate) fn log_auto_creation(topic: &str) {
+    let reason = "a client asked for its metadata";
+    info!(target: STATE_TARGET, topic, reason, "topic was created automatically");
+}
+
+fn log_record<'a>(
+    record: &'a MetadataRecord,
+    before: &MetadataImage,
+    after: &MetadataImage,
+    partition_logger: &mut PartitionLogger<'a>,
+) {
+    let name_of = |id: &Uuid| {
+        let topic = after.topic_by_id(*id).or_else(|| before.topic_by_id(*id));
+        topic.map(|topic| &*topic.name)
+    };
+    match record {
+        MetadataRecord::CreateTopic {
+            id,
+            name,
+            partitions,
+            overrides,
+            ..
+        } => {
+            let state = after.topic_by_id(*id).and_then(|topic| topic.state(0));
+            let replicas = state.map(|state| state.replicas.len());
+            let (topic, configs) = (&**name, redacted(overrides));
+            info!(target: STATE_TARGET, topic, %id, partitions, replicas, ?configs, "topic created");
+        }
+        MetadataRecord::CreateShadow { id, name, .. } => {
+            info!(target: STATE_TARGET, topic = &**name, %id, "shadow topic created");
+        }
+        MetadataRecord::DeleteTopic { id } => {
+            info!(target: STATE_TARGET, topic = name_of(id), %id, "topic deleted");
+        }
+        MetadataRecord::SetPartitions { id, partitions } => {
+            info!(target: STATE_TARGET, topic = name_of(id), partitions, "partition count raised");
+        }
+        MetadataRecord::SetTopicOverrides { id, overrides } => {
+            let configs = redacted(overrides);
+            info!(target: STATE_TARGET, topic = name_of(id), ?configs, "topic configuration changed");
+        }
+        MetadataRecord::SetBrokerValues { scope, values } => {
+            info!(target: STATE_TARGET, ?scope, configs = ?redacted(values), "broker configuration changed");
+        }
+        MetadataRecord::SetBrokerConfigs { id, values } => {
+            info!(target: STATE_TARGET, broker = id, configs = ?redacted(values), "broker configuration changed");
+        }
+        MetadataRecord::SetOrigin { id, origin } => {
+            let phase = match origin.phase {
+                Phase::Following => "following",
+                Phase::Promoting { .. } => "promoting",
+                Phase::Promoted { .. } => "promoted",
+            };
+            info!(target: STATE_TARGET, topic = name_of(id), phase, "shadow topic changed");
+        }
+        MetadataRecord::SetFeatureLevel { name, level } => {
+            info!(target: STATE_TARGET, feature = name, to = level, "feature level changed");
+        }
+        MetadataRecord::SetRemoteDeletion {
+            id,
+            is_pending: false,
+        } => {
+            info!(target: STATE_TARGET, %id, "deleted topic removed from remote storage");
+        }
+        MetadataRecord::SetPartitionStates { id, states } => partition_logger.log(*id, states),
+        MetadataRecord::Secure(record) => log_security(record),
+        MetadataRecord::SetRemoteDeletion { .. }
+        | MetadataRecord::GrantProducerIds { .. }
+        | MetadataRecord::SetBroker(_)
+        | MetadataRecord::RemoveBroker { .. } => {}
+    }
+}
+
+/// Logs that access has changed. The details are for the audit log.
+fn log_security(record: &SecurityRecord) {
+    match record {
+        SecurityRecord::AddAcls(acls) => {
+            info!(target: STATE_TARGET, count = acls.len(), "ACLs added")
+        }
+        SecurityRecord::RemoveAcls(acls) => {
+            info!(target: STATE_TARGET, count = acls.len(), "ACLs removed")
+        }
+        SecurityRecord::SetCredential(user, mechanism, credential) => {
+            let (user, is_deleted) = (truncated(user), credential.is_none());
+            info!(target: STATE_TARGET, user, ?mechanism, is_deleted, "SCRAM credential changed");
+        }
+        SecurityRecord::SetToken(token) => {
+            info!(target: STATE_TARGET, owner = truncated(&token.owner), "delegation token issued or changed");
+        }
+        SecurityRecord::RemoveToken(_) => info!(target: STATE_TARGET, "delegation token removed"),
+        SecurityRecord::SetQuotas(entity, quotas) => {
+            info!(target: STATE_TARGET, ?entity, ?quotas, "quotas changed")
+        }
+        SecurityRecord::SetSecret(_) => {}
+    }
+}
+
+fn redacted(configs: &Overrides) -> BTreeMap<&str, &str> {
+    let entries = configs
+        .iter()
+        .map(|(key, value)| match BrokerSettings::is_secret(key) {
+            true => (truncated(key), "[hidden]"),
+            false => (truncated(key), truncated(value)),
+        });
+    entries.collect()
+}

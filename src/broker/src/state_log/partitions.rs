@@ -1,0 +1,171 @@
+//! Logs changes of leaders, ISRs and replicas. Records carry no reason, so it is derived from the metadata.
+
+use std::collections::BTreeMap;
+
+use tailwater_coordinator::state_log::STATE_TARGET;
+use tailwater_metadata::config::MAINTENANCE_CONFIG;
+use tailwater_metadata::{MetadataImage, NO_LEADER, PartitionState};
+use tracing::{info, warn};
+use uuid::Uuid;
+
+/// The most partitions that one event lists.
+const LISTED_MAX: usize = 16;
+
+const REASSIGNED: &str = "reassignment";
+const UNCLEAN: &str = "unclean election";
+
+/// One aspect of a partition's new state.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Transition<'a> {
+    Replicas { from: &'a [i32], to: &'a [i32] },
+    Leader { from: i32, to: i32 },
+    IsrShrank { broker: i32, isr_size: usize },
+    IsrExpanded { broker: i32, isr_size: usize },
+}
+
+/// The logger of the partition changes in one metadata update.
+pub(super) struct PartitionLogger<'a> {
+    before: &'a MetadataImage,
+    after: &'a MetadataImage,
+    /// The states that earlier records of this update have set.
+    latest: BTreeMap<(Uuid, i32), &'a PartitionState>,
+}
+
+impl<'a> PartitionLogger<'a> {
+    pub(super) fn new(before: &'a MetadataImage, after: &'a MetadataImage) -> Self {
+        Self {
+            before,
+            after,
+            latest: BTreeMap::new(),
+        }
+    }
+
+    /// Logs a topic's new states. Partitions that changed in the same way share an event.
+    pub(super) fn log(&mut self, id: Uuid, states: &'a [(i32, PartitionState)]) {
+        let Some(topic) = self.after.topic_by_id(id) else {
+            return;
+        };
+        let before = self.before.topic_by_id(id);
+        let mut events: BTreeMap<_, Vec<i32>> = BTreeMap::new();
+        for (index, new) in states {
+            let earlier = self.latest.insert((id, *index), new);
+            if let Some(old) = earlier.or_else(|| before?.state(*index)) {
+                for event in transitions(old, new, self.after) {
+                    events.entry(event).or_default().push(*index);
+                }
+            }
+        }
+        for ((transition, reason), partitions) in events {
+            log_event(&topic.name, &partitions, &transition, reason);
+        }
+    }
+}
+
+fn log_event(topic: &str, partitions: &[i32], transition: &Transition<'_>, reason: &'static str) {
+    let (partitions, rest) = partitions.split_at(partitions.len().min(LISTED_MAX));
+    let more = (!rest.is_empty()).then_some(rest.len());
+    match *transition {
+        Transition::Replicas { from, to } => {
+            info!(target: STATE_TARGET, topic, ?partitions, more, ?from, ?to, reason, "replicas changed");
+        }
+        Transition::Leader {
+            from,
+            to: NO_LEADER,
+        } => {
+            warn!(target: STATE_TARGET, topic, ?partitions, more, from, reason, "partitions have no leader");
+        }
+        Transition::Leader { from, to } if reason == UNCLEAN => {
+            warn!(target: STATE_TARGET, topic, ?partitions, more, from, to, reason, "leader changed");
+        }
+        Transition::Leader { from, to } => {
+            info!(target: STATE_TARGET, topic, ?partitions, more, from, to, reason, "leader changed");
+        }
+        Transition::IsrShrank { broker, isr_size } => {
+            info!(target: STATE_TARGET, topic, ?partitions, more, broker, isr_size, reason, "ISR shrank");
+        }
+        Transition::IsrExpanded { broker, isr_size } => {
+            info!(target: STATE_TARGET, topic, ?partitions, more, broker, isr_size, reason, "ISR expanded");
+        }
+    }
+}
+
+/// Returns the differences between two states, each with its reason.
+fn transitions<'a>(
+    old: &'a PartitionState,
+    new: &'a PartitionState,
+    image: &MetadataImage,
+) -> Vec<(Transition<'a>, &'static str)> {
+    let (mut found, isr_size) = (Vec::new(), new.isr.len());
+    if old.replicas != new.replicas {
+        let (from, to) = (&*old.replicas, &*new.replicas);
+        found.push((Transition::Replicas { from, to }, REASSIGNED));
+    }
+    if old.leader != new.leader {
+        let (from, to) = (old.leader, new.leader);
+        found.push((
+            Transition::Leader { from, to },
+            election_reason(old, new, image),
+        ));
+    }
+    for &broker in old.isr.iter().filter(|id| !new.isr.contains(id)) {
+        let reason = removal_reason(broker, old, new, image);
+        found.push((Transition::IsrShrank { broker, isr_size }, reason));
+    }
+    for &broker in new
+        .isr
+        .iter()
+        .filter(|id| !old.isr.contains(id) && **id != new.leader)
+    {
+        found.push((
+            Transition::IsrExpanded { broker, isr_size },
+            "follower caught up",
+        ));
+    }
+    found
+}
+
+fn election_reason(
+    old: &PartitionState,
+    new: &PartitionState,
+    image: &MetadataImage,
+) -> &'static str {
+    let is_clean =
+        new.leader == NO_LEADER || old.isr.contains(&new.leader) || old.elr.contains(&new.leader);
+    let maintenance = || {
+        image
+            .cluster()?
+            .broker_configs(old.leader)?
+            .get(MAINTENANCE_CONFIG)
+    };
+    if !is_clean && new.leader == old.last_known_leader {
+        "last known leader returned"
+    } else if !is_clean {
+        UNCLEAN
+    } else if old.leader == NO_LEADER {
+        "eligible replica returned"
+    } else if !new.isr.contains(&old.leader) {
+        removal_reason(old.leader, old, new, image)
+    } else if maintenance().is_some_and(|value| value == "true") {
+        "broker is in maintenance"
+    } else {
+        "preferred leader election"
+    }
+}
+
+/// Returns why `broker` has left the ISR.
+fn removal_reason(
+    broker: i32,
+    old: &PartitionState,
+    new: &PartitionState,
+    image: &MetadataImage,
+) -> &'static str {
+    match image.cluster().and_then(|cluster| cluster.broker(broker)) {
+        _ if !new.replicas.contains(&broker) => REASSIGNED,
+        _ if new.lost_replicas.contains(&broker) => "replica's log is lost or corrupt",
+        None => "broker was unregistered",
+        Some(registration) if registration.is_shutting_down => "broker is shutting down",
+        Some(registration) if registration.is_fenced => "broker is fenced",
+        Some(_) if broker == old.leader => "broker was degraded or briefly fenced",
+        Some(_) => "follower lagged or stalled",
+    }
+}
