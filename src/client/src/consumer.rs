@@ -23,6 +23,18 @@ const KAFKA_STORAGE_ERROR: i16 = 56;
 /// The fetch size limits per response and per partition.
 const FETCH_BYTES_MAX: i32 = 16 << 20;
 const PARTITION_BYTES: i32 = 1 << 20;
+/// The size of a fetch for timestamps. A broker exceeds it only for the first batch of a response (KIP-74).
+const TIMESTAMP_FETCH_SIZE: FetchSize = FetchSize {
+    total_bytes: 32 << 10,
+    partition_bytes: 2 << 10,
+};
+
+/// The size limits of a fetch response.
+#[derive(Clone, Copy)]
+struct FetchSize {
+    total_bytes: i32,
+    partition_bytes: i32,
+}
 
 /// The default of [`Consumer::poll_bytes_max`]. Compression lets a small response hold gigabytes.
 const POLL_BYTES_MAX: usize = 64 << 20;
@@ -69,6 +81,7 @@ pub struct Consumer<R: Runtime> {
     /// A poll stops decoding once its records take this much memory; the next poll fetches the rest again. The last
     /// record may exceed the limit, so every poll makes progress. The default is 64 MiB.
     pub poll_bytes_max: usize,
+    fetch_size: FetchSize,
     resets: Vec<OffsetReset>,
     /// A counter that rotates the partition order between fetches, for fairness.
     rotation: usize,
@@ -87,6 +100,10 @@ impl<R: Runtime> Consumer<R> {
             positions: BTreeMap::new(),
             reset: None,
             poll_bytes_max: POLL_BYTES_MAX,
+            fetch_size: FetchSize {
+                total_bytes: FETCH_BYTES_MAX,
+                partition_bytes: PARTITION_BYTES,
+            },
             resets: Vec::new(),
             rotation: 0,
             unserved_since: None,
@@ -142,7 +159,7 @@ impl<R: Runtime> Consumer<R> {
             self.client.runtime.sleep(wait).await;
             return Ok(Vec::new());
         }
-        let (positions, rotation) = (&self.positions, self.rotation);
+        let (positions, rotation, size) = (&self.positions, self.rotation, self.fetch_size);
         let storage_errors = &mut self.storage_errors;
         storage_errors.retain_unmoved(positions);
         let requested = retry!(&mut self.client, |client| fetch(
@@ -150,6 +167,7 @@ impl<R: Runtime> Consumer<R> {
             positions,
             storage_errors,
             rotation,
+            size,
             wait
         )
         .await);
@@ -200,7 +218,8 @@ impl<R: Runtime> Consumer<R> {
     }
 
     /// Returns the timestamp in Unix milliseconds of the first record at or after each offset. Partitions that return
-    /// no record within `at_most` are omitted. Records of open and aborted transactions count too.
+    /// no record within `at_most` of the last one that did are omitted. Records of open and aborted transactions count too.
+    /// Downloads about one batch per partition.
     ///
     /// # Errors
     /// Fails like [`Consumer::poll`].
@@ -212,7 +231,8 @@ impl<R: Runtime> Consumer<R> {
         const WAIT: Duration = Duration::from_millis(100);
         self.client.config.reads_uncommitted = true;
         self.positions.clone_from(offsets);
-        let due = self.client.runtime.now() + at_most;
+        self.fetch_size = TIMESTAMP_FETCH_SIZE;
+        let mut due = self.client.runtime.now() + at_most;
         let mut times = BTreeMap::new();
         while !self.positions.is_empty() && self.client.runtime.now() < due {
             for fetched in self.poll(WAIT).await? {
@@ -220,6 +240,7 @@ impl<R: Runtime> Consumer<R> {
                     let topic_partition = (fetched.topic, fetched.partition);
                     self.positions.remove(&topic_partition);
                     times.insert(topic_partition, record.timestamp);
+                    due = self.client.runtime.now() + at_most;
                 }
             }
         }
@@ -321,9 +342,10 @@ async fn fetch<R: Runtime>(
     positions: &BTreeMap<Position, i64>,
     storage_errors: &mut StorageErrors,
     rotation: usize,
+    size: FetchSize,
     wait: Duration,
 ) -> Result<(Vec<PartitionResponse>, Option<Error>), Error> {
-    let (requested, mut moved) = group_by_leader(client, positions, rotation).await?;
+    let (requested, mut moved) = group_by_leader(client, positions, rotation, size).await?;
     let wait_ms = i32::try_from(wait.as_millis()).unwrap_or(i32::MAX);
     let isolation = i8::from(!client.config.reads_uncommitted);
     let leaders: Vec<i32> = requested.keys().copied().collect();
@@ -332,7 +354,7 @@ async fn fetch<R: Runtime>(
             .with_replica_id(BrokerId(-1))
             .with_max_wait_ms(wait_ms)
             .with_min_bytes(1)
-            .with_max_bytes(FETCH_BYTES_MAX)
+            .with_max_bytes(size.total_bytes)
             .with_isolation_level(isolation)
             .with_session_epoch(-1)
             .with_topics(topics);
@@ -386,6 +408,7 @@ async fn group_by_leader<R: Runtime>(
     client: &mut Client<R>,
     positions: &BTreeMap<Position, i64>,
     rotation: usize,
+    size: FetchSize,
 ) -> Result<(FetchesByLeader, Result<(), Error>), Error> {
     let first = rotation % positions.len();
     let rotated = positions.iter().cycle().skip(first).take(positions.len());
@@ -402,7 +425,7 @@ async fn group_by_leader<R: Runtime>(
         let query = FetchPartition::default()
             .with_partition(*partition)
             .with_fetch_offset(*offset)
-            .with_partition_max_bytes(PARTITION_BYTES);
+            .with_partition_max_bytes(size.partition_bytes);
         let topics = requested.entry(leader).or_default();
         match topics.last_mut() {
             Some(last) if *last.topic.0 == **topic => last.partitions.push(query),
