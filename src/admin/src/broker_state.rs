@@ -14,12 +14,13 @@ use crate::budget::ErrorBudget;
 use crate::history::History;
 use crate::limits::{METRICS_AGE_MAX, STALLED_SAMPLES_NOT_READY, STALLED_SAMPLES_UNHEALTHY};
 use crate::otlp::OtlpCounters;
-use crate::{MetricFamily, metrics};
+use crate::{MetricFamily, NodeDescription, metrics};
 
 /// State shared between the admin thread and the broker's startup and shutdown code.
 #[derive(Debug)]
 pub(crate) struct BrokerState {
     pub(crate) version: &'static str,
+    pub(crate) node: OnceLock<NodeDescription>,
     serving: OnceLock<ServingState>,
     /// The URL of the web console, if the broker runs one.
     pub(crate) console_url: OnceLock<String>,
@@ -88,6 +89,7 @@ impl BrokerState {
     pub(crate) fn new(version: &'static str) -> Self {
         Self {
             version,
+            node: OnceLock::new(),
             serving: OnceLock::new(),
             console_url: OnceLock::new(),
             otlp: OnceLock::new(),

@@ -31,7 +31,7 @@ use crate::limits::{
     SAMPLE_INTERVAL,
 };
 use crate::rates::RateSubject;
-use crate::{metrics, page, rates, slow};
+use crate::{metrics, node, page, rates, slow};
 
 /// Samples the broker's state, and serves requests if there is a listener, until `stop` is notified.
 pub(crate) async fn serve(
@@ -183,6 +183,8 @@ fn router(state: Arc<BrokerState>) -> Router {
         .route("/v1/shards", get(shards_json))
         .route("/v1/connections", get(connections_json))
         .route("/v1/partitions", get(partitions_json))
+        .route("/v1/node", get(node::identity))
+        .route("/v1/diagnostics", get(node::diagnostics))
         .route("/v1/history", get(page::history))
         .route("/", get(page::index))
         .with_state(state)
@@ -192,7 +194,7 @@ fn router(state: Arc<BrokerState>) -> Router {
 static QUERY_PERMITS: Semaphore = Semaphore::const_new(2);
 
 /// Runs a blocking query on another thread once a permit is free. The query is skipped if the client disconnects first.
-async fn run_blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     execute: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
     let permit = QUERY_PERMITS.acquire().await.ok()?;

@@ -23,6 +23,7 @@ mod latency;
 mod limits;
 mod metric_family;
 mod metrics;
+mod node;
 mod otlp;
 mod page;
 mod process;
@@ -43,6 +44,7 @@ pub use auth::AdminAuth;
 use broker_state::BrokerState;
 pub use broker_state::BrokerViews;
 pub use metric_family::{MetricFamily, SampleValue};
+pub use node::{Diagnostics, NodeDescription};
 pub use otlp::{OtlpConfig, OtlpExporter};
 
 /// Whether this broker is fit for measurements, which the latency reports and `tailwater_info` state.
@@ -78,6 +80,11 @@ impl StatusHandle {
     /// Provides the callbacks that list connections, partitions and shadow topics.
     pub fn set_views(&self, views: BrokerViews) {
         self.state.set_views(views);
+    }
+
+    /// Provides the broker's identity and diagnostics.
+    pub fn set_node(&self, node: NodeDescription) {
+        let _first = self.state.node.set(node);
     }
 
     /// Sets the URL of the web console, to which the index page points.

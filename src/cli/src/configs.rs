@@ -214,7 +214,7 @@ impl Describe {
     ) -> anyhow::Result<Vec<Row>> {
         let includes_defaults = self.all || !self.keys.is_empty();
         match &resource {
-            ConfigResource::Broker(id) => {
+            ConfigResource::Broker(id) | ConfigResource::BrokerLoggers(id) => {
                 running_broker(client, Some(*id))?;
             }
             ConfigResource::Topic(name) => {

@@ -50,6 +50,7 @@
 mod access;
 mod address;
 mod admin;
+mod admin_listener;
 mod batches;
 mod client;
 mod cluster;
@@ -83,6 +84,7 @@ mod users;
 pub use access::QuotaEntity;
 pub use address::{Address, PORT};
 pub use admin::{ConfigChange, ConfigEntry, Configs, NewTopic};
+pub use admin_listener::AdminListener;
 pub use client::{Client, OffsetQuery, topic_name};
 pub use cluster::{Broker, Cluster, Partition, Topic};
 pub use config::Config;

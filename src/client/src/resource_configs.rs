@@ -12,6 +12,9 @@ use crate::client::text;
 use crate::retry::retry;
 use crate::{Client, ConfigChange, Error, Runtime};
 
+/// The resource type of log levels.
+const BROKER_LOGGER: i8 = 8;
+
 /// The most topics in one request, which keeps the response well within a broker's limits.
 const REQUEST_TOPICS_MAX: usize = 200;
 
@@ -22,6 +25,8 @@ pub enum ConfigResource {
     ClusterDefault,
     /// One broker.
     Broker(i32),
+    /// One broker's log levels (KIP-412).
+    BrokerLoggers(i32),
     /// One topic.
     Topic(String),
 }
@@ -66,6 +71,7 @@ impl fmt::Display for ConfigResource {
         match self {
             Self::ClusterDefault => f.write_str("the cluster default"),
             Self::Broker(id) => write!(f, "broker {id}"),
+            Self::BrokerLoggers(id) => write!(f, "the loggers of broker {id}"),
             Self::Topic(name) => write!(f, "topic {name}"),
         }
     }
@@ -77,6 +83,7 @@ impl ConfigResource {
         match self {
             Self::ClusterDefault => (BROKER, String::new()),
             Self::Broker(id) => (BROKER, id.to_string()),
+            Self::BrokerLoggers(id) => (BROKER_LOGGER, id.to_string()),
             Self::Topic(name) => (TOPIC, name.clone()),
         }
     }
@@ -84,7 +91,7 @@ impl ConfigResource {
     fn source(&self) -> ConfigSource {
         match self {
             Self::ClusterDefault => ConfigSource::ClusterDefault,
-            Self::Broker(_) => ConfigSource::Broker,
+            Self::Broker(_) | Self::BrokerLoggers(_) => ConfigSource::Broker,
             Self::Topic(_) => ConfigSource::Topic,
         }
     }
@@ -176,7 +183,9 @@ impl<R: Runtime> Client<R> {
             .with_resources(requested.collect())
             .with_include_synonyms(true);
         let response = retry!(self, |client| match first {
-            ConfigResource::Broker(id) => client.request_node(*id, 4, |_| request.clone()).await,
+            ConfigResource::Broker(id) | ConfigResource::BrokerLoggers(id) => {
+                client.request_node(*id, 4, |_| request.clone()).await
+            }
             _ => client.request_any(4, |_| request.clone()).await,
         });
         let mut all = BTreeMap::new();
@@ -215,7 +224,9 @@ impl<R: Runtime> Client<R> {
         let request = alter_request(kind, &name, changes).with_validate_only(only_validate);
         let response = match resource {
             // Kafka lets only the broker itself validate its configuration.
-            ConfigResource::Broker(id) if self.brokers().await?.contains(id) => {
+            ConfigResource::Broker(id) | ConfigResource::BrokerLoggers(id)
+                if self.brokers().await?.contains(id) =>
+            {
                 self.request_node(*id, 1, |_| request.clone()).await?
             }
             _ => self.request_controller(1, |_| request.clone()).await?,

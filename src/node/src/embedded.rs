@@ -7,8 +7,8 @@ use tailwater_settings::{Settings, SettingsError, Source, Warning, logging};
 use tailwater_shards::MemoryDir;
 use tailwater_terminal::version;
 
-use crate::admin_views;
 use crate::boot::{self, KafkaKeys, in_memory};
+use crate::{admin_views, diagnostics};
 
 /// Prefixes of the keys that only the `tailwater` binary applies.
 const BINARY_ONLY_PREFIXES: [&str; 7] = [
@@ -54,18 +54,22 @@ impl From<SettingsError> for EmbeddedError {
 pub fn start(pairs: &[(String, String)]) -> Result<EmbeddedServer, EmbeddedError> {
     let mut settings = settings(pairs)?;
     let memory_dir = in_memory::create_dir(&mut settings).map_err(EmbeddedError::Start)?;
-    let config = boot::server_config(&settings)?;
+    let mut config = boot::server_config(&settings)?;
     let admin_address = boot::admin_address(&settings)?;
     let guard = boot::admin_auth(&settings, &config).map_err(EmbeddedError::Settings)?;
     for Warning { key, reason } in settings.warnings() {
         tracing::warn!(?key, %reason, "configuration warning");
     }
     logging::log_build();
+    let uses_tls = guard.tls.is_some();
     let admin = admin_address.map(|address| {
         Admin::start(address, version(), guard)
             .map_err(|error| format!("cannot start the admin API on {address}: {error}"))
     });
     let admin = admin.transpose().map_err(EmbeddedError::Start)?;
+    if let Some(admin) = &admin {
+        diagnostics::advertise(admin, uses_tls, None, &mut config);
+    }
     let running = Server::start_embedded(config, settings.is_set("cpus"))
         .map_err(|error| EmbeddedError::Start(error.to_string()))?;
     if let Some(admin) = &admin {

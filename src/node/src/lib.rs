@@ -22,6 +22,7 @@ pub mod arguments;
 mod banner;
 mod boot;
 mod broker_metrics;
+mod diagnostics;
 mod doctor;
 pub mod embedded;
 mod encryption;

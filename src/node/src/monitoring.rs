@@ -46,6 +46,11 @@ impl Monitoring {
             .or_else(without_listener)
     }
 
+    /// Returns the admin API, if it is enabled.
+    pub(crate) fn admin(&self) -> Option<&Admin> {
+        self.admin.as_ref()
+    }
+
     /// Returns the bound address of the admin API.
     pub(crate) fn admin_address(&self) -> Option<SocketAddr> {
         self.admin.as_ref().map(Admin::addr)

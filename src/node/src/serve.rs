@@ -15,6 +15,7 @@ use tailwater_shadow::ShadowConfig;
 use tailwater_shards::MemoryDir;
 use tailwater_terminal::{print_banner, to_message};
 
+use crate::diagnostics::{self, ProcessLoggers};
 use crate::monitoring::Monitoring;
 use crate::{admin_views, banner, boot, panic_hook, remote_storage, secure};
 
@@ -81,9 +82,10 @@ impl Node {
     ///
     /// # Errors
     /// A port, the data directory or the host is unusable. The error is a message for the user.
-    pub fn start(self) -> Result<RunningNode, String> {
+    pub fn start(mut self) -> Result<RunningNode, String> {
         let log_format = LogFormat::of(&self.settings)?;
-        logging::start(log_format)?;
+        let log = logging::start(log_format)?;
+        self.config.process.loggers = Some(Arc::new(ProcessLoggers(log.levels)));
         // A collector of JSON events does not see the banner.
         if log_format == LogFormat::Json {
             logging::log_build();
@@ -94,13 +96,14 @@ impl Node {
         let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
         remote_storage::check_before_first_startup(&self.config)?;
         let signals = signals().map_err(to_message)?;
-        let scheme = if self.admin_auth.tls.is_some() {
-            "https"
-        } else {
-            "http"
-        };
+        let uses_tls = self.admin_auth.tls.is_some();
+        let scheme = if uses_tls { "https" } else { "http" };
         let without_effect = boot::without_effect(&self.config);
         let mut monitoring = Monitoring::start(self.admin_address, self.admin_auth, self.otlp)?;
+        if let Some(admin) = monitoring.admin() {
+            let collector = diagnostics::collector(&self.settings, &self.config, log.recent);
+            diagnostics::advertise(admin, uses_tls, Some(collector), &mut self.config);
+        }
         let server = Server::start(self.config).map_err(to_message)?;
         if self.stops_on_hangup {
             signals.handle().add_signal(SIGHUP).map_err(to_message)?;

@@ -49,8 +49,8 @@ mod security;
 mod shard;
 
 pub use config::{
-    Advertised, ConnectionLimits, FirstUser, ListenerConfig, Mechanism, OAuth, Protocol, Sasl,
-    SecurityConfig, ServerConfig, ShardDirect,
+    Advertised, ConnectionLimits, FirstUser, ListenerConfig, Loggers, Mechanism, OAuth,
+    ProcessHandles, Protocol, Sasl, SecurityConfig, ServerConfig, ShardDirect,
 };
 pub use constants::cluster_file_descriptors;
 pub use error::{ServeError, StartError};

@@ -15,10 +15,10 @@ use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{Counter, Instant, Stream, count, now, timeout};
 use tailwater_wire::cluster_rpc;
 
-use crate::config::ConnectionLimits;
 use crate::config::advertised_brokers::Identity;
+use crate::config::{ConnectionLimits, ProcessHandles, ServerConfig};
 use crate::constants::{AUTH_TIMEOUT, FORWARDED_CLUSTER_RPCS_MAX, SMALL_FRAME_BYTES_MAX};
-use crate::memory::plan::{ClusterMemory, MemoryPlan};
+use crate::memory::plan::ClusterMemory;
 use crate::memory::request_memory::RequestMemory;
 use crate::net::connection::{
     self, CloseReason, ConnectionControl, FrameError, Resources, Scratch, Transport,
@@ -57,6 +57,7 @@ pub(crate) struct Shard {
     pub(crate) shadow: Option<Arc<Shadow>>,
     /// Whether this node encrypts its data at rest.
     pub(crate) is_encrypted: bool,
+    pub(crate) process: Rc<ProcessHandles>,
     pub(crate) regex_queue: Rc<RegexQueue>,
     pub(crate) registry: Rc<ConnectionRegistry>,
     pub(crate) errors: Rc<RequestErrors>,
@@ -78,10 +79,10 @@ impl Shard {
         endpoint: ShardListener,
         security: ShardSecurity,
         shadow: Option<Arc<Shadow>>,
-        is_encrypted: bool,
-        memory: MemoryPlan,
+        config: &ServerConfig,
         limits: ConnectionLimits,
     ) -> Rc<Self> {
+        let memory = config.memory_plan();
         let replies = broker.set_response_memory_limit(memory.replies_bytes);
         Rc::new(Self {
             broker,
@@ -90,7 +91,8 @@ impl Shard {
             serves_peers: false,
             security: Rc::new(security),
             shadow,
-            is_encrypted,
+            is_encrypted: config.encryption.is_some(),
+            process: Rc::new(config.process.clone()),
             regex_queue: Rc::new(RegexQueue::new()),
             registry: Rc::new(ConnectionRegistry::default()),
             errors: Rc::default(),

@@ -68,6 +68,9 @@ impl From<i8> for ResourceKind {
 }
 
 impl ResourceKind {
+    /// A broker's log levels (KIP-412). They are not metadata, so the controller rejects this type too.
+    pub const BROKER_LOGGER: Self = Self::Other(8);
+
     /// Returns the resource type's number in the Kafka protocol.
     pub fn number(self) -> i8 {
         match self {
@@ -131,6 +134,8 @@ pub enum ConfigSource {
     StaticBroker = 4,
     /// The built-in default.
     Default = 5,
+    /// The level of a logger.
+    DynamicBrokerLogger = 6,
 }
 
 /// The type of a configuration value, numbered as in the Kafka protocol.

@@ -192,6 +192,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         remote: remote::remote_config(settings)?,
         limits,
         series_limits: series_limits(settings)?,
+        process: tailwater_server::ProcessHandles::default(),
         broker,
     })
 }

@@ -128,7 +128,7 @@ pub(crate) fn doctor(
 }
 
 impl CheckInputs {
-    fn of(config: &ServerConfig, settings: &Settings) -> Self {
+    pub(crate) fn of(config: &ServerConfig, settings: &Settings) -> Self {
         // Use the value as configured; `config` has the clamped value.
         let connections_max = settings.value(boot::CONNECTIONS_MAX);
         Self {
@@ -149,6 +149,12 @@ impl CheckInputs {
             listeners: access::listener_access(config),
             keys: access::keys(config),
         }
+    }
+
+    /// Runs the checks that are safe in a running broker's process, and returns them as `doctor --json` does. Those of the
+    /// bucket and the master key are left out, because they would start another shard.
+    pub(crate) fn check_host(&self) -> serde_json::Value {
+        report::json(&run_checks(&System::this(), self, &Probes::run(self)))
     }
 
     /// Returns the shards' CPUs, sorted and deduplicated.

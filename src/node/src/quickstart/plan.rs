@@ -9,8 +9,6 @@ use tailwater_client::Address;
 use tailwater_settings::CommandLine;
 use tailwater_storage::SECURE_DIR_NAME;
 
-use crate::ADMIN_DEFAULT;
-
 /// The kind of installation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Setup {
@@ -193,16 +191,12 @@ impl Plan {
         if self.membership.is_some() {
             let _ = writeln!(text, "  tailwater cluster status {connect}");
         }
-        let admin = match self.admin.to_string() {
-            admin if admin == ADMIN_DEFAULT => String::new(),
-            admin => format!(" --admin {}", quoted(&admin)),
-        };
         let _ = writeln!(
             text,
             "  tailwater produce greetings hello {connect}\n  \
              tailwater consume greetings {connect}\n  \
              tailwater bench latency {connect}\n  \
-             tailwater top {connect}{admin}"
+             tailwater top {connect}"
         );
         text
     }

@@ -5,6 +5,7 @@
 mod addresses;
 pub(crate) mod advertised_brokers;
 mod cluster;
+mod process;
 mod security;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ use crate::memory::request_memory::large_frames_bytes;
 use crate::observability::series_limits::SeriesLimits;
 
 pub(crate) use cluster::CLUSTER_LISTENER;
+pub use process::{Loggers, ProcessHandles};
 pub use security::{FirstUser, OAuth, Sasl, SecurityConfig};
 pub use tailwater_security::{Mechanism, Protocol};
 
@@ -170,6 +172,8 @@ pub struct ServerConfig {
     pub limits: ConnectionLimits,
     /// The limits on the series in `/metrics`.
     pub series_limits: SeriesLimits,
+    /// The admin API and the log levels.
+    pub process: ProcessHandles,
     /// Kafka broker configs (`num.partitions`, `log.retention.ms`, ...) as text. The `broker` crate parses and
     /// validates them.
     pub broker: BTreeMap<String, String>,
@@ -330,6 +334,7 @@ pub(crate) mod tests {
             memory_bytes,
             limits: ConnectionLimits::default(),
             series_limits: SeriesLimits::default(),
+            process: ProcessHandles::default(),
             broker: BTreeMap::new(),
         };
         if let Some(requested) = requested {

@@ -3,15 +3,16 @@
 
 use tailwater_broker::ConfigOutcome;
 use tailwater_broker::code_of;
-use tailwater_metadata::config::{Alteration, ConfigChange};
+use tailwater_metadata::config::{Alteration, ConfigChange, ResourceKind};
 use tailwater_security::Operation;
-use tailwater_shards::{YieldBudget, YieldingIterator};
+use tailwater_shards::{YieldBudget, YieldingIterator, yield_now};
 use tailwater_wire::Response;
 use tailwater_wire::messages::{
     AlterConfigsRequest, AlterConfigsResponse, IncrementalAlterConfigsRequest,
     IncrementalAlterConfigsResponse, alter_configs_response, incremental_alter_configs_response,
 };
 
+use super::broker_loggers;
 use super::common::{authorize_config, config_resource, message, text};
 use crate::request::RequestContext;
 use crate::security::refresh;
@@ -78,7 +79,7 @@ async fn alter(
     validate_only: bool,
 ) -> impl Iterator<Item = ConfigOutcome> {
     let authorizer = context.authorizer(shard);
-    let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+    let (mut allowed, mut decided) = (Vec::new(), Vec::new());
     let mut work = YieldBudget::default();
     for change in changes {
         work.spend(1 + change.alteration.values().len()).await;
@@ -90,11 +91,21 @@ async fn alter(
                 rejection => rejection,
             };
         match rejection {
-            Some(error) => denied.push((change.resource, Err(error))),
+            Some(error) => decided.push((change.resource, Err(error))),
+            None if change.resource.kind == ResourceKind::BROKER_LOGGER => {
+                let result = broker_loggers::alter(shard, &change, validate_only);
+                decided.push((change.resource, result));
+                // A new level is applied to every logging statement, which takes a while.
+                yield_now().await;
+            }
             None => allowed.push(change),
         }
     }
-    let outcomes = shard.broker.alter_configs(allowed, validate_only).await;
+    // Log levels must also be changeable while there is no controller.
+    let outcomes = match allowed.is_empty() {
+        true => Vec::new(),
+        false => shard.broker.alter_configs(allowed, validate_only).await,
+    };
     refresh::renew_certificates(&shard.broker, &shard.security.listener_securities).await;
-    outcomes.into_iter().chain(denied)
+    outcomes.into_iter().chain(decided)
 }

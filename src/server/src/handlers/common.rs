@@ -130,7 +130,9 @@ pub(super) fn authorize_config(
         ResourceKind::Topic if !authorizer.authorize_topic(operation, &resource.name) => {
             Some(BrokerError::TopicDenied)
         }
-        ResourceKind::Broker if !authorizer.authorize_cluster(operation) => {
+        ResourceKind::Broker | ResourceKind::BROKER_LOGGER
+            if !authorizer.authorize_cluster(operation) =>
+        {
             Some(BrokerError::ClusterDenied)
         }
         // Other resource types are rejected later as unsupported.

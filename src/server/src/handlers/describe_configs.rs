@@ -1,6 +1,7 @@
 //! DescribeConfigs.
 
 use tailwater_broker::{BrokerError, ResponseBudget};
+use tailwater_client::AdminListener;
 use tailwater_metadata::config::{
     ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType, OPTIMIZED_CONFIG,
     ResourceKind,
@@ -16,6 +17,7 @@ use tailwater_wire::messages::describe_configs_response::{
 use tailwater_wire::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
 use tailwater_wire::{Response, StrBytes};
 
+use super::broker_loggers;
 use super::common::{authorize_config, config_resource, text};
 use crate::request::RequestContext;
 use crate::shard::Shard;
@@ -64,6 +66,15 @@ pub(crate) async fn handle(
                 None if requests_only(&query, ResourceKind::Broker, OPTIMIZED_CONFIG) => {
                     let entry = read_only(OPTIMIZED_CONFIG, (!cfg!(debug_assertions)).to_string());
                     vec![(query.resource, Ok(vec![entry]))]
+                }
+                None if requests_only(&query, ResourceKind::Broker, AdminListener::CONFIG) => {
+                    let admin = shard.process.admin.iter();
+                    let entries = admin.map(|it| read_only(AdminListener::CONFIG, it.to_string()));
+                    vec![(query.resource, Ok(entries.collect()))]
+                }
+                None if query.resource.kind == ResourceKind::BROKER_LOGGER => {
+                    let entries = broker_loggers::describe(shard, &query);
+                    vec![(query.resource, entries)]
                 }
                 None => shard
                     .broker

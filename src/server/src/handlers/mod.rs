@@ -9,6 +9,7 @@ pub(crate) mod add_partitions_to_txn;
 pub(crate) mod alter_configs;
 pub(crate) mod alter_replica_log_dirs;
 pub(crate) mod api_versions;
+mod broker_loggers;
 pub(crate) mod client_quotas;
 pub(crate) mod cluster_rpc;
 pub(crate) mod consumer_group_describe;

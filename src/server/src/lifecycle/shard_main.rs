@@ -441,15 +441,7 @@ impl ShardMain {
             self.context.audit.clone(),
         );
         let shadow = self.context.shadow.clone();
-        let shard = Shard::new(
-            broker,
-            first,
-            security,
-            shadow,
-            config.encryption.is_some(),
-            config.memory_plan(),
-            limits,
-        );
+        let shard = Shard::new(broker, first, security, shadow, config, limits);
         shard.spawn_background_tasks(self.context.shard_queries.clone());
         let servers = |endpoint: ShardListener| Servers {
             direct: Rc::new(shard.at(endpoint.clone()).direct()),

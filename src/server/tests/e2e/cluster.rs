@@ -45,6 +45,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         memory_bytes: 128 << 20,
         limits: ConnectionLimits::default(),
         series_limits: tailwater_server::SeriesLimits::default(),
+        process: tailwater_server::ProcessHandles::default(),
         broker: BTreeMap::new(),
         shadow: None,
         remote: None,

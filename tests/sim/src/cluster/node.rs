@@ -109,6 +109,7 @@ impl Node {
             memory_bytes: 256 << 20,
             limits: Default::default(),
             series_limits: Default::default(),
+            process: Default::default(),
             broker: BTreeMap::new(),
             shadow: None,
             remote: None,

@@ -78,6 +78,7 @@ fn config() -> ServerConfig {
         memory_bytes: 128 << 20,
         limits: Default::default(),
         series_limits: Default::default(),
+        process: Default::default(),
         broker: Default::default(),
         shadow: Some(shadow),
         cluster: None,

@@ -1,0 +1,65 @@
+//! Makes a broker's admin API, log, configuration and host checks available to the commands.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::json;
+use tailwater_admin::{Admin, Diagnostics, NodeDescription};
+use tailwater_client::AdminListener;
+use tailwater_security::random_bytes;
+use tailwater_server::{Loggers, ServerConfig};
+use tailwater_settings::Settings;
+use tailwater_settings::logging::{Levels, RecentLines, STATE_TARGET};
+use tracing::level_filters::LevelFilter;
+use uuid::Uuid;
+
+use crate::doctor::CheckInputs;
+
+/// Lets clients discover `admin` through the server that will be started with `config`.
+pub(crate) fn advertise(
+    admin: &Admin,
+    uses_tls: bool,
+    diagnostics: Option<Diagnostics>,
+    config: &mut ServerConfig,
+) {
+    let instance = Uuid::from_bytes(random_bytes());
+    config.process.admin = Some(AdminListener {
+        bound: admin.addr(),
+        uses_tls,
+        instance,
+    });
+    admin.status().set_node(NodeDescription {
+        node_id: config.node_id,
+        instance: instance.to_string(),
+        diagnostics,
+    });
+}
+
+/// Returns the callback that collects this node's part of a bundle.
+pub(crate) fn collector(
+    settings: &Settings,
+    config: &ServerConfig,
+    log: Arc<RecentLines>,
+) -> Diagnostics {
+    let (configuration, inputs) = (settings.redacted(), CheckInputs::of(config, settings));
+    Box::new(
+        move || json!({"log": log.to_vec(), "configuration": configuration, "doctor": inputs.check_host()}),
+    )
+}
+
+/// The levels of this process's log, for the server.
+#[derive(Debug)]
+pub(crate) struct ProcessLoggers(pub(crate) Arc<Levels>);
+
+impl Loggers for ProcessLoggers {
+    fn list(&self) -> BTreeMap<String, LevelFilter> {
+        self.0.list()
+    }
+
+    fn set(&self, logger: &str, level: Option<LevelFilter>) {
+        // Logged first, because the change may silence this event.
+        let to = level.map_or("default".to_owned(), |level| level.to_string());
+        tracing::info!(target: STATE_TARGET, logger, to, "log level changed");
+        self.0.set(logger, level);
+    }
+}

@@ -1,0 +1,26 @@
+//! The parts of the surrounding process that clients can reach through the Kafka protocol.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use tailwater_client::AdminListener;
+use tracing::level_filters::LevelFilter;
+
+/// The facilities of the process that runs a server.
+#[derive(Debug, Clone, Default)]
+pub struct ProcessHandles {
+    /// The admin API, if it is enabled.
+    pub admin: Option<AdminListener>,
+    /// The log levels. An embedded broker has none, because the program owns the log.
+    pub loggers: Option<Arc<dyn Loggers>>,
+}
+
+/// The log levels of a process (KIP-412). The methods are called on shards.
+pub trait Loggers: Debug + Send + Sync {
+    /// Returns the effective level of every logger.
+    fn list(&self) -> BTreeMap<String, LevelFilter>;
+
+    /// Sets the level of a listed logger. `None` undoes that.
+    fn set(&self, logger: &str, level: Option<LevelFilter>);
+}

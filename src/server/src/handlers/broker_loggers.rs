@@ -1,0 +1,103 @@
+//! The configuration resource `BROKER_LOGGER` (KIP-412): this process's log levels, which last until it restarts.
+
+use std::collections::BTreeMap;
+
+use tailwater_broker::BrokerError;
+use tailwater_metadata::MetadataError::{self, InvalidConfig, InvalidRequest};
+use tailwater_metadata::config::{
+    Alteration, ConfigChange, ConfigEntry, ConfigQuery, ConfigSource, ConfigType, DELETE, SET,
+};
+use tracing::level_filters::LevelFilter;
+
+use crate::config::Loggers;
+use crate::shard::Shard;
+
+pub(super) fn describe(
+    shard: &Shard,
+    query: &ConfigQuery,
+) -> Result<Vec<ConfigEntry>, BrokerError> {
+    let mut levels = loggers_of(shard, &query.resource.name)?.list();
+    levels.retain(|name, _| {
+        query
+            .names
+            .as_ref()
+            .is_none_or(|names| names.contains(name))
+    });
+    let entries = levels.into_iter().map(|(name, level)| ConfigEntry {
+        name,
+        value: Some(level.to_string().to_uppercase()),
+        read_only: false,
+        source: ConfigSource::DynamicBrokerLogger,
+        sensitive: false,
+        synonyms: Vec::new(),
+        kind: ConfigType::String,
+        documentation: None,
+    });
+    Ok(entries.collect())
+}
+
+/// Applies all of a change, or none of it.
+pub(super) fn alter(
+    shard: &Shard,
+    change: &ConfigChange,
+    validate_only: bool,
+) -> Result<(), BrokerError> {
+    let loggers = loggers_of(shard, &change.resource.name)?;
+    let Alteration::Operations(operations) = &change.alteration else {
+        return Err(InvalidRequest("Log levels need IncrementalAlterConfigs.".to_owned()).into());
+    };
+    let (known, mut levels) = (loggers.list(), BTreeMap::new());
+    for (logger, operation, value) in operations {
+        if !known.contains_key(logger) {
+            return Err(InvalidConfig(format!("Logger {logger:.255} does not exist!")).into());
+        }
+        if levels
+            .insert(logger, new_level(*operation, value.as_deref())?)
+            .is_some()
+        {
+            return Err(InvalidRequest("Error due to duplicate config keys".to_owned()).into());
+        }
+    }
+    if !validate_only {
+        for (logger, level) in levels {
+            loggers.set(logger, level);
+        }
+    }
+    Ok(())
+}
+
+fn new_level(operation: i8, value: Option<&str>) -> Result<Option<LevelFilter>, MetadataError> {
+    Ok(Some(match (operation, value.unwrap_or_default()) {
+        (DELETE, _) => return Ok(None),
+        (SET, "OFF") => LevelFilter::OFF,
+        (SET, "FATAL" | "ERROR") => LevelFilter::ERROR,
+        (SET, "WARN") => LevelFilter::WARN,
+        (SET, "INFO") => LevelFilter::INFO,
+        (SET, "DEBUG") => LevelFilter::DEBUG,
+        (SET, "TRACE") => LevelFilter::TRACE,
+        (SET, other) => {
+            return Err(InvalidConfig(format!(
+                "Unknown log level {other:.255}. Use OFF, FATAL, ERROR, WARN, INFO, DEBUG or TRACE."
+            )));
+        }
+        _ => {
+            return Err(InvalidRequest(
+                "A log level can only be set or deleted.".to_owned(),
+            ));
+        }
+    }))
+}
+
+/// Returns this process's loggers, if `broker_id` is one of its IDs.
+fn loggers_of<'a>(shard: &'a Shard, broker_id: &str) -> Result<&'a dyn Loggers, MetadataError> {
+    if !broker_id
+        .parse()
+        .is_ok_and(|id| shard.broker.has_broker_id(id))
+    {
+        return Err(InvalidRequest(format!(
+            "Unexpected broker id `{broker_id:.255}`: each broker has only its own log levels."
+        )));
+    }
+    let loggers = shard.process.loggers.as_deref();
+    loggers.ok_or_else(|| InvalidRequest("An embedded broker has no log levels.".to_owned()))
+}
