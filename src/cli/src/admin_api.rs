@@ -15,6 +15,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The environment variable that holds the admin API token, or a reference to the token such as `file:PATH`.
 const TOKEN: &str = "TAILWATER_ADMIN_API_TOKEN";
 const UNAUTHORIZED: u16 = 401;
+/// The environment variable with the address of the admin API.
+pub(crate) const ADDRESS_VARIABLE: &str = "TAILWATER_ADMIN_URL";
+pub(crate) const ADDRESS_DEFAULT: &str = "127.0.0.1:9644";
 
 /// The address of the admin API.
 #[derive(Debug, Clone, Args)]
@@ -25,10 +28,16 @@ pub(crate) struct AdminApiClient {
 }
 
 impl AdminApiClient {
+    pub(crate) fn at(address: &str) -> Self {
+        Self {
+            admin: Some(address.to_owned()),
+        }
+    }
+
     pub(crate) fn address(&self) -> String {
-        let variable = std::env::var("TAILWATER_ADMIN_URL").ok();
+        let variable = std::env::var(ADDRESS_VARIABLE).ok();
         let address = self.admin.clone().or(variable);
-        address.unwrap_or_else(|| "127.0.0.1:9644".to_owned())
+        address.unwrap_or_else(|| ADDRESS_DEFAULT.to_owned())
     }
 
     /// Sends a GET request and returns the status and body.

@@ -5,10 +5,12 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Args;
 use serde_json::{Map, Value, json};
-use tailwater_client::block_on;
+use tailwater_client::{ConfigResource, ConfigSource, block_on};
+use tailwater_settings::client::BlockingClient;
+use tailwater_settings::secrets::redact;
 use tailwater_terminal::{Progress, notice};
 
-use crate::admin_api::AdminApiClient;
+use crate::nodes::{Node, NodeArgs, Nodes, connect_with_short_timeouts, running_brokers};
 use crate::output::ClusterArgs;
 
 /// Arguments of `bundle`.
@@ -23,27 +25,56 @@ pub(crate) struct Bundle {
     )]
     output: PathBuf,
     #[command(flatten)]
-    admin_api: AdminApiClient,
+    node_args: NodeArgs,
     #[command(flatten)]
     cluster_args: ClusterArgs,
 }
 
-/// A configuration value is left out of the bundle if its key contains one of these words.
-const SECRET: [&str; 6] = ["password", "secret", "jaas", "token", "credential", ".key"];
-
-fn is_secret(name: &str) -> bool {
-    let name = name.to_lowercase();
-    SECRET.iter().any(|word| name.contains(word))
+/// The parts of a bundle or of one node's entry, and why any are missing.
+#[derive(Default)]
+struct Parts {
+    values: Map<String, Value>,
+    missing: Vec<String>,
 }
 
-/// Returns the value, or an object that says why it is unavailable.
-fn value_or_error(had: anyhow::Result<Value>) -> Value {
-    had.unwrap_or_else(|error| json!({"missing": format!("{error:#}")}))
+impl Parts {
+    fn add(&mut self, name: &str, result: anyhow::Result<Value>) {
+        match result {
+            Ok(value) => {
+                self.values.insert(name.to_owned(), value);
+            }
+            Err(error) => self.missing.push(format!("{name}: {error:#}")),
+        }
+    }
+
+    fn of_node(node: &Node) -> Self {
+        const TEXTS: [(&str, &str); 2] = [("ready", "/readyz"), ("metrics", "/metrics")];
+        const OBJECTS: [(&str, &str); 6] = [
+            ("node", "/v1/node"),
+            ("diagnostics", "/v1/diagnostics"),
+            ("latency", "/v1/latency?percentile=50,99,99.9,100"),
+            ("latency_last_minute", "/v1/latency?last=60"),
+            ("slowest", "/v1/slow"),
+            ("connections", "/v1/connections"),
+        ];
+        let mut parts = Self::default();
+        for (name, path) in TEXTS {
+            parts.add(name, node.api.get(path).map(|(_, text)| text.into()));
+        }
+        for (name, path) in OBJECTS {
+            parts.add(name, node.api.json(path));
+        }
+        parts
+    }
 }
 
 impl Bundle {
+    fn connect(&self) -> anyhow::Result<BlockingClient> {
+        connect_with_short_timeouts(&self.cluster_args.target)
+    }
+
     fn cluster(&self, progress: &Progress) -> anyhow::Result<Value> {
-        let mut client = self.cluster_args.target.connect()?;
+        let mut client = self.connect()?;
         let cluster = block_on(client.describe(None))?;
         let mut topics = Map::new();
         for (name, topic) in &cluster.topics {
@@ -54,8 +85,13 @@ impl Bundle {
             ));
             let configs = block_on(client.configs(name))?.into_iter();
             let configs = configs.filter(|config| config.is_override).map(|config| {
-                let value = config.value.filter(|_| !is_secret(&config.name));
-                (config.name, json!(value))
+                let value = json!(
+                    config
+                        .value
+                        .as_deref()
+                        .map(|value| redact(&config.name, value))
+                );
+                (config.name, value)
             });
             let partitions = topic.partitions.iter().map(|partition| {
                 json!({"leader": partition.leader, "replicas": partition.replicas, "isr": partition.isr})
@@ -66,10 +102,6 @@ impl Bundle {
             });
             topics.insert(name.to_string(), of);
         }
-        let groups = block_on(client.list_groups())?.into_iter();
-        let groups = groups.map(
-            |group| json!({"group": group.group, "state": group.state, "protocol": group.kind}),
-        );
         let brokers = cluster.brokers.iter();
         let brokers = brokers.map(|(id, broker)| (id.to_string(), json!(broker.addr.to_string())));
         Ok(json!({
@@ -77,12 +109,73 @@ impl Bundle {
             "controller": cluster.controller,
             "brokers": brokers.collect::<Map<_, _>>(),
             "topics": topics,
-            "groups": groups.collect::<Vec<_>>(),
         }))
     }
 
-    fn text(&self, path: &str) -> anyhow::Result<Value> {
-        Ok(json!(self.admin_api.get(path)?.1))
+    fn groups(&self) -> anyhow::Result<Value> {
+        let groups = block_on(self.connect()?.list_groups())?;
+        Ok(groups
+            .iter()
+            .map(|it| json!({"group": it.group, "state": it.state, "protocol": it.kind}))
+            .collect())
+    }
+
+    fn quorum(&self) -> anyhow::Result<Value> {
+        let quorum = block_on(self.connect()?.quorum())?;
+        let members = quorum.members.iter().map(|it| {
+            json!({"id": it.id, "directory": it.directory, "voter": it.is_voter, "lag": it.lag})
+        });
+        let members: Value = members.collect();
+        Ok(json!({"leader": quorum.leader, "epoch": quorum.epoch, "members": members}))
+    }
+
+    /// Returns the configuration that was set at run time, by broker ID.
+    fn dynamic_configuration(&self) -> anyhow::Result<Value> {
+        let mut client = self.connect()?;
+        let mut brokers = Map::new();
+        for id in running_brokers(&mut client)? {
+            let mut configs = block_on(client.resource_configs(&ConfigResource::Broker(id)))?;
+            configs.retain(|_, it| {
+                matches!(
+                    it.source,
+                    ConfigSource::Broker | ConfigSource::ClusterDefault
+                )
+            });
+            let values = configs
+                .iter()
+                .map(|(key, it)| (key, it.value.as_deref().map(|value| redact(key, value))));
+            brokers.insert(id.to_string(), values.collect());
+        }
+        Ok(brokers.into())
+    }
+
+    /// Returns the named nodes and all others. A node that is fenced or still starting can be reached only by name.
+    fn find_nodes(&self) -> anyhow::Result<Nodes> {
+        let target = &self.cluster_args.target;
+        let Some(addresses) = self.node_args.named(target) else {
+            return Nodes::discover_or_local(target, None);
+        };
+        let named = Nodes::at(&addresses)?;
+        // An unreachable cluster is reported with the other parts.
+        Ok(Nodes::discover(target, None, &named.found).unwrap_or(named))
+    }
+
+    fn nodes(&self, missing: &mut Vec<String>) -> anyhow::Result<Value> {
+        let all = self
+            .find_nodes()?
+            .query(|node| Ok((node.name(), Parts::of_node(node))))?;
+        missing.extend(all.missing);
+        let mut nodes = Map::new();
+        for (name, parts) in all.found {
+            missing.extend(
+                parts
+                    .missing
+                    .iter()
+                    .map(|reason| format!("{name}: {reason}")),
+            );
+            nodes.insert(name, parts.values.into());
+        }
+        Ok(nodes.into())
     }
 
     pub(crate) fn run(&self) -> anyhow::Result<()> {
@@ -92,39 +185,39 @@ impl Bundle {
             })
     }
 
-    fn collect(&self) -> Value {
-        const TEXTS: [(&str, &str); 2] = [("ready", "/readyz"), ("metrics", "/metrics")];
-        const OBJECTS: [(&str, &str); 4] = [
-            ("latency", "/v1/latency?percentile=50,99,99.9,100"),
-            ("latency_last_minute", "/v1/latency?last=60"),
-            ("slowest", "/v1/slow"),
-            ("connections", "/v1/connections"),
-        ];
-        let progress = Progress::steps("collecting", (1 + TEXTS.len() + OBJECTS.len()) as u64);
-        let mut bundle = json!({"version": tailwater_terminal::version()});
-        let mut add = |name: &str, query: &dyn Fn() -> anyhow::Result<Value>| {
-            progress.set_status(name);
-            bundle[name] = value_or_error(query());
+    fn collect(&self) -> Parts {
+        let (progress, mut bundle) = (Progress::steps("collecting", 5), Parts::default());
+        bundle.add("version", Ok(tailwater_terminal::version().into()));
+        let nodes = self.nodes(&mut bundle.missing);
+        let mut add = |name, result| {
+            bundle.add(name, result);
             progress.advance(1);
         };
-        add("cluster", &|| self.cluster(&progress));
-        for (name, path) in TEXTS {
-            add(name, &|| self.text(path));
-        }
-        for (name, path) in OBJECTS {
-            add(name, &|| self.admin_api.json(path));
-        }
+        add("nodes", nodes);
+        add("quorum", self.quorum());
+        add("groups", self.groups());
+        add("dynamic_configuration", self.dynamic_configuration());
+        add("cluster", self.cluster(&progress));
         bundle
     }
 
+    /// Writes what could be collected, and then fails if that is not everything.
     fn write(&self) -> anyhow::Result<()> {
-        let bundle = self.collect();
+        let Parts {
+            values: mut bundle,
+            missing,
+        } = self.collect();
+        if !missing.is_empty() {
+            bundle.insert("missing".to_owned(), json!(missing));
+        }
         let text = serde_json::to_string_pretty(&bundle)? + "\n";
         std::fs::write(&self.output, text).with_context(|| self.output.display().to_string())?;
         let output = self.output.display();
-        notice!(
-            "wrote {output}; it contains topic, group and client names, but no records or secrets"
-        );
+        notice!("wrote {output}; it contains logs, addresses and names, but no records or secrets");
+        for reason in &missing {
+            notice!("missing: {reason}");
+        }
+        anyhow::ensure!(missing.is_empty(), "the bundle is incomplete");
         Ok(())
     }
 }

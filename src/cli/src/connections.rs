@@ -2,9 +2,11 @@
 
 use clap::{Args, ValueEnum};
 use serde_json::Value;
+use tailwater_settings::client::Target;
 use tailwater_terminal::table::Column;
 
-use crate::admin_api::{AdminApiClient, us};
+use crate::admin_api::us;
+use crate::nodes::NodeArgs;
 use crate::output::Output;
 use crate::unoptimized;
 
@@ -26,18 +28,21 @@ pub(crate) struct Connections {
     #[arg(long, value_enum, default_value = "rate")]
     by: SortKey,
     #[command(flatten)]
-    admin_api: AdminApiClient,
+    node_args: NodeArgs,
     #[command(flatten)]
     output: Output,
+    #[command(flatten)]
+    target: Target,
 }
 
-const COLUMNS: [Column; 13] = [
+const COLUMNS: [Column; 14] = [
     Column("peer", "client address"),
     Column("client", "client ID"),
     Column(
         "principal",
         "authenticated principal; empty before authentication",
     ),
+    Column("broker", "broker ID"),
     Column("shard", "shard that serves the connection"),
     Column("open_s", "seconds since the connection was opened"),
     Column(
@@ -67,11 +72,10 @@ impl Connections {
         if self.output.is_help() {
             return self.output.print(&COLUMNS, Vec::new());
         }
-        let mut response = self.admin_api.json("/v1/connections")?;
-        unoptimized::warn_if_reported(&self.admin_api.json("/v1/slow")?);
-        let Value::Array(mut all) = response["connections"].take() else {
-            anyhow::bail!("invalid response from the admin API: `connections` is missing");
-        };
+        let nodes = self.node_args.find(&self.target)?;
+        unoptimized::warn_of_nodes(&nodes);
+        let all = nodes.query(|node| node.list("/v1/connections", "connections"))?;
+        let mut all = all.or_warn().concat();
         for one in &mut all {
             one["requests_per_s"] = one["per_second"]["requests"].take();
             one["principal"] = one["user"].take();

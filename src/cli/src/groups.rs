@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use serde_json::json;
-use tailwater_client::{Committed, Consumer, Group, Lag, OffsetQuery, block_on};
+use tailwater_client::{Committed, Consumer, Group, Lag, OffsetQuery, Position, block_on};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, counted, notice};
@@ -214,19 +214,35 @@ pub(crate) fn lag_seconds(
     client: BlockingClient,
     lag: &BTreeMap<(Arc<str>, i32), Lag>,
 ) -> anyhow::Result<BTreeMap<(Arc<str>, i32), f64>> {
-    const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+    let times = timestamps_at(client, &lagging(lag))?.into_iter();
+    let now_ms = Timestamp::now().as_millisecond();
+    Ok(times
+        .filter_map(|(partition, ms)| Some((partition, age_seconds(ms, now_ms)?)))
+        .collect())
+}
+
+/// Returns the committed offsets of the partitions that have a lag.
+pub(crate) fn lagging(lag: &BTreeMap<Position, Lag>) -> Committed {
     let lagging = lag.iter().filter(|(_, lag)| lag.offsets() > 0);
-    let lagging: Committed = lagging
-        .map(|(topic_partition, lag)| (topic_partition.clone(), lag.committed))
-        .collect();
+    lagging
+        .map(|(partition, lag)| (partition.clone(), lag.committed))
+        .collect()
+}
+
+/// Returns the timestamp in milliseconds of the first record from each offset on. Fetches a batch for each.
+pub(crate) fn timestamps_at(
+    client: BlockingClient,
+    offsets: &Committed,
+) -> anyhow::Result<BTreeMap<Position, i64>> {
+    const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
     let mut consumer = Consumer::new(client);
     consumer.reset = Some(OffsetQuery::Earliest);
-    let times = block_on(consumer.timestamps_at(&lagging, REQUEST_TIMEOUT))?;
-    let now = Timestamp::now().as_millisecond();
-    let times = times.into_iter().filter(|(_, ms)| *ms > 0);
-    Ok(times
-        .map(|(topic_partition, ms)| (topic_partition, (now - ms).max(0) as f64 / 1000.0))
-        .collect())
+    Ok(block_on(consumer.timestamps_at(offsets, REQUEST_TIMEOUT))?)
+}
+
+/// Returns the age of a record at `now_ms`, unless it has no timestamp.
+pub(crate) fn age_seconds(timestamp_ms: i64, now_ms: i64) -> Option<f64> {
+    (timestamp_ms > 0).then(|| (now_ms - timestamp_ms).max(0) as f64 / 1000.0)
 }
 
 impl Groups {

@@ -10,7 +10,8 @@ use tailwater_settings::client::Target;
 use tailwater_terminal::table::Column;
 use tailwater_terminal::{Usage, counted, notice};
 
-use crate::admin_api::{AdminApiClient, duration, longest};
+use crate::admin_api::{duration, longest};
+use crate::nodes::{Node, NodeArgs, Nodes};
 use crate::output::Output;
 use crate::unoptimized;
 
@@ -35,7 +36,7 @@ pub(crate) struct Latency {
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "1000", conflicts_with = "slow")]
     probe: Option<u32>,
     #[command(flatten)]
-    admin_api: AdminApiClient,
+    node_args: NodeArgs,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -52,11 +53,12 @@ const STAGES: [Column; 4] = [
     Column("chart", "waterfall chart"),
 ];
 
-const SLOW: [Column; 8] = [
+const SLOW: [Column; 9] = [
     Column("duration_us", "request latency, in microseconds"),
     Column("api", "Kafka API name"),
     Column("partition", "topic and partition of the request"),
     Column("client", "client ID"),
+    Column("broker", "broker that handled the request"),
     Column("shard", "shard that handled the request"),
     Column("stage", "longest stage"),
     Column("stage_us", "time in the longest stage, in microseconds"),
@@ -140,6 +142,33 @@ fn slowest_follower(response: &Value) -> Option<(i64, u64)> {
     totals_ns.into_iter().max_by_key(|(_, ns)| *ns)
 }
 
+/// Prints the follower for which a node's recent slow requests waited longest.
+fn name_slowest_follower(node: &Node) -> anyhow::Result<()> {
+    if let Some((follower, ns)) = slowest_follower(&node.api.json("/v1/slow")?) {
+        let total = duration(ns);
+        notice!(
+            "the slowest follower was broker {follower}: recent slow requests waited {total} for it in total"
+        );
+    }
+    Ok(())
+}
+
+/// Describes the request count and the percentile in a `/v1/latency` response.
+fn summary(response: &Value, percentile: &str) -> String {
+    let api = &response["apis"][0];
+    let since = match response["since"]["seconds"].as_u64() {
+        Some(seconds) => format!("in the last {seconds} s"),
+        None => "since startup".to_owned(),
+    };
+    let edge = |name: &str| duration(api["percentiles"][0][name].as_u64().unwrap_or(0));
+    format!(
+        "{} {since}; p{percentile} is between {} and {}",
+        counted(api["requests"].as_u64().unwrap_or(0), "request"),
+        edge("lower_bound_ns"),
+        edge("upper_bound_ns")
+    )
+}
+
 impl Latency {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         if self.output.is_help() {
@@ -167,48 +196,49 @@ impl Latency {
         if let Some(shard) = self.shard {
             path += &format!("&shard={shard}");
         }
-        let response = self.admin_api.json(&path)?;
-        unoptimized::warn_if_reported(&response);
-        let api = &response["apis"][0];
-        let at = &api["percentiles"][0];
-        let Some(requests) = api["requests"].as_u64() else {
+        let nodes = self.nodes()?;
+        let mut responses = nodes
+            .query(|node| Ok((node, node.api.json(&path)?)))?
+            .or_warn();
+        responses.retain(|(_, response)| response["apis"][0]["requests"].is_u64());
+        let is_cluster = nodes.found.len() + nodes.missing.len() > 1;
+        for (node, response) in &responses {
+            match is_cluster {
+                true => notice!("{}: {}", node.name(), summary(response, percentile)),
+                false => notice!("{}", summary(response, percentile)),
+            }
+        }
+        let percentiles = responses
+            .iter()
+            .map(|(node, response)| (node, &response["apis"][0]["percentiles"][0]));
+        let Some((node, at)) = percentiles.max_by_key(|(_, at)| at["upper_bound_ns"].as_u64())
+        else {
             anyhow::bail!("no {api_name} requests in this period");
         };
-        let since = match response["since"]["seconds"].as_u64() {
-            Some(seconds) => format!("in the last {seconds} s"),
-            None => "since startup".to_owned(),
-        };
-        let edge = |name: &str| duration(at[name].as_u64().unwrap_or(0));
-        notice!(
-            "{} {since}; p{percentile} is between {} and {}",
-            counted(requests, "request"),
-            edge("lower_bound_ns"),
-            edge("upper_bound_ns")
-        );
+        if responses.len() > 1 {
+            notice!("the stages are those of {}, the slowest", node.name());
+        }
         if at["stages"]["replication"]
             .as_u64()
             .is_some_and(|ns| ns > 0)
         {
-            self.name_slowest_follower()?;
+            name_slowest_follower(node)?;
         }
         print_waterfall(&self.output, &at["stages"])
     }
 
-    /// Prints the follower for which the recent slow requests waited longest.
-    fn name_slowest_follower(&self) -> anyhow::Result<()> {
-        if let Some((follower, ns)) = slowest_follower(&self.admin_api.json("/v1/slow")?) {
-            let total = duration(ns);
-            notice!(
-                "the slowest follower was broker {follower}: recent slow requests waited {total} for it in total"
-            );
-        }
-        Ok(())
+    fn nodes(&self) -> anyhow::Result<Nodes> {
+        self.node_args
+            .find(&self.target)
+            .inspect(unoptimized::warn_of_nodes)
     }
 
     fn slow(&self, count: usize) -> anyhow::Result<()> {
-        let response = self.admin_api.json("/v1/slow")?;
-        unoptimized::warn_if_reported(&response);
-        let slowest = response["slowest"].as_array().into_iter().flatten();
+        let slowest = self
+            .nodes()?
+            .query(|node| node.list("/v1/slow", "slowest"))?;
+        let mut slowest = slowest.or_warn().concat();
+        slowest.sort_by_key(|slow| std::cmp::Reverse(slow["duration_ns"].as_u64()));
         let is_wanted = |slow: &&Value| {
             let is_requested = |api: &String| {
                 slow["api"]
@@ -218,7 +248,7 @@ impl Latency {
             self.shard.is_none_or(|shard| slow["shard"] == shard)
                 && self.api.as_ref().is_none_or(is_requested)
         };
-        let rows = slowest.filter(is_wanted).take(count).map(|slow| {
+        let rows = slowest.iter().filter(is_wanted).take(count).map(|slow| {
             let (stage, nanos) = longest(&slow["stages"]).unwrap_or(("", 0));
             let us = |nanos: u64| json!(nanos / 1_000);
             vec![
@@ -226,6 +256,7 @@ impl Latency {
                 slow["api"].clone(),
                 slow["partition"].clone(),
                 slow["client"].clone(),
+                slow["broker"].clone(),
                 slow["shard"].clone(),
                 json!(stage),
                 us(nanos),

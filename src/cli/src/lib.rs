@@ -38,6 +38,8 @@ mod info;
 mod interrupt;
 mod json;
 mod latency;
+mod log_level;
+mod nodes;
 mod offset_range;
 mod offsets;
 mod output;
@@ -138,6 +140,8 @@ pub(crate) enum Command {
     Connections(connections::Connections),
     /// List partitions with their throughput, size and slow requests
     Partitions(top::Partitions),
+    /// Show or change the log levels of running brokers
+    LogLevel(log_level::LogLevel),
     /// Write diagnostics for a bug report to a file
     Bundle(bundle::Bundle),
     /// Check lag, latency, disk usage or readiness, with Nagios exit codes
@@ -236,6 +240,7 @@ pub fn run(
         Command::Latency(latency) => latency.run(),
         Command::Connections(connections) => connections.run(),
         Command::Partitions(partitions) => partitions.run(),
+        Command::LogLevel(log_level) => log_level.run(),
         Command::Bundle(bundle) => bundle.run(),
         Command::Check { check, output } => return Ok(check.run(output)),
         Command::Users(users) => users.run(),

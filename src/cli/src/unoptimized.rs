@@ -9,6 +9,8 @@ use tailwater_client::{Client, Config, Error, Thread, block_on};
 use tailwater_metadata::config::OPTIMIZED_CONFIG;
 use tailwater_terminal::{IS_OPTIMIZED, UNOPTIMIZED, notice};
 
+use crate::nodes::Nodes;
+
 /// The time for which a failing request for a broker's build is retried.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -21,6 +23,19 @@ pub(crate) fn is_reported(response: &Value) -> bool {
 pub(crate) fn warn_if_reported(response: &Value) {
     if is_reported(response) {
         notice!("warning: the broker is an {UNOPTIMIZED}");
+    }
+}
+
+/// Warns once if any of `nodes` is unoptimized.
+pub(crate) fn warn_of_nodes(nodes: &Nodes) {
+    // The measurement itself reports a node that fails.
+    let responses = nodes.query(|node| node.api.json("/v1/slow"));
+    if let Some(response) = responses
+        .into_iter()
+        .flat_map(|all| all.found)
+        .find(is_reported)
+    {
+        warn_if_reported(&response);
     }
 }
 

@@ -15,9 +15,9 @@ use tailwater_client::{
 use tailwater_settings::client::Target;
 use tailwater_terminal::{Usage, counted, notice};
 
-use super::admin_api::AdminApiClient;
 use super::completions;
 use super::latency::print_waterfall;
+use super::nodes::{NodeArgs, Nodes};
 use super::output::Output;
 use super::registry::EncodeArgs;
 use crate::unoptimized;
@@ -103,7 +103,7 @@ pub(crate) struct Produce {
     #[command(flatten)]
     encoding: EncodeArgs,
     #[command(flatten)]
-    admin_api: AdminApiClient,
+    node_args: NodeArgs,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -274,9 +274,15 @@ impl Produce {
 
     /// Prints the stage times of the last produce request from `client`, which delivered `last`.
     fn explained(&self, client: &str, last: Option<&Delivered>) -> anyhow::Result<()> {
-        let began = Instant::now();
+        let leader = last.and_then(|last| self.leader(last.partition));
+        let nodes = match self.node_args.named(&self.target) {
+            Some(addresses) => Nodes::at(&addresses)?.found,
+            None => Nodes::discover_or_local(&self.target, leader)?.found,
+        };
+        let node = nodes.iter().find(|node| node.id() == leader.map(i64::from));
+        let (node, began) = (node.unwrap_or(&nodes[0]), Instant::now());
         loop {
-            let response = self.admin_api.json("/v1/slow")?;
+            let response = node.api.json("/v1/slow")?;
             let explained = response["explained"].as_array().into_iter().flatten();
             let mut own = explained.filter(|of| of["client"] == client && of["api"] == "Produce");
             if let Some(own) = own.next() {
@@ -290,8 +296,7 @@ impl Produce {
             anyhow::ensure!(
                 began.elapsed() < EXPLAINED_WITHIN,
                 "the admin API has no stage times for this request; set --admin to the admin address of the partition's leader{}",
-                last.and_then(|last| self.leader(last.partition))
-                    .map_or(String::new(), |id| format!(", broker {id}"))
+                leader.map_or(String::new(), |id| format!(", broker {id}"))
             );
             std::thread::sleep(Duration::from_millis(5));
         }

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
+use tailwater_terminal::table::Row;
 
 use super::table::DataTable;
-use super::views::{Rows, Sample, Totals, View};
+use super::views::{Sample, Totals, View};
+use crate::nodes::Partial;
 
 /// Each tab's title and table. The overview shows charts above its table.
 pub(super) const TABS: [(&str, View); 7] = [
@@ -30,7 +32,7 @@ pub(super) const STALE_AFTER: Duration = Duration::from_secs(4);
 #[derive(Debug)]
 pub(super) enum Update {
     Sample(Result<Sample, String>),
-    Rows(View, Result<Rows, String>),
+    Rows(View, Result<Partial<Row>, String>),
 }
 
 /// The outcome of the latest query of one kind.
@@ -39,6 +41,8 @@ struct QueryStatus {
     /// When the query last completed or, if later, when its polling was resumed.
     since: Duration,
     error: Option<String>,
+    /// Why the latest result lacks some nodes.
+    missing: Vec<String>,
 }
 
 impl QueryStatus {
@@ -60,7 +64,7 @@ impl QueryStatus {
 /// The state of the terminal UI.
 #[derive(Debug, Default)]
 pub(super) struct App {
-    /// The address of the admin API.
+    /// The addresses of the bootstrap servers, or of the named admin APIs.
     pub(super) address: String,
     /// The Kafka API whose latency is shown.
     pub(super) api: String,
@@ -123,11 +127,20 @@ impl App {
         }
     }
 
+    /// Returns why the totals or the current table lack some nodes.
+    pub(super) fn missing(&self) -> &[String] {
+        match self.sample_status.missing.is_empty() {
+            true => &self.rows_status.missing,
+            false => &self.sample_status.missing,
+        }
+    }
+
     /// Applies the result of a query. After an error the previous rows stay.
     pub(super) fn handle_update(&mut self, update: Update, now: Duration) {
         match update {
             Update::Sample(result) => {
                 if let Some(sample) = self.sample_status.note(result, now) {
+                    self.sample_status.missing = sample.missing;
                     self.history.retain(|(at, _)| *at + HISTORY >= now);
                     self.history.push_back((now, sample.totals));
                     self.table_of(View::Topic).set_rows(sample.topics);
@@ -136,7 +149,8 @@ impl App {
             }
             Update::Rows(view, result) if view == self.view() => {
                 if let Some(rows) = self.rows_status.note(result, now) {
-                    self.table().set_rows(rows);
+                    self.rows_status.missing = rows.missing;
+                    self.table().set_rows(rows.found);
                 }
             }
             // The user has left that tab.
@@ -173,7 +187,7 @@ impl App {
         if TABS[tab].1 != self.view() {
             self.rows_status = QueryStatus {
                 since: now,
-                error: None,
+                ..QueryStatus::default()
             };
         }
         self.tab = tab;

@@ -1,10 +1,11 @@
 //! `top`: live broker activity, as a full-screen UI on a terminal and as repeated tables otherwise.
 //!
-//! `views` queries the broker, `app` holds the UI's state, `render` draws it, and `session` connects the three to a
+//! `views` queries the brokers, `app` holds the UI's state, `render` draws it, and `session` connects the three to a
 //! terminal.
 
 mod app;
 mod charts;
+mod record_ages;
 mod render;
 mod session;
 mod table;
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use tailwater_settings::client::Target;
 
-use super::admin_api::AdminApiClient;
+use super::nodes::NodeArgs;
 use super::output::Output;
 use crate::unoptimized;
 use views::{Source, View};
@@ -38,7 +39,7 @@ pub(crate) struct Top {
     #[arg(long)]
     once: bool,
     #[command(flatten)]
-    admin_api: AdminApiClient,
+    node_args: NodeArgs,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -49,7 +50,7 @@ pub(crate) struct Top {
 #[derive(Debug, Args)]
 pub(crate) struct Partitions {
     #[command(flatten)]
-    admin_api: AdminApiClient,
+    node_args: NodeArgs,
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
@@ -62,7 +63,7 @@ impl Partitions {
             by: Some(View::Partition),
             api: String::new(),
             once: true,
-            admin_api: self.admin_api.clone(),
+            node_args: self.node_args.clone(),
             output: self.output.clone(),
             target: self.target.clone(),
         };
@@ -76,27 +77,31 @@ impl Top {
         if self.output.is_help() {
             return self.output.print(view.columns(), Vec::new());
         }
-        let source = Source {
-            admin_api: self.admin_api.clone(),
-            target: self.target.clone(),
-            api: self.api.clone(),
-        };
+        let source = Source::new(
+            self.node_args.clone(),
+            self.target.clone(),
+            self.api.clone(),
+        );
         if !self.once {
             self.output.check_repeatable()?;
+            source.keep_discovering();
             if !self.output.is_non_default() && is_interactive() {
                 return session::run(&source, self.by);
             }
         }
         // The groups have no latencies, and need no admin API.
         if view != View::Group {
-            unoptimized::warn_if_reported(&self.admin_api.json("/v1/slow")?);
+            unoptimized::warn_of_nodes(&*source.nodes()?);
         }
         if self.once {
-            return self.output.print(view.columns(), source.rows(view)?);
+            return self
+                .output
+                .print(view.columns(), source.rows(view)?.or_warn());
         }
         loop {
             let began = Instant::now();
-            self.output.print(view.columns(), source.rows(view)?)?;
+            self.output
+                .print(view.columns(), source.rows(view)?.or_warn())?;
             std::thread::sleep(REFRESH_INTERVAL.saturating_sub(began.elapsed()));
         }
     }

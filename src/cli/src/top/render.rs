@@ -103,7 +103,7 @@ pub(super) fn render(frame: &mut Frame<'_>, app: &mut App, now: Duration) {
     }
 }
 
-/// Returns the line with the broker's current rates and latency.
+/// Returns the line with the cluster's current rates and latency.
 fn totals(app: &App, now: Duration) -> Line<'static> {
     let Some(totals) = app.totals(now) else {
         return Line::default();
@@ -120,15 +120,26 @@ fn totals(app: &App, now: Duration) -> Line<'static> {
         ("records".to_owned(), format!("{}/s", totals.records_per_s)),
         (one_line(&app.api), format!("{}/s", totals.requests_per_s)),
     ];
-    fields.extend(
-        totals
-            .p99_us
-            .map(|micros| ("p99".to_owned(), latency(micros))),
-    );
+    let p99 = match totals.brokers {
+        0 | 1 => "p99".to_owned(),
+        count => format!("highest p99 of {count} brokers"),
+    };
+    fields.extend(totals.p99_us.map(|micros| (p99, latency(micros))));
+    let missing: String = app
+        .missing()
+        .join("; ")
+        .chars()
+        .take(PROBLEM_CHARS_MAX)
+        .collect();
+    let label = (!missing.is_empty()).then(|| {
+        format!("Partial data: {}", one_line(&missing))
+            .yellow()
+            .bold()
+    });
     let spans = fields
         .into_iter()
         .flat_map(|(name, value)| [name.dim(), format!(" {value}  ").bold()]);
-    spans.collect()
+    spans.chain(label).collect()
 }
 
 fn render_tabs(frame: &mut Frame<'_>, area: Rect, selected: usize) {

@@ -79,9 +79,9 @@ pub(super) fn run(source: &Source, view: Option<View>) -> anyhow::Result<()> {
     // Report wrong arguments and warnings on the normal screen, with the usual exit status.
     source.target.config()?;
     if view != Some(View::Group) {
-        source.latency(None)?;
+        source.rows(View::Stage)?;
     }
-    let app = App::new(source.admin_api.address(), source.api.clone(), view);
+    let app = App::new(source.address()?, source.api.clone(), view);
     let interrupt = Interrupt::catch()?;
     let shown = show(source, app, &interrupt);
     interrupt.terminate_if_raised();

@@ -10,7 +10,8 @@ use tailwater_security::escape::is_unsafe;
 
 use super::app::{App, HISTORY, Update};
 use super::render::render;
-use super::views::{Sample, Totals, View, topic_rows};
+use super::views::{Sample, Totals, View, merge_replicas, topic_rows};
+use crate::nodes::Partial;
 
 const NOW: Duration = Duration::from_secs(60);
 
@@ -22,6 +23,7 @@ fn sample(second: u64) -> Update {
     };
     Update::Sample(Ok(Sample {
         totals: Totals {
+            brokers: 1,
             records_per_s: 1200,
             bytes_in_per_s: second << 15,
             bytes_out_per_s: 4096,
@@ -30,9 +32,17 @@ fn sample(second: u64) -> Update {
             p99_us: Some(2500),
             is_unoptimized: false,
         },
+        missing: Vec::new(),
         topics: Vec::new(),
         partitions: (0..100).map(partition).collect(),
     }))
+}
+
+fn complete<T>(found: Vec<T>) -> Partial<T> {
+    Partial {
+        found,
+        missing: Vec::new(),
+    }
 }
 
 /// Returns a UI that has been running for a minute.
@@ -41,9 +51,9 @@ fn app(view: Option<View>) -> App {
     for second in 0..=NOW.as_secs() {
         app.handle_update(sample(second), Duration::from_secs(second));
     }
-    let shard = json!([0, 42, 300, 400, 2500, 1_500_000, "wal_fsync", 0, null]);
+    let shard = json!([1, 0, 42, 300, 400, 2500, 1_500_000, "wal_fsync", 0, null]);
     let rows = vec![shard.as_array().unwrap().clone()];
-    app.handle_update(Update::Rows(View::Shard, Ok(rows)), NOW);
+    app.handle_update(Update::Rows(View::Shard, Ok(complete(rows))), NOW);
     app
 }
 
@@ -201,7 +211,7 @@ fn untrusted_names_and_errors_are_escaped() {
         Value::Null,
         json!([hostile]),
     ];
-    app.handle_update(Update::Rows(View::Group, Ok(vec![row])), NOW);
+    app.handle_update(Update::Rows(View::Group, Ok(complete(vec![row]))), NOW);
     app.handle_update(Update::Rows(View::Group, Err(hostile)), NOW);
     let screen = screen(&mut app, (100, 24), NOW);
     assert_eq!(
@@ -245,4 +255,30 @@ fn title_warns_only_of_an_unoptimized_broker() {
         &screen(&mut app, (80, 24), NOW),
         &["unoptimized build", "cargo build --release"],
     );
+}
+
+#[test]
+fn replicated_records_count_once_and_reads_add_up() {
+    let replica = |broker, records| {
+        let rates = json!({"records": records, "bytes_out": 5});
+        vec![json!({"partition": "a-0", "broker": broker, "leader": 2, "per_second": rates})]
+    };
+    let rows = topic_rows(&merge_replicas(vec![replica(1, 20), replica(2, 30)]));
+    assert_eq!(json!(rows), json!([["a", 1, 30, 0, 10, 0, 0]]));
+}
+
+#[test]
+fn partial_data_is_labelled_until_all_nodes_respond() {
+    let mut app = app(None);
+    let partial = Sample {
+        missing: vec!["broker 2: it is fenced".to_owned()],
+        ..Sample::default()
+    };
+    app.handle_update(Update::Sample(Ok(partial)), NOW);
+    assert_shows(
+        &screen(&mut app, (120, 24), NOW),
+        &["Partial data: broker 2: it is fenced"],
+    );
+    app.handle_update(sample(1), NOW);
+    assert!(!screen(&mut app, (120, 24), NOW).contains("Partial"));
 }

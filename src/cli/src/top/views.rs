@@ -1,15 +1,19 @@
 //! The tables of `top`, and the queries that fill them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use clap::ValueEnum;
 use serde_json::{Value, json};
 use tailwater_client::block_on;
 use tailwater_settings::client::Target;
-use tailwater_terminal::table::Column;
+use tailwater_terminal::table::{Column, Row};
 
-use crate::admin_api::{AdminApiClient, longest, shard_values, us};
+use super::record_ages::RecordAges;
+use crate::admin_api::{longest, shard_values, us};
 use crate::groups;
+use crate::nodes::{Node, NodeArgs, Nodes, Partial};
 use crate::unoptimized;
 
 /// A table, named after what each of its rows describes.
@@ -39,7 +43,13 @@ impl View {
 /// The time window for latencies, in seconds.
 pub(super) const WINDOW_SECONDS: u64 = 10;
 
-const SHARDS: [Column; 9] = [
+/// The interval at which brokers that have joined, left or returned are noticed.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
+
+const BROKER: Column = Column("broker", "broker ID");
+
+const SHARDS: [Column; 10] = [
+    BROKER,
     Column("shard", "shard number"),
     Column(
         "busy_pct",
@@ -63,8 +73,9 @@ const SHARDS: [Column; 9] = [
     ),
 ];
 
-const STAGES: [Column; 4] = [
+const STAGES: [Column; 5] = [
     Column("stage", "request processing stage"),
+    BROKER,
     Column(
         "p50_us",
         "average time in this stage for requests at the median, in microseconds",
@@ -81,19 +92,23 @@ const STAGES: [Column; 4] = [
 
 const TOPICS: [Column; 7] = [
     Column("topic", "topic name"),
-    Column("partitions", "number of its partitions on this broker"),
+    Column("partitions", "number of its partitions"),
     Column("records_per_s", "records produced in the last second"),
     Column("bytes_in_per_s", "bytes produced in the last second"),
     Column("bytes_out_per_s", "bytes fetched in the last second"),
-    Column("size_bytes", "size of those partitions"),
+    Column("size_bytes", "size of one replica of each partition"),
     Column(
         "slow_requests",
         "number of recent slow requests for this topic",
     ),
 ];
 
-const PARTITIONS: [Column; 8] = [
+const PARTITIONS: [Column; 9] = [
     Column("partition", "topic and partition number"),
+    Column(
+        "broker",
+        "broker whose replica is shown: the leader, if it responded",
+    ),
     Column("shard", "shard that owns the partition"),
     Column("records_per_s", "records produced in the last second"),
     Column("bytes_in_per_s", "bytes produced in the last second"),
@@ -130,22 +145,24 @@ const GROUPS: [Column; 5] = [
     Column("lag", "total lag, in offsets"),
     Column(
         "lag_seconds",
-        "age of the oldest unconsumed record, in seconds",
+        "age of the oldest unconsumed record, in seconds; up to 30 s old",
     ),
     Column("partitions", "number of partitions with committed offsets"),
 ];
 
 pub(super) type Rows = Vec<Vec<Value>>;
 
-/// The totals of a broker at one time.
+/// The totals of the brokers at one time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Totals {
+    /// The number of brokers that responded.
+    pub(super) brokers: usize,
     pub(super) records_per_s: u64,
     pub(super) bytes_in_per_s: u64,
     pub(super) bytes_out_per_s: u64,
     /// The request rate of the selected API.
     pub(super) requests_per_s: u64,
-    /// The median and 99th percentile latency of that API, unless it had no requests.
+    /// The median and 99th percentile latency of that API on the slowest broker, unless it had no requests.
     pub(super) p50_us: Option<u64>,
     pub(super) p99_us: Option<u64>,
     pub(super) is_unoptimized: bool,
@@ -157,65 +174,136 @@ pub(super) struct Sample {
     pub(super) totals: Totals,
     pub(super) topics: Rows,
     pub(super) partitions: Rows,
+    /// Why some nodes are not included.
+    pub(super) missing: Vec<String>,
 }
 
 /// The recent requests of one API.
-pub(super) struct ApiLatency {
+struct ApiLatency {
     requests_per_s: u64,
     percentiles: Vec<Value>,
     is_unoptimized: bool,
 }
 
-/// The broker that `top` queries.
+/// The cluster that `top` queries. Clones share their caches.
 #[derive(Debug, Clone)]
 pub(super) struct Source {
-    pub(super) admin_api: AdminApiClient,
-    /// The cluster whose groups are listed.
+    node_args: NodeArgs,
     pub(super) target: Target,
     /// The name of the Kafka API whose latency is shown.
     pub(super) api: String,
+    /// The nodes, once a view has needed them.
+    nodes: Arc<Mutex<Option<Arc<Nodes>>>>,
+    ages_by_group: Arc<Mutex<BTreeMap<String, RecordAges>>>,
 }
 
 impl Source {
-    /// Queries the rows of a table.
-    pub(super) fn rows(&self, view: View) -> anyhow::Result<Rows> {
-        match view {
-            View::Shard => self.shards(),
-            View::Stage => self.stages(),
-            View::Topic => Ok(topic_rows(&self.partitions()?)),
-            View::Partition => Ok(partition_rows(&self.partitions()?)),
-            View::Client => self.clients(),
-            View::Group => self.groups(),
+    pub(super) fn new(node_args: NodeArgs, target: Target, api: String) -> Self {
+        Self {
+            node_args,
+            target,
+            api,
+            nodes: Arc::default(),
+            ages_by_group: Arc::default(),
         }
     }
 
-    /// Measures the broker's totals, which takes one second.
+    /// Returns the addresses from which the nodes are found.
+    pub(super) fn address(&self) -> anyhow::Result<String> {
+        let (bootstrap, _) = self.target.resolved()?;
+        Ok(self.node_args.named(&self.target).unwrap_or(bootstrap))
+    }
+
+    pub(super) fn nodes(&self) -> anyhow::Result<Arc<Nodes>> {
+        let known = lock(&self.nodes).clone();
+        known.map_or_else(|| self.discover(), Ok)
+    }
+
+    fn discover(&self) -> anyhow::Result<Arc<Nodes>> {
+        let nodes = Arc::new(self.node_args.find(&self.target)?);
+        *lock(&self.nodes) = Some(Arc::clone(&nodes));
+        Ok(nodes)
+    }
+
+    /// Keeps the nodes up to date, on a thread that ends with the process.
+    pub(super) fn keep_discovering(&self) {
+        let source = self.clone();
+        std::thread::spawn(move || {
+            loop {
+                std::thread::sleep(DISCOVERY_INTERVAL);
+                if lock(&source.nodes).is_some() {
+                    // If the bootstrap servers are down, the known nodes remain.
+                    drop(source.discover());
+                }
+            }
+        });
+    }
+
+    /// Queries the rows of a table.
+    pub(super) fn rows(&self, view: View) -> anyhow::Result<Partial<Row>> {
+        Ok(match view {
+            View::Shard => self
+                .nodes()?
+                .query(|node| self.shards(node))?
+                .map(|all| all.concat()),
+            View::Stage => self
+                .nodes()?
+                .query(|node| self.stages(node))?
+                .map(|all| all.concat()),
+            View::Topic => self
+                .nodes()?
+                .query(replicas)?
+                .map(|all| topic_rows(&merge_replicas(all))),
+            View::Partition => self
+                .nodes()?
+                .query(replicas)?
+                .map(|all| partition_rows(&merge_replicas(all))),
+            View::Client => self
+                .nodes()?
+                .query(ClientActivity::of)?
+                .map(|all| client_rows(&all)),
+            View::Group => Partial {
+                found: self.groups()?,
+                missing: Vec::new(),
+            },
+        })
+    }
+
+    /// Measures the totals, which takes one second.
     pub(super) fn sample(&self) -> anyhow::Result<Sample> {
-        let partitions = self.partitions()?;
-        let ApiLatency {
-            requests_per_s,
-            percentiles,
-            is_unoptimized,
-        } = self.latency(None)?;
+        let all = self
+            .nodes()?
+            .query(|node| Ok((replicas(node)?, self.latency(node, None)?)))?;
+        let (replicas, latencies): (Vec<_>, Vec<_>) = all.found.into_iter().unzip();
+        let partitions = merge_replicas(replicas);
         let rate = |name| sum(partitions.iter().map(|one| &one["per_second"][name]));
-        let latency_us = |index: usize| us(&percentiles.get(index)?["upper_bound_ns"]).as_u64();
+        let latency_us = |index: usize| {
+            let each = latencies.iter().filter_map(|it| it.percentiles.get(index));
+            each.filter_map(|at| us(&at["upper_bound_ns"]).as_u64())
+                .max()
+        };
         Ok(Sample {
             totals: Totals {
+                brokers: latencies.len(),
                 records_per_s: rate("records"),
                 bytes_in_per_s: rate("bytes_in"),
                 bytes_out_per_s: rate("bytes_out"),
-                requests_per_s,
+                requests_per_s: latencies
+                    .iter()
+                    .map(|it| it.requests_per_s)
+                    .fold(0, u64::saturating_add),
                 p50_us: latency_us(0),
                 p99_us: latency_us(1),
-                is_unoptimized,
+                is_unoptimized: latencies.iter().any(|it| it.is_unoptimized),
             },
             topics: topic_rows(&partitions),
             partitions: partition_rows(&partitions),
+            missing: all.missing,
         })
     }
 
     /// Returns the API's recent request rate per second and its latency percentiles.
-    pub(super) fn latency(&self, shard: Option<usize>) -> anyhow::Result<ApiLatency> {
+    fn latency(&self, node: &Node, shard: Option<usize>) -> anyhow::Result<ApiLatency> {
         let mut path = format!(
             "/v1/latency?api={}&percentile=50,99,99.9&last={WINDOW_SECONDS}",
             self.api
@@ -223,7 +311,7 @@ impl Source {
         if let Some(shard) = shard {
             path += &format!("&shard={shard}");
         }
-        let response = self.admin_api.json(&path)?;
+        let response = node.api.json(&path)?;
         let of = &response["apis"][0];
         let seconds = response["since"]["seconds"]
             .as_u64()
@@ -238,14 +326,14 @@ impl Source {
         })
     }
 
-    fn shards(&self) -> anyhow::Result<Rows> {
-        let (_, metrics) = self.admin_api.get("/metrics")?;
+    fn shards(&self, node: &Node) -> anyhow::Result<Rows> {
+        let (_, metrics) = node.api.get("/metrics")?;
         let busy = shard_values(&metrics, "tailwater_shard_utilization_ratio");
         let stalls = shard_values(&metrics, "tailwater_reactor_stalls_total");
-        let budget = self.admin_api.json("/v1/shards")?["error_budget_remaining"].as_f64();
+        let budget = node.api.json("/v1/shards")?["error_budget_remaining"].as_f64();
         let budget = budget.map(|left| (left * 100.0).round() as i64);
         let row = |(shard, (busy, stalls)): (usize, (f64, f64))| {
-            let latency = self.latency(Some(shard))?;
+            let latency = self.latency(node, Some(shard))?;
             let (rate, at) = (latency.requests_per_s, latency.percentiles);
             let below = |index: usize| {
                 at.get(index)
@@ -253,6 +341,7 @@ impl Source {
             };
             let tail = at.get(1).and_then(|at| longest(&at["stages"]));
             Ok(vec![
+                json!(node.id()),
                 json!(shard),
                 json!((busy * 100.0).round() as u64),
                 json!(rate),
@@ -267,8 +356,8 @@ impl Source {
         busy.into_iter().zip(stalls).enumerate().map(row).collect()
     }
 
-    fn stages(&self) -> anyhow::Result<Rows> {
-        let at = self.latency(None)?.percentiles;
+    fn stages(&self, node: &Node) -> anyhow::Result<Rows> {
+        let at = self.latency(node, None)?.percentiles;
         let stages = tailwater_shards_api::Stage::ALL
             .iter()
             .map(|stage| stage.name());
@@ -277,65 +366,27 @@ impl Source {
                 at.get(index)
                     .map_or(Value::Null, |at| us(&at["stages"][stage]))
             };
-            vec![json!(stage), of(0), of(1), of(2)]
+            vec![json!(stage), json!(node.id()), of(0), of(1), of(2)]
         });
         Ok(rows
-            .filter(|row| row.iter().skip(1).any(|us| !us.is_null()))
+            .filter(|row| row.iter().skip(2).any(|us| !us.is_null()))
             .collect())
-    }
-
-    /// Returns the slowest requests, grouped by the field `name`.
-    fn slowest(&self, name: &str) -> anyhow::Result<BTreeMap<String, Vec<Value>>> {
-        let response = self.admin_api.json("/v1/slow")?;
-        let mut by: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-        for slow in response["slowest"].as_array().into_iter().flatten() {
-            let of = slow[name].as_str().unwrap_or_default().to_owned();
-            by.entry(of).or_default().push(slow.clone());
-        }
-        Ok(by)
-    }
-
-    fn clients(&self) -> anyhow::Result<Rows> {
-        let (mut slowest, mut rates) = (self.slowest("client")?, BTreeMap::<_, u64>::new());
-        let connections = self.admin_api.json("/v1/connections")?;
-        for one in connections["connections"].as_array().into_iter().flatten() {
-            let client = one["client"].as_str().unwrap_or_default();
-            slowest.entry(client.to_owned()).or_default();
-            *rates.entry(client).or_default() +=
-                one["per_second"]["requests"].as_u64().unwrap_or(0);
-        }
-        let rows = slowest.into_iter().map(|(client, slow)| {
-            let worst = slow.first().cloned().unwrap_or_default();
-            let stage = longest(&worst["stages"]).map(|(stage, _)| stage);
-            vec![
-                json!(client),
-                json!(slow.len()),
-                us(&worst["duration_ns"]),
-                json!(stage),
-                worst["partition"].clone(),
-                json!(rates.get(&*client).unwrap_or(&0)),
-            ]
-        });
-        let mut rows: Rows = rows.collect();
-        rows.sort_by_key(|row| std::cmp::Reverse(row[2].as_u64()));
-        Ok(rows)
-    }
-
-    /// Lists the partitions with their rates. The broker measures for one second before it responds.
-    fn partitions(&self) -> anyhow::Result<Vec<Value>> {
-        match self.admin_api.json("/v1/partitions")?.get_mut("partitions") {
-            Some(Value::Array(partitions)) => Ok(std::mem::take(partitions)),
-            _ => Ok(Vec::new()),
-        }
     }
 
     fn groups(&self) -> anyhow::Result<Rows> {
         let mut client = self.target.connect()?;
         let mut rows = Rows::new();
-        for group in block_on(client.list_groups())? {
+        let groups = block_on(client.list_groups())?;
+        let mut ages_by_group = lock(&self.ages_by_group);
+        let ids: BTreeSet<_> = groups.iter().map(|group| &group.group).collect();
+        ages_by_group.retain(|id, _| ids.contains(id));
+        for group in groups {
             let lag = block_on(client.lag(&group.group))?;
-            let lag_seconds = groups::lag_seconds(self.target.connect()?, &lag)?;
-            let longest = lag_seconds.into_values().reduce(f64::max);
+            let ages = ages_by_group.entry(group.group.clone()).or_default();
+            let now_ms = jiff::Timestamp::now().as_millisecond();
+            let longest = ages.oldest(&groups::lagging(&lag), now_ms, |due| {
+                groups::timestamps_at(self.target.connect()?, due)
+            })?;
             rows.push(vec![
                 json!(group.group),
                 json!(group.state),
@@ -347,6 +398,90 @@ impl Source {
         rows.sort_by_key(|row| std::cmp::Reverse(row[2].as_i64()));
         Ok(rows)
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// One node's slow requests and connections.
+struct ClientActivity {
+    slowest: Vec<Value>,
+    connections: Vec<Value>,
+}
+
+impl ClientActivity {
+    fn of(node: &Node) -> anyhow::Result<Self> {
+        Ok(Self {
+            slowest: node.list("/v1/slow", "slowest")?,
+            connections: node.list("/v1/connections", "connections")?,
+        })
+    }
+}
+
+/// Adds up the activity by client ID, slowest first.
+fn client_rows(nodes: &[ClientActivity]) -> Rows {
+    let mut clients: BTreeMap<&str, (Vec<&Value>, Vec<&Value>)> = BTreeMap::new();
+    for request in nodes.iter().flat_map(|node| &node.slowest) {
+        let (slow, _) = clients
+            .entry(request["client"].as_str().unwrap_or_default())
+            .or_default();
+        slow.push(request);
+    }
+    for connection in nodes.iter().flat_map(|node| &node.connections) {
+        let (_, rates) = clients
+            .entry(connection["client"].as_str().unwrap_or_default())
+            .or_default();
+        rates.push(&connection["per_second"]["requests"]);
+    }
+    let rows = clients.into_iter().map(|(client, (slow, rates))| {
+        let worst = slow.iter().max_by_key(|it| it["duration_ns"].as_u64());
+        let worst = worst.copied().unwrap_or(&Value::Null);
+        let stage = longest(&worst["stages"]).map(|(stage, _)| stage);
+        vec![
+            json!(client),
+            json!(slow.len()),
+            us(&worst["duration_ns"]),
+            json!(stage),
+            worst["partition"].clone(),
+            json!(sum(rates.into_iter())),
+        ]
+    });
+    let mut rows: Rows = rows.collect();
+    rows.sort_by_key(|row| std::cmp::Reverse(row[2].as_u64()));
+    rows
+}
+
+/// Lists a node's replicas with their rates. The broker measures for one second before it responds.
+fn replicas(node: &Node) -> anyhow::Result<Vec<Value>> {
+    node.list("/v1/partitions", "partitions")
+}
+
+/// Merges the nodes' replicas into one entry for each partition. Every replica appends the same records, so only the
+/// leader's count, or a follower's if the leader is missing. Reads and slow requests add up.
+pub(super) fn merge_replicas(nodes: Vec<Vec<Value>>) -> Vec<Value> {
+    let mut partitions: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+    for replica in nodes.into_iter().flatten() {
+        partitions
+            .entry(replica["partition"].to_string())
+            .or_default()
+            .push(replica);
+    }
+    let merge = |replicas: Vec<Value>| {
+        let leader = replicas.iter().find(|it| it["leader"] == it["broker"]);
+        let mut merged = leader.unwrap_or(&replicas[0]).clone();
+        if let Some(rate) = merged.pointer_mut("/per_second/bytes_out") {
+            *rate = sum(replicas.iter().map(|it| &it["per_second"]["bytes_out"])).into();
+        }
+        merged["slow_requests"] = sum(replicas.iter().map(|it| &it["slow_requests"])).into();
+        merged["max_duration_ns"] = replicas
+            .iter()
+            .filter_map(|it| it["max_duration_ns"].as_u64())
+            .max()
+            .into();
+        merged
+    };
+    partitions.into_values().map(merge).collect()
 }
 
 fn sum<'a>(numbers: impl Iterator<Item = &'a Value>) -> u64 {
@@ -361,6 +496,7 @@ fn partition_rows(partitions: &[Value]) -> Rows {
         let rates = &one["per_second"];
         vec![
             one["partition"].clone(),
+            one["broker"].clone(),
             one["shard"].clone(),
             rates["records"].clone(),
             rates["bytes_in"].clone(),
@@ -371,7 +507,7 @@ fn partition_rows(partitions: &[Value]) -> Rows {
         ]
     });
     let mut rows: Rows = rows.collect();
-    rows.sort_by_key(|row| std::cmp::Reverse((row[2].as_i64(), row[7].as_u64())));
+    rows.sort_by_key(|row| std::cmp::Reverse((row[3].as_i64(), row[8].as_u64())));
     rows
 }
 

@@ -1,0 +1,291 @@
+//! Finds the admin APIs of a cluster's nodes, queries them together, and says which nodes a result lacks.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use clap::Args;
+use serde_json::Value;
+use tailwater_client::{Address, AdminListener, Client, PORT, Thread, block_on};
+use tailwater_settings::client::{BlockingClient, Target};
+use tailwater_terminal::notice;
+
+use crate::NoResponse;
+use crate::admin_api::{ADDRESS_DEFAULT, ADDRESS_VARIABLE, AdminApiClient};
+
+/// Limits on the time that a failed broker can add to the discovery.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most nodes that are queried at once.
+const THREADS_MAX: usize = 64;
+
+/// The option that replaces discovery.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct NodeArgs {
+    /// Admin APIs to query (`serve --admin`) [default: those of all brokers; without -b, $TAILWATER_ADMIN_URL if it is set]
+    #[arg(long, value_name = "HOST:PORT,...")]
+    admin: Option<String>,
+}
+
+/// A broker process whose admin API has responded.
+#[derive(Debug, Clone)]
+pub(crate) struct Node {
+    /// The response of `/v1/node`, or null from a version that lacks it.
+    identity: Value,
+    pub(crate) api: AdminApiClient,
+}
+
+/// The values from some nodes, and the reason why each other node is missing.
+#[derive(Debug)]
+pub(crate) struct Partial<T> {
+    pub(crate) found: Vec<T>,
+    pub(crate) missing: Vec<String>,
+}
+
+/// The nodes of a cluster.
+pub(crate) type Nodes = Partial<Node>;
+
+impl NodeArgs {
+    /// Returns the addresses that the user has named. The variable may be meant for another cluster than `-b`.
+    pub(crate) fn named(&self, target: &Target) -> Option<String> {
+        let variable = std::env::var(ADDRESS_VARIABLE).ok();
+        self.admin
+            .clone()
+            .or(variable.filter(|_| !target.is_explicit()))
+    }
+
+    /// Returns the named nodes, or else all that can be discovered. Fails if there are none.
+    pub(crate) fn find(&self, target: &Target) -> anyhow::Result<Nodes> {
+        match self.named(target) {
+            Some(addresses) => Nodes::at(&addresses),
+            None => Nodes::discover_or_local(target, None),
+        }
+    }
+}
+
+impl Node {
+    fn connect(address: &str) -> anyhow::Result<Self> {
+        let api = AdminApiClient::at(address);
+        let identity = serde_json::from_str(&api.get("/v1/node")?.1).unwrap_or_default();
+        Ok(Self { identity, api })
+    }
+
+    fn connect_discovered(listener: AdminListener, advertised: &Address) -> anyhow::Result<Self> {
+        let scheme = if listener.uses_tls { "https://" } else { "" };
+        let address = format!("{scheme}{}", listener.address(advertised));
+        match Self::connect(&address) {
+            Ok(node) if node.is(listener) => Ok(node),
+            _ if listener.bound.ip().is_loopback() && !listener.uses_tls => Err(anyhow!(
+                "its admin API at {address} accepts only local clients; start it with --admin 0.0.0.0:PORT --admin-token FILE"
+            )),
+            Ok(_) => Err(anyhow!("from here, {address} is not its admin API")),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn is(&self, listener: AdminListener) -> bool {
+        self.identity["instance"]
+            .as_str()
+            .and_then(|id| id.parse().ok())
+            == Some(listener.instance)
+    }
+
+    /// Returns the node ID, unless the broker's version does not report it.
+    pub(crate) fn id(&self) -> Option<i64> {
+        self.identity["node_id"].as_i64()
+    }
+
+    /// Returns `broker ID`, or else the address.
+    pub(crate) fn name(&self) -> String {
+        self.id()
+            .map_or_else(|| self.api.address(), |id| format!("broker {id}"))
+    }
+
+    /// Returns the objects in the array `field` of the response to `path`, each with this node's ID as `broker`.
+    pub(crate) fn list(&self, path: &str, field: &str) -> anyhow::Result<Vec<Value>> {
+        let Some(Value::Array(mut items)) = self.api.json(path)?.get_mut(field).map(Value::take)
+        else {
+            anyhow::bail!("invalid response from the admin API: `{field}` is missing");
+        };
+        items.retain(Value::is_object);
+        for item in &mut items {
+            item["broker"] = self.id().into();
+        }
+        Ok(items)
+    }
+}
+
+impl<T> Partial<T> {
+    /// Separates values from errors. Returns the first error if there is no value.
+    fn of(results: Vec<(String, anyhow::Result<T>)>) -> anyhow::Result<Self> {
+        let (mut found, mut missing, mut first_error) = (Vec::new(), Vec::new(), None);
+        for (name, result) in results {
+            match result {
+                Ok(value) => found.push(value),
+                Err(error) => {
+                    missing.push(format!("{name}: {error:#}"));
+                    first_error.get_or_insert(error);
+                }
+            }
+        }
+        match first_error {
+            Some(error) if found.is_empty() => Err(error),
+            _ => Ok(Self { found, missing }),
+        }
+    }
+
+    /// Returns the values, after a warning on standard error for each missing node.
+    pub(crate) fn or_warn(self) -> Vec<T> {
+        for reason in &self.missing {
+            notice!("warning: partial data: {reason}");
+        }
+        self.found
+    }
+
+    /// Converts all values together.
+    pub(crate) fn map<U>(self, convert: impl FnOnce(Vec<T>) -> Vec<U>) -> Partial<U> {
+        Partial {
+            found: convert(self.found),
+            missing: self.missing,
+        }
+    }
+}
+
+impl Nodes {
+    /// Connects to comma-separated addresses. Fails if none responds.
+    pub(crate) fn at(addresses: &str) -> anyhow::Result<Self> {
+        let addresses = Vec::from_iter(BTreeSet::from_iter(addresses.split(',').map(str::trim)));
+        let mut nodes = Self::of(in_parallel(&addresses, |address| {
+            ((*address).to_owned(), Node::connect(address))
+        }))?;
+        let sizes = nodes
+            .found
+            .iter()
+            .filter_map(|node| node.identity["brokers"].as_u64());
+        if let Some(size) = sizes.max().filter(|size| *size > addresses.len() as u64) {
+            let names: Vec<_> = nodes.found.iter().map(Node::name).collect();
+            nodes.missing.push(format!(
+                "only {} of {size} brokers; -b without --admin finds all",
+                names.join(", ")
+            ));
+        }
+        Ok(nodes)
+    }
+
+    /// Discovers all brokers, or `only` one. Fails if there are none. A broker at the default address needs no Kafka
+    /// credentials, because its admin API is then tried at the default address too.
+    pub(crate) fn discover_or_local(target: &Target, only: Option<i32>) -> anyhow::Result<Self> {
+        let is_default =
+            |it: &Address| matches!(&*it.host, "localhost" | "127.0.0.1") && it.port == PORT;
+        let is_local = target.config()?.bootstrap.iter().all(is_default);
+        let discovered = Self::discover(target, only, &[]).and_then(|nodes| {
+            ensure!(
+                !nodes.found.is_empty(),
+                NoResponse(format!(
+                    "cannot reach the admin API: {}",
+                    nodes.missing.join("; ")
+                ))
+            );
+            Ok(nodes)
+        });
+        match discovered {
+            Err(error) if is_local && !target.is_explicit() => {
+                Self::at(ADDRESS_DEFAULT).map_err(|_| error)
+            }
+            nodes => nodes,
+        }
+    }
+
+    /// Asks all brokers, or `only` one, for their admin APIs. For those that are `known`, it uses the known address.
+    pub(crate) fn discover(
+        target: &Target,
+        only: Option<i32>,
+        known: &[Node],
+    ) -> anyhow::Result<Self> {
+        let mut client = connect_with_short_timeouts(target)?;
+        let mut brokers = block_on(client.describe(Some(&[])))?.brokers;
+        let fenced = block_on(client.fenced_brokers())?;
+        brokers.extend(fenced.clone());
+        brokers.retain(|id, _| only.is_none_or(|only| only == *id));
+        let mut nodes = Self {
+            found: known.to_vec(),
+            missing: Vec::new(),
+        };
+        let (mut listeners, mut instances) = (Vec::new(), BTreeSet::new());
+        for (id, broker) in brokers {
+            if known.iter().any(|node| node.id() == Some(id.into())) {
+                continue;
+            }
+            let listener = match fenced.contains_key(&id) {
+                true => Err(anyhow!("it is fenced")),
+                false => listener_of(&mut client, id),
+            };
+            match listener {
+                // With `--shard-direct`, several brokers are one process.
+                Ok(it)
+                    if known.iter().any(|node| node.is(it)) || !instances.insert(it.instance) => {}
+                Ok(it) => listeners.push((id, it, broker.addr)),
+                Err(error) => nodes.missing.push(format!("broker {id}: {error:#}")),
+            }
+        }
+        let connected = in_parallel(&listeners, |(id, it, address)| {
+            (*id, Node::connect_discovered(*it, address))
+        });
+        for (id, node) in connected {
+            match node {
+                Ok(node) => nodes.found.push(node),
+                Err(error) => nodes.missing.push(format!("broker {id}: {error:#}")),
+            }
+        }
+        Ok(nodes)
+    }
+
+    /// Runs `query` for all nodes at once. Fails only if it fails for all.
+    pub(crate) fn query<'a, T: Send>(
+        &'a self,
+        query: impl Fn(&'a Node) -> anyhow::Result<T> + Sync,
+    ) -> anyhow::Result<Partial<T>> {
+        let mut results = Partial::of(in_parallel(&self.found, |node| (node.name(), query(node))))?;
+        results.missing.extend_from_slice(&self.missing);
+        Ok(results)
+    }
+}
+
+/// Connects with timeouts that suit a cluster in which some brokers have failed.
+pub(crate) fn connect_with_short_timeouts(target: &Target) -> anyhow::Result<BlockingClient> {
+    let mut config = target.config()?;
+    config.request_timeout = config.request_timeout.min(REQUEST_TIMEOUT);
+    config.timeout = RETRY_TIMEOUT;
+    Ok(block_on(Client::connect(Thread::default(), config))?)
+}
+
+/// Returns the IDs of the brokers that are not fenced.
+pub(crate) fn running_brokers(client: &mut BlockingClient) -> anyhow::Result<Vec<i32>> {
+    let listed = block_on(client.describe(Some(&[])))?.brokers;
+    let fenced = block_on(client.fenced_brokers())?;
+    Ok(listed
+        .into_keys()
+        .filter(|id| !fenced.contains_key(id))
+        .collect())
+}
+
+fn listener_of(client: &mut BlockingClient, id: i32) -> anyhow::Result<AdminListener> {
+    block_on(client.admin_listener(id))?
+        .context("it reports no admin API; start it with --admin HOST:PORT")
+}
+
+fn in_parallel<'a, I: Sync, T: Send>(inputs: &'a [I], run: impl Fn(&'a I) -> T + Sync) -> Vec<T> {
+    let (mut outputs, run) = (Vec::new(), &run);
+    for chunk in inputs.chunks(THREADS_MAX) {
+        std::thread::scope(|scope| {
+            let threads: Vec<_> = chunk
+                .iter()
+                .map(|input| scope.spawn(move || run(input)))
+                .collect();
+            for thread in threads {
+                outputs.push(thread.join().expect("a query does not panic"));
+            }
+        });
+    }
+    outputs
+}
