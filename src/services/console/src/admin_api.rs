@@ -31,6 +31,12 @@ type Fallible<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 /// Nanoseconds by stage name.
 pub(crate) type Stages = BTreeMap<String, f64>;
 
+/// The response of `/v1/node`.
+#[derive(Deserialize)]
+pub(crate) struct NodeIdentity {
+    pub(crate) instance: String,
+}
+
 /// The response of `/v1/latency`.
 #[derive(Deserialize)]
 pub(crate) struct Latencies {

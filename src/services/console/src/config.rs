@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use tailwater_client::Address;
+use tailwater_security::tls::Secret;
 
 /// The cluster that the console shows, and how it is served.
 #[derive(Debug, Clone)]
@@ -14,6 +15,8 @@ pub struct ConsoleConfig {
     pub sasl_mechanisms: Vec<String>,
     /// The brokers' admin APIs, which provide latency and metrics. May be empty.
     pub admin: Vec<AdminEndpoint>,
+    /// The settings for the admin APIs of the other brokers, or `None` not to look for them.
+    pub discovery: Option<AdminDiscovery>,
     /// The schema registry, which is called with each user's credentials.
     pub registry: Option<tailwater_schema::RegistryClient>,
     /// The analytics service, for queries, jobs and search. It is also called with each user's credentials.
@@ -26,6 +29,15 @@ pub struct ConsoleConfig {
     pub shows_messages: bool,
     /// The version shown on every page.
     pub version: &'static str,
+}
+
+/// The settings for admin APIs that are found through the Kafka protocol.
+#[derive(Debug, Clone)]
+pub struct AdminDiscovery {
+    /// The TLS configuration for those that use HTTPS. Without it, they are skipped.
+    pub tls: Option<Arc<rustls::ClientConfig>>,
+    /// The bearer token.
+    pub token: Option<Secret>,
 }
 
 /// The admin API of one broker.

@@ -16,6 +16,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
 use crate::admin_api::AdminApi;
+use crate::discovery::AdminApis;
 use crate::error::{ConsoleError, Result};
 use crate::history::History;
 use crate::location::Location;
@@ -58,7 +59,7 @@ pub(crate) struct Console {
     pub(crate) cookie_name: String,
     pub(crate) sessions: Sessions,
     pub(crate) sign_in_attempts: SignInAttempts,
-    pub(crate) admin_apis: Vec<AdminApi>,
+    pub(crate) admin_apis: AdminApis,
     pub(crate) history: History,
     pub(crate) host_check: HostCheck,
     pub(crate) tails: Quota<Option<String>>,
@@ -91,7 +92,7 @@ impl Console {
             mechanisms,
             cookie_name: format!("tailwater_session_{}", address.port()),
             sign_in_attempts: SignInAttempts::default(),
-            admin_apis: config.admin.iter().cloned().map(AdminApi::new).collect(),
+            admin_apis: AdminApis::new(&config.admin),
             history: History::new(),
             host_check,
             tails: Quota::new(TAILS_MAX, TAILS_PER_USER_MAX),
@@ -222,14 +223,15 @@ impl Context {
     }
 
     /// Returns the admin APIs, if the user may see their data. That also applies to what was sampled from them.
-    pub(crate) fn admin_apis(&self) -> Result<&[AdminApi]> {
-        if self.console.admin_apis.is_empty() {
+    pub(crate) fn admin_apis(&self) -> Result<Vec<Arc<AdminApi>>> {
+        let apis = self.console.admin_apis.all();
+        if apis.is_empty() {
             return Err(ConsoleError::Disabled(
-                "This data comes from the admin API of Tailwater brokers, and the console was started without an admin address.",
+                "This data comes from the admin API of Tailwater brokers, and the console was started without an admin address and has found none.",
             ));
         }
         self.check_may_describe_cluster()?;
-        Ok(&self.console.admin_apis)
+        Ok(apis)
     }
 
     pub(crate) fn check_may_describe_cluster(&self) -> Result<()> {
@@ -253,6 +255,7 @@ pub(crate) mod tests {
             kafka: tailwater_client::Config::new(Vec::new()),
             sasl_mechanisms: vec![mechanism.to_owned()],
             admin: Vec::new(),
+            discovery: None,
             registry: None,
             analytics: None,
             tls: None,

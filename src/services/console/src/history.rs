@@ -98,11 +98,29 @@ pub(crate) struct History {
     pub(crate) topic_lag: SeriesStore<(String, String)>,
     /// Lag in records by group, topic and partition, recorded while a user views the group.
     pub(crate) partition_lag: SeriesStore<(String, String, i32)>,
+    pub(crate) coverage: Mutex<Coverage>,
     /// The errors of the last poll of the admin APIs.
     pub(crate) admin_errors: Mutex<Vec<String>>,
     /// Whether a broker reported an unoptimized build in the last poll.
     pub(crate) has_unoptimized_broker: Mutex<bool>,
     last_viewed_ms: AtomicI64,
+}
+
+/// The part of the cluster that the polls of the admin APIs have reached.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Coverage {
+    /// The brokers that responded to the last poll.
+    pub(crate) sampled: usize,
+    /// The brokers that were running at that time, according to them.
+    pub(crate) running: usize,
+    /// The Unix time of the last poll whose rates lacked a running broker.
+    pub(crate) last_partial_ms: Option<i64>,
+}
+
+impl Coverage {
+    pub(crate) fn is_complete(self) -> bool {
+        self.sampled >= self.running.max(1)
+    }
 }
 
 impl History {
@@ -114,6 +132,7 @@ impl History {
             produce_latency: SeriesStore::new(),
             topic_lag: SeriesStore::new(),
             partition_lag: SeriesStore::new(),
+            coverage: Mutex::default(),
             admin_errors: Mutex::default(),
             has_unoptimized_broker: Mutex::default(),
             last_viewed_ms: AtomicI64::new(now_ms()),

@@ -46,6 +46,6 @@ pub(crate) const KEYS: &[Key] = &[
         name: "console-admin",
         shape: "URL,...",
         default: None,
-        doc: "Admin APIs of all brokers, as HOST:PORT or https://HOST:PORT, from which the console reads latency and metrics. It sends them admin-token. Default: this broker's admin API.",
+        doc: "Admin APIs of all brokers, as HOST:PORT or https://HOST:PORT, from which the console reads latency and metrics. It sends them admin-token. Default: the addresses that the brokers report.",
     },
 ];

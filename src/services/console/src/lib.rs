@@ -3,7 +3,7 @@
 //! A request passes the server of `tailwater-service` (connection limits), `guard` (Host and Origin checks) and `routes`
 //! (session, timeouts). It then reaches one of `pages`, which queries the cluster through `kafka` and builds HTML from
 //! `view`, or `changes`, which plans a change, asks for confirmation and applies it. `records` reads and filters
-//! records. `sampler` polls the brokers' admin APIs into `history`.
+//! records. `sampler` polls the brokers' admin APIs, which `discovery` finds, into `history`.
 //!
 //! The console has no Kafka credentials of its own. Every Kafka request is sent as the signed-in user, and data from
 //! another source is shown only after the broker has confirmed that this user may describe its subject.
@@ -14,6 +14,7 @@
 //!     kafka: tailwater_client::Config::new(vec!["localhost:9092".parse()?]),
 //!     sasl_mechanisms: Vec::new(),
 //!     admin: Vec::new(),
+//!     discovery: None,
 //!     registry: None,
 //!     analytics: None,
 //!     tls: None,
@@ -30,6 +31,7 @@ mod admin_api;
 mod changes;
 mod config;
 mod context;
+mod discovery;
 mod error;
 mod guard;
 mod history;
@@ -51,7 +53,7 @@ use std::time::Duration;
 
 use tailwater_service::{ConnectionLimits, lock, serve_router};
 
-pub use config::{AdminEndpoint, ConsoleConfig};
+pub use config::{AdminDiscovery, AdminEndpoint, ConsoleConfig};
 pub use service::ConsoleService;
 
 const LIMITS: ConnectionLimits = ConnectionLimits {

@@ -1,16 +1,18 @@
 //! Polls the brokers' admin APIs and records throughput, latency and lag in the history.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use tokio::time::sleep;
 
 use crate::admin_api::{AdminApi, Latencies};
 use crate::context::Console;
 use crate::error::Result;
 use crate::history::{History, Rate};
-use crate::{lock, now_ms};
+use crate::session::Session;
+use crate::{discovery, lock, now_ms};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Once no page has been viewed for [`IDLE_AFTER_MS`], the brokers are polled only in one of this many intervals.
@@ -26,6 +28,7 @@ const COUNTERS: [(&str, Rate); 4] = [
     ("tailwater_topic_records_in_total", Rate::RecordsIn),
     ("tailwater_topic_records_out_total", Rate::RecordsOut),
 ];
+const ACTIVE_BROKERS: &str = "tailwater_active_brokers ";
 const LAG: &str = "tailwater_consumer_lag_records";
 
 /// One broker's metrics at one time.
@@ -37,21 +40,40 @@ struct Sample {
     /// The produce latency at each of [`PERCENTILES`], or nothing if there were no requests.
     latency_ns: Vec<f64>,
     is_unoptimized: bool,
+    /// The number of unfenced brokers in its cluster.
+    active_brokers: Option<usize>,
 }
 
 /// The time and value of the last usable sample of each of a broker's counters.
 type Baselines = BTreeMap<(String, Rate), (i64, f64)>;
 
 pub(crate) async fn run(console: &Console) {
-    let mut baselines = vec![Baselines::new(); console.admin_apis.len()];
+    let discover = async {
+        while !console.requires_sign_in() {
+            discovery::refresh(console, &Session::new(None)).await;
+            sleep(INTERVAL * IDLE_INTERVALS).await;
+        }
+    };
+    join(discover, poll_periodically(console)).await;
+}
+
+async fn poll_periodically(console: &Console) {
+    let mut by_address: BTreeMap<String, Baselines> = BTreeMap::new();
     for tick in (0..IDLE_INTERVALS).cycle() {
         if tick == 0 || console.history.unviewed_ms() < IDLE_AFTER_MS {
-            let polls: Vec<_> = console.admin_apis.iter().map(poll).collect();
+            let apis = console.admin_apis.all();
+            let polls: Vec<_> = apis.iter().map(Arc::as_ref).map(poll).collect();
             let results = join_all(polls).await;
             let errors = results.iter().filter_map(|result| result.as_ref().err());
             *lock(&console.history.admin_errors) = errors.map(ToString::to_string).collect();
             let current: Vec<_> = results.into_iter().map(Result::ok).collect();
+            let addresses: Vec<_> = apis.iter().map(|api| api.address()).collect();
+            let mut baselines: Vec<_> = addresses
+                .iter()
+                .map(|it| by_address.remove(it).unwrap_or_default())
+                .collect();
             record(&console.history, &mut baselines, &current);
+            by_address = addresses.into_iter().zip(baselines).collect();
         }
         sleep(INTERVAL).await;
     }
@@ -95,6 +117,7 @@ fn record(history: &History, baselines: &mut [Baselines], current: &[Option<Samp
             }
         }
     }
+    record_coverage(history, current, (!cluster.is_empty()).then_some(at_ms));
     history.cluster_rates.record(at_ms, cluster);
     history.topic_rates.record(at_ms, topics.clone());
     *lock(&history.latest_topic_rates) = topics;
@@ -111,10 +134,30 @@ fn record(history: &History, baselines: &mut [Baselines], current: &[Option<Samp
     *lock(&history.has_unoptimized_broker) = current.iter().flatten().any(|it| it.is_unoptimized);
 }
 
+/// Notes how many brokers were sampled. `rates_ms` is the time of the rates that resulted, if there were any.
+fn record_coverage(history: &History, current: &[Option<Sample>], rates_ms: Option<i64>) {
+    let mut coverage = lock(&history.coverage);
+    // A rate needs two samples.
+    let was_partial = coverage.sampled < coverage.running;
+    coverage.sampled = current.iter().flatten().count();
+    let running = current
+        .iter()
+        .flatten()
+        .filter_map(|it| it.active_brokers)
+        .max();
+    coverage.running = running.unwrap_or(current.len());
+    if was_partial || coverage.sampled < coverage.running {
+        coverage.last_partial_ms = rates_ms.or(coverage.last_partial_ms);
+    }
+}
+
 /// Extracts the metrics that the console charts from OpenMetrics text.
 fn parse(text: &str, at_ms: i64) -> Sample {
     let mut sample = Sample {
         at_ms,
+        active_brokers: text
+            .lines()
+            .find_map(|line| line.strip_prefix(ACTIVE_BROKERS)?.parse().ok()),
         ..Sample::default()
     };
     for (name, rest) in text.lines().filter_map(|line| line.split_once('{')) {

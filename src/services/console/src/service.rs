@@ -5,6 +5,7 @@ use std::io;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tailwater_client::Address;
+use tailwater_security::tls::Secret;
 use tailwater_service_host::{
     AdminApi, BoxFuture, RunContext, Service, Trust, ValidationContext, services_ca,
 };
@@ -13,7 +14,7 @@ use tailwater_settings::{Key, Settings, words};
 use tailwater_terminal::{to_message, version};
 
 use crate::keys::KEYS;
-use crate::{AdminEndpoint, ConsoleConfig, serve};
+use crate::{AdminDiscovery, AdminEndpoint, ConsoleConfig, serve};
 
 /// The service `console`.
 #[derive(Debug)]
@@ -38,6 +39,10 @@ impl Service for ConsoleService {
             shows_messages: settings.switch("console-messages")?
                 || (context.is_playground && !settings.is_set("console-messages")),
             admin: admin_apis(settings)?,
+            admin_trust: services_ca(settings).unwrap_or(Trust::System),
+            admin_token: settings
+                .parse("admin-token", first_line)?
+                .map(|secret| secret.0),
         };
         // Fail now on a truststore that the services process could not load.
         admin_endpoints(&own.admin)?;
@@ -48,6 +53,11 @@ impl Service for ConsoleService {
         Box::pin(async move {
             let own: ConsoleSettings = serde_json::from_value(context.settings)?;
             // `console-admin` lists all brokers, the parent included.
+            let discovery = own.admin.is_empty().then(|| AdminDiscovery {
+                // A host without CAs can still reach admin APIs that use plain HTTP.
+                tls: own.admin_trust.load().ok(),
+                token: own.admin_token.map(Secret),
+            });
             let admin = if own.admin.is_empty() {
                 context.peers.admin
             } else {
@@ -58,6 +68,7 @@ impl Service for ConsoleService {
                 kafka: context.service.kafka,
                 sasl_mechanisms: context.service.sasl_mechanisms,
                 admin: admin_endpoints(&admin).map_err(io::Error::other)?,
+                discovery,
                 registry: context.registry,
                 analytics: analytics.transpose().map_err(io::Error::other)?,
                 tls: context.service.tls,
@@ -75,6 +86,9 @@ impl Service for ConsoleService {
 struct ConsoleSettings {
     shows_messages: bool,
     admin: Vec<AdminApi>,
+    /// The settings for discovered admin APIs.
+    admin_trust: Trust,
+    admin_token: Option<String>,
 }
 
 /// Parses `console-admin`.

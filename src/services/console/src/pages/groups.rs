@@ -254,7 +254,7 @@ fn lag_charts(
             history.partition_lag.points(&key(partition)),
         )
     });
-    let has_metrics = !cx.console.admin_apis.is_empty();
+    let has_metrics = !cx.console.admin_apis.all().is_empty();
     let chart = |lines| {
         Chart {
             lines,

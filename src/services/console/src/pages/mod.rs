@@ -11,13 +11,55 @@ mod schemas;
 mod security;
 mod topics;
 
+use std::sync::Arc;
+
 use tailwater_analytics_api::JobKind;
 
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
+use crate::view::chart::Period;
+use crate::view::format;
 use crate::view::layout::Page;
+use crate::{discovery, lock};
+
+/// The pages that show data from the admin APIs.
+const ADMIN_DATA_PATHS: [&str; 6] = ["/", "/topics", "/topic", "/group", "/brokers", "/latency"];
 
 pub(crate) async fn render(cx: &mut Context) -> Result<Page> {
+    if !ADMIN_DATA_PATHS.contains(&cx.location.path.as_str())
+        || cx.check_may_describe_cluster().is_err()
+    {
+        return content(cx).await;
+    }
+    let (console, session) = (Arc::clone(&cx.console), Arc::clone(&cx.session));
+    // In the background, so that an unreachable broker delays no page.
+    tokio::spawn(async move { discovery::refresh(&console, &session).await });
+    let page = content(cx).await?;
+    Ok(match partial_data_warning(cx) {
+        Some(text) => page.with_warning(&text),
+        None => page,
+    })
+}
+
+fn partial_data_warning(cx: &Context) -> Option<String> {
+    let coverage = *lock(&cx.console.history.coverage);
+    let (sampled, running) = (coverage.sampled, coverage.running);
+    if sampled < running {
+        return Some(format!(
+            "Partial data: rates and latency cover {sampled} of {running} running brokers. Each needs an `--admin` address that the console can reach."
+        ));
+    }
+    let has_rate_charts = matches!(cx.location.path.as_str(), "/" | "/topic");
+    let until_ms = coverage
+        .last_partial_ms
+        .filter(|ms| has_rate_charts && Period::of(&cx.location).range_ms().contains(ms))?;
+    Some(format!(
+        "Until {}, the charts lack some brokers.",
+        format::timestamp(until_ms)
+    ))
+}
+
+async fn content(cx: &mut Context) -> Result<Page> {
     match cx.location.path.clone().as_str() {
         "/" => Box::pin(overview::page(cx)).await,
         "/topics" => Box::pin(topics::list(cx)).await,

@@ -159,7 +159,7 @@ fn broker_charts(cx: &Context, period: Period) -> Markup {
         format: format::nanos,
         is_wide: true,
     };
-    let note = if cx.console.admin_apis.len() > 1 {
+    let note = if cx.console.admin_apis.all().len() > 1 {
         "on the slowest broker"
     } else {
         "measured in the broker"

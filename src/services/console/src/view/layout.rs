@@ -98,6 +98,12 @@ impl Page {
         Self { actions, ..self }
     }
 
+    /// Adds a warning above the content.
+    pub(crate) fn with_warning(self, text: &str) -> Self {
+        let body = html! { p.banner.warning { (super::prose(text)) } (self.body) };
+        Self { body, ..self }
+    }
+
     pub(crate) fn without_refresh(self) -> Self {
         Self {
             is_refreshed: false,

@@ -1,0 +1,117 @@
+//! Finds the admin APIs of all brokers.
+//!
+//! That takes Kafka requests, and the console has no credentials of its own. Where users sign in, it therefore happens
+//! when one who has DescribeConfigs on the cluster views a page.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use tailwater_client::{Address, AdminListener};
+
+use crate::admin_api::{AdminApi, NodeIdentity};
+use crate::context::Console;
+use crate::error::Result;
+use crate::session::Session;
+use crate::{AdminDiscovery, AdminEndpoint, lock};
+
+/// The minimum interval between attempts.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The admin APIs that the console knows.
+pub(crate) struct AdminApis {
+    configured: Vec<Arc<AdminApi>>,
+    /// The others, by broker ID.
+    discovered: Mutex<BTreeMap<i32, Arc<AdminApi>>>,
+    /// The time of the last attempt. It is locked during one.
+    last_attempt: tokio::sync::Mutex<Option<Instant>>,
+}
+
+impl AdminApis {
+    pub(crate) fn new(configured: &[AdminEndpoint]) -> Self {
+        Self {
+            configured: configured
+                .iter()
+                .cloned()
+                .map(AdminApi::new)
+                .map(Arc::new)
+                .collect(),
+            discovered: Mutex::default(),
+            last_attempt: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<AdminApi>> {
+        let discovered = lock(&self.discovered);
+        self.configured
+            .iter()
+            .chain(discovered.values())
+            .cloned()
+            .collect()
+    }
+}
+
+/// Looks for admin APIs as the session's user, if the last poll lacked a broker.
+pub(crate) async fn refresh(console: &Console, session: &Session) {
+    let (Some(settings), Ok(mut last_attempt)) = (
+        &console.config.discovery,
+        console.admin_apis.last_attempt.try_lock(),
+    ) else {
+        return;
+    };
+    let is_complete = lock(&console.history.coverage).is_complete()
+        && lock(&console.history.admin_errors).is_empty();
+    if is_complete || last_attempt.is_some_and(|at| at.elapsed() < RETRY_INTERVAL) {
+        return;
+    }
+    match Box::pin(discover(console, session, settings)).await {
+        Ok(found) => *lock(&console.admin_apis.discovered) = found,
+        Err(error) => tracing::debug!(%error, "cannot discover the admin APIs"),
+    }
+    *last_attempt = Some(Instant::now());
+}
+
+async fn discover(
+    console: &Console,
+    session: &Session,
+    settings: &AdminDiscovery,
+) -> Result<BTreeMap<i32, Arc<AdminApi>>> {
+    let (mut found, mut instances) = (BTreeMap::new(), BTreeSet::new());
+    for api in &console.admin_apis.configured {
+        instances.insert(api.json::<NodeIdentity>("/v1/node").await?.instance);
+    }
+    let mut client = console.connect(session).await?;
+    for (id, broker) in client.describe(Some(&[])).await?.brokers {
+        match client.admin_listener(id).await {
+            Ok(Some(listener)) if instances.insert(listener.instance.to_string()) => {
+                found.extend(
+                    connect(listener, &broker.addr, settings)
+                        .await
+                        .map(|api| (id, api)),
+                );
+            }
+            // Keep what another user has found.
+            Err(error) if error.is_unauthorized() => return Err(error.into()),
+            _ => {}
+        }
+    }
+    Ok(found)
+}
+
+/// Returns a client for `listener`, if it can be reached from here.
+async fn connect(
+    listener: AdminListener,
+    advertised: &Address,
+    settings: &AdminDiscovery,
+) -> Option<Arc<AdminApi>> {
+    let api = AdminApi::new(AdminEndpoint {
+        address: listener.address(advertised),
+        tls: match listener.uses_tls {
+            true => Some(settings.tls.clone()?),
+            false => None,
+        },
+        token: settings.token.clone().map(|secret| secret.0),
+    });
+    let identity: NodeIdentity = api.json("/v1/node").await.ok()?;
+    (identity.instance.parse().ok() == Some(listener.instance)).then(|| Arc::new(api))
+}
