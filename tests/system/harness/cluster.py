@@ -121,7 +121,8 @@ class Cluster(Deployment):
 
     def tool(self, name, *words):
         """Runs one of Kafka's tools, and returns its output."""
-        return self._run([*JAVA, "-cp", CLASSPATH, f"org.apache.kafka.tools.{name}", "--bootstrap-server", self.bootstrap, *words], "")
+        package = "kafka.admin" if name == "ConfigCommand" else "org.apache.kafka.tools"
+        return self._run([*JAVA, "-cp", CLASSPATH, f"{package}.{name}", "--bootstrap-server", self.bootstrap, *words], "")
 
 
 class NamespaceCluster(Cluster):

@@ -18,7 +18,7 @@ from system.harness.process import Process
 
 APIS = protocol.definitions()
 # The default log filter, without the event loop stalls that processes cause each other by sharing CPUs.
-LOG_FILTER = os.environ.get("TAILWATER_LOG", "warn,tailwater_cluster=info,tailwater_shards::engine::stall=off")
+LOG_FILTER = os.environ.get("TAILWATER_LOG", "warn,tailwater::state=info,tailwater_cluster=info,tailwater_shards::engine::stall=off")
 
 
 class AuthenticationFailed(Exception):
