@@ -1,0 +1,168 @@
+//! The log of the broker and of the services: one line on standard error for each event, whatever its fields contain.
+
+mod levels;
+mod recent;
+mod summary;
+
+use std::io::IsTerminal as _;
+use std::sync::Arc;
+
+use tailwater_terminal::{IS_OPTIMIZED, UNOPTIMIZED, one_line};
+use tracing::level_filters::LevelFilter;
+use tracing::{Event, Level, Metadata};
+use tracing_subscriber::field::MakeExt as _;
+use tracing_subscriber::fmt::format::debug_fn;
+use tracing_subscriber::fmt::{self, MakeWriter};
+use tracing_subscriber::layer::{Context, SubscriberExt as _};
+use tracing_subscriber::{Layer, Registry};
+
+pub use levels::Levels;
+pub use recent::RecentLines;
+use summary::Summarizer;
+
+use crate::{Settings, Warning, words};
+
+/// The log target of the event that lists the broker's counters. It is the only multi-line event, and contains no
+/// untrusted text.
+pub const COUNTERS_TARGET: &str = "tailwater::counters";
+
+/// The log target of changes to topics, partitions, groups and transactions, as in `tailwater_coordinator::state_log`.
+pub const STATE_TARGET: &str = "tailwater::state";
+
+/// The log filter if `TAILWATER_LOG` is not set. It includes state changes, a cluster's elections and fencings, and the
+/// console's sign-ins and changes.
+const LOG_DEFAULT: &str = "warn,tailwater::counters=info,tailwater::state=info,tailwater_cluster=info,tailwater_console=info";
+
+/// The handles to the log of this process.
+#[derive(Debug, Clone)]
+pub struct Log {
+    /// The levels, which can be changed at run time.
+    pub levels: Arc<Levels>,
+    /// The end of the log, as text.
+    pub recent: Arc<RecentLines>,
+}
+
+/// The format of log events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum LogFormat {
+    /// One line of text for each event.
+    Text,
+    /// One JSON object for each event, with the event's fields at the top level.
+    Json,
+}
+
+impl LogFormat {
+    /// Parses `log-format`. The error is a message for the user.
+    pub fn of(settings: &Settings) -> Result<Self, String> {
+        let choices = [("text", Self::Text), ("json", Self::Json)];
+        let format = settings.parse("log-format", |text| words(text, &choices));
+        Ok(format?.unwrap_or(Self::Text))
+    }
+}
+
+/// Logs the warnings about the configuration.
+pub fn log_warnings(settings: &Settings) {
+    for Warning { key, reason } in settings.warnings() {
+        tracing::warn!(key, %reason, "configuration warning");
+    }
+}
+
+/// Logs a warning if this binary is not optimized.
+pub fn log_build() {
+    if !IS_OPTIMIZED {
+        tracing::warn!("{UNOPTIMIZED}");
+    }
+}
+
+/// Starts logging, in colour only on a terminal, at the levels of `TAILWATER_LOG`.
+///
+/// # Errors
+/// `TAILWATER_LOG` is invalid.
+pub fn start(format: LogFormat) -> Result<Log, String> {
+    let text = std::env::var("TAILWATER_LOG").unwrap_or_else(|_| LOG_DEFAULT.to_owned());
+    let targets = text
+        .parse()
+        .map_err(|error| format!("invalid log filter `{text}` in `TAILWATER_LOG`: {error}"))?;
+    let log = Log {
+        levels: Arc::new(Levels::new(targets)),
+        recent: Arc::default(),
+    };
+    let has_colour = std::io::stderr().is_terminal()
+        && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
+    let stderr = || fmt::layer().with_writer(std::io::stderr);
+    let json = || stderr().json().flatten_event(true).boxed();
+    let (events, counters) = match format {
+        LogFormat::Json => (json(), json()),
+        LogFormat::Text => (
+            escaped_text(std::io::stderr, has_colour),
+            stderr().with_ansi(has_colour).boxed(),
+        ),
+    };
+    install(tracing_subscriber::registry().with(EventRouter {
+        levels: Arc::clone(&log.levels),
+        summarizer: Arc::default(),
+        events,
+        counters,
+        recent: escaped_text(Arc::clone(&log.recent), false),
+    }))?;
+    Ok(log)
+}
+
+type Output = Box<dyn Layer<Registry> + Send + Sync>;
+
+/// Returns an output that writes each event as one line of text.
+fn escaped_text(
+    writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+    has_colour: bool,
+) -> Output {
+    let fields = debug_fn(|out, field, value| {
+        let value = one_line(&format!("{value:?}"));
+        match field.name() {
+            "message" => out.write_str(&value),
+            name => write!(out, "{name}={value}"),
+        }
+    });
+    let layer = fmt::layer().with_writer(writer).with_ansi(has_colour);
+    layer.fmt_fields(fields.delimited(" ")).boxed()
+}
+
+/// The layer that filters events and passes them to their outputs. It disables spans, which only libraries use.
+struct EventRouter {
+    levels: Arc<Levels>,
+    summarizer: Arc<Summarizer>,
+    events: Output,
+    counters: Output,
+    recent: Output,
+}
+
+impl Layer<Registry> for EventRouter {
+    // `tracing` caches the result for each call site, so a disabled event takes no lock.
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, Registry>) -> bool {
+        !metadata.is_span() && self.levels.enables(metadata.target(), *metadata.level())
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(self.levels.most_verbose())
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, Registry>) {
+        let output = match event.metadata().target() {
+            STATE_TARGET
+                if !self.levels.enables(STATE_TARGET, Level::DEBUG)
+                    && !self.summarizer.admit(event) =>
+            {
+                return;
+            }
+            COUNTERS_TARGET => &self.counters,
+            _ => &self.events,
+        };
+        self.recent.on_event(event, context.clone());
+        output.on_event(event, context);
+    }
+}
+
+/// Sets the process's subscriber. Unlike `SubscriberInitExt::init`, it never forwards the records of the `log` crate, with
+/// which a peer could make the TLS library flood the log.
+fn install(subscriber: impl tracing::Subscriber + Send + Sync) -> Result<(), String> {
+    tracing::subscriber::set_global_default(subscriber).map_err(|error| error.to_string())
+}
