@@ -129,7 +129,7 @@ impl Run {
         let faults = self.inject_faults();
         self.cluster.note("the faults have ended");
         self.check_disks_are_encrypted();
-        self.check_healthy_means_readable();
+        self.wait_until_recovered();
         ledger.borrow_mut().is_ending = true;
         if !self.wait_restarting(|_| ledger.borrow().running.is_empty()) {
             self.cluster.fail(&format!(
@@ -137,6 +137,7 @@ impl Run {
                 ledger.borrow().running
             ));
         }
+        self.check_healthy_means_readable();
         self.scrub_damaged_node();
         if let Err(violation) = verify::verify(&mut self.cluster, &ledger.borrow()) {
             self.cluster.fail(&violation);

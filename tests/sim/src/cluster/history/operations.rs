@@ -6,7 +6,7 @@ use tailwater_storage::TopicPartition;
 
 use super::topics::{COMPACTED, PLAIN, TRANSACTIONAL};
 use super::{Run, verify};
-use crate::cluster::Isolation;
+use crate::cluster::{Election, Isolation};
 
 /// The most that partitions may be under-replicated in mild trouble. A leader bypasses a follower for a second at its
 /// first pause, and the history's administrator keeps replacing the leaders.
@@ -63,7 +63,7 @@ impl Run {
             self.cluster
                 .remove_file(node, self.rng.pick(&segments).clone());
         }
-        self.check_healthy_means_readable();
+        self.wait_until_recovered();
     }
 
     pub(super) fn restore_disk(&mut self, node: i32) {
@@ -79,7 +79,7 @@ impl Run {
         self.cluster.cluster_config_mut(node).restored_from_backup = true;
         self.cluster.start(node);
         self.cluster.cluster_config_mut(node).restored_from_backup = false;
-        self.check_healthy_means_readable();
+        self.wait_until_recovered();
     }
 
     pub(super) fn snapshot_all(&mut self) {
@@ -118,10 +118,24 @@ impl Run {
         }
     }
 
-    /// Waits until the cluster reports full health, and checks that a consumer then gets all committed records.
+    /// Waits until the cluster reports full health, and checks that a consumer then gets all committed records, also
+    /// where the damaged node leads. The clients must have stopped.
     pub(super) fn check_healthy_means_readable(&mut self) {
         self.wait_until_recovered();
         for tp in [PLAIN, TRANSACTIONAL[0], TRANSACTIONAL[1]] {
+            let state = self
+                .cluster
+                .partition_state(tp.0, tp.1)
+                .expect("the partition exists");
+            if let Some(node) = self.damaged.filter(|node| state.isr.contains(node)) {
+                let mut replicas = state.replicas;
+                replicas.sort_by_key(|replica| *replica != node);
+                self.cluster.reassign(tp.0, tp.1, &replicas);
+                // This fails if the node has just found its damage.
+                _ = self
+                    .cluster
+                    .run(async move |client| client.elect(node, tp, Election::Preferred).await);
+            }
             let confirmed = self
                 .ledger
                 .borrow()
