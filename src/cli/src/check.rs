@@ -161,14 +161,21 @@ impl Check {
                 Ok((bounds.exit_code(ms), line))
             }
             Check::Disk { bounds, target } => {
-                let used = block_on(target.connect()?.fullest_disk())?;
+                let mut client = target.connect()?;
+                let used = block_on(client.fullest_disk())?;
+                let missing = match block_on(client.fenced_brokers())?.len() {
+                    0 => String::new(),
+                    fenced => format!(", not counting {}", counted(fenced, "fenced broker")),
+                };
                 let Some((broker, used)) = used else {
                     anyhow::bail!("the brokers do not report their disk sizes");
                 };
                 let percent = (used * 100.0).round();
                 Ok((
                     bounds.exit_code(percent),
-                    format!("disk of broker {broker} is {percent}% full | used={percent}%"),
+                    format!(
+                        "disk of broker {broker} is {percent}% full{missing} | used={percent}%"
+                    ),
                 ))
             }
             Check::Ready { in_sync, admin_api } => {

@@ -282,6 +282,7 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
     const STORAGE_ERROR: i16 = 56;
     const SASL_AUTHENTICATION_FAILED: i16 = 58;
     const GROUP_UNKNOWN: i16 = 69;
+    const OFFSET_NOT_AVAILABLE: i16 = 78;
     const TRANSACTIONAL_ID_UNKNOWN: i16 = 105;
     const NOT_JOINED: &str = "check the broker's log; a cluster node accepts clients only once it has joined the cluster, \
          which needs a majority of the voters, or all of them for a new cluster";
@@ -301,7 +302,7 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             "start a broker with `tailwater serve`, or select another one with -b HOST:PORT"
         }
         Error::AdvertisedUnreachable { .. } => {
-            "the broker must advertise an address that clients can reach: set --advertise (advertised.listeners in Kafka)"
+            "if it is running, the broker must advertise an address that clients can reach: set --advertise (advertised.listeners in Kafka)"
         }
         Error::NotKafka { .. } => {
             "check the port; if it requires TLS, use -X security.protocol=SASL_SSL or a client properties file (-F FILE)"
@@ -327,6 +328,9 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             }
             Some(STORAGE_ERROR) => {
                 "the broker cannot use its disk or its bucket for this partition; its log has the reason"
+            }
+            Some(OFFSET_NOT_AVAILABLE) => {
+                "the end of the log is unknown; see `tailwater cluster status`, or read with `tailwater consume --from-beginning --follow`"
             }
             Some(TOPIC_EXISTS) => "use `tailwater topics alter` to change the existing topic",
             Some(GROUP_UNKNOWN) => "list the existing groups with `tailwater groups list`",

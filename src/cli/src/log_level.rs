@@ -1,9 +1,11 @@
 //! `log-level`: shows or changes the log levels of running brokers (KIP-412).
 
+use anyhow::Context as _;
 use clap::Args;
 use serde_json::json;
 use tailwater_client::{ConfigChange, ConfigResource, block_on};
 use tailwater_settings::client::BlockingClient;
+use tailwater_terminal::notice;
 use tailwater_terminal::table::{Column, Row};
 
 use crate::nodes::running_brokers;
@@ -41,10 +43,20 @@ impl LogLevel {
             if let Some(wanted) = self.broker {
                 brokers.retain(|id| *id == wanted);
                 anyhow::ensure!(!brokers.is_empty(), "broker {wanted} is not running");
+            } else {
+                for id in block_on(client.fenced_brokers())?.keys() {
+                    notice!("warning: skipping broker {id}, which is fenced");
+                }
             }
             let mut rows = Vec::new();
-            for id in brokers {
-                rows.extend(self.apply(client, id)?);
+            for (done, id) in brokers.iter().enumerate() {
+                let mut result = self.apply(client, *id);
+                if done > 0 && self.level.is_some() {
+                    result = result.with_context(|| {
+                        format!("only the brokers {:?} were changed", &brokers[..done])
+                    });
+                }
+                rows.extend(result?);
             }
             Ok(rows)
         })

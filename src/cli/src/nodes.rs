@@ -261,11 +261,9 @@ pub(crate) fn connect_with_short_timeouts(target: &Target) -> anyhow::Result<Blo
 
 /// Returns the IDs of the brokers that are not fenced.
 pub(crate) fn running_brokers(client: &mut BlockingClient) -> anyhow::Result<Vec<i32>> {
-    let listed = block_on(client.describe(Some(&[])))?.brokers;
-    let fenced = block_on(client.fenced_brokers())?;
-    Ok(listed
+    Ok(block_on(client.describe(Some(&[])))?
+        .brokers
         .into_keys()
-        .filter(|id| !fenced.contains_key(id))
         .collect())
 }
 

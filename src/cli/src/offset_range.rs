@@ -44,10 +44,29 @@ pub(crate) struct RangeReader {
 impl RangeReader {
     /// Looks up the offsets of the `requested` partitions, or of all partitions if `requested` is empty.
     pub(crate) fn begin(
+        client: BlockingClient,
+        topic: &str,
+        requested: &[i32],
+        follows: bool,
+    ) -> anyhow::Result<Self> {
+        Self::with_end(client, topic, requested, follows, OffsetQuery::Latest)
+    }
+
+    /// Like [`Self::begin`], to follow from the start. It needs no end offsets, which a node without a quorum does not give.
+    pub(crate) fn begin_unbounded(
+        client: BlockingClient,
+        topic: &str,
+        requested: &[i32],
+    ) -> anyhow::Result<Self> {
+        Self::with_end(client, topic, requested, true, OffsetQuery::Earliest)
+    }
+
+    fn with_end(
         mut client: BlockingClient,
         topic: &str,
         requested: &[i32],
         follows: bool,
+        end: OffsetQuery,
     ) -> anyhow::Result<Self> {
         let known = block_on(client.topic(topic))?;
         let indexes: Vec<i32> = match requested {
@@ -80,7 +99,7 @@ impl RangeReader {
         };
         let (first, end) = (
             resolve_offsets(OffsetQuery::Earliest)?,
-            resolve_offsets(OffsetQuery::Latest)?,
+            resolve_offsets(end)?,
         );
         let bounds = first.into_iter().zip(end);
         let bounds = bounds.map(|(first, end)| (first.unwrap_or(0), end.unwrap_or(0)));

@@ -279,7 +279,9 @@ fn warn_disconnected(is_stuck: bool, identity: &BrokerIdentity) {
             "this node is not receiving metadata; check its disk, and that the other nodes can reach its cluster address"
         );
     } else {
-        tracing::warn!("no controller is responding; leaders keep serving, but cannot fail over");
+        tracing::warn!(
+            "no controller is responding; no partition can fail over, and those that have lost their other replicas accept no writes"
+        );
     }
 }
 

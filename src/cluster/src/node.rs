@@ -31,6 +31,8 @@ use crate::{ClusterConfig, ClusterError, PeerConnector, StorageSettings, peer_mo
 const CLUSTER_LISTENER: &str = "CLUSTER";
 /// The longest that a request waits for the active controller.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for an admin request while most voters are unreachable. Other admin requests may be waiting behind it.
+const LOST_QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest that the response to an admin request waits for this node to apply the changes.
 const PUBLICATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most admin requests that this node has in flight to the controller. Each needs a connection; others wait.
@@ -365,8 +367,14 @@ impl Services {
             // The shards limit these, and they must not wait behind admin requests.
             return Ok(self.client.call(request, CONTROLLER_TIMEOUT).await?.0);
         }
-        let deadline = now() + CONTROLLER_TIMEOUT;
-        let permit = timeout(CONTROLLER_TIMEOUT, self.admin_requests.acquire(1)).await;
+        let is_quorum_lost = self.quorum.peer_status.borrow().is_quorum_lost;
+        let limit = if is_quorum_lost {
+            LOST_QUORUM_TIMEOUT
+        } else {
+            CONTROLLER_TIMEOUT
+        };
+        let deadline = now() + limit;
+        let permit = timeout(limit, self.admin_requests.acquire(1)).await;
         let permit = permit.map_err(|_| NoResponse)?;
         let (response, version) = self
             .client

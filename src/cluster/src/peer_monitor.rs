@@ -108,19 +108,24 @@ pub(crate) async fn run(quorum: Rc<Quorum>, connector: PeerConnector, broker: Br
 }
 
 fn summarize(peers: &BTreeMap<i32, Peer>, voters: &[i32]) -> PeerStatus {
-    let mut status = PeerStatus::default();
+    let (mut status, mut exited) = (PeerStatus::default(), Vec::new());
     for (id, peer) in peers {
         let seen = peer.observations.borrow();
         status.round_trip = status.round_trip.max(seen.round_trip());
         status
             .disconnected
             .extend(seen.disconnected_at.map(|at| (*id, at)));
+        exited.extend((seen.is_refusing && seen.disconnected_at.is_some()).then_some(*id));
         if seen.is_refusing || seen.responded_at.elapsed() > SILENCE_MAX {
             status.unreachable.push(*id);
         }
     }
-    let reachable = voters.iter().filter(|id| !status.unreachable.contains(id));
-    status.is_quorum_lost = !voters.is_empty() && reachable.count() <= voters.len() / 2;
+    let lacks_majority = |absent: &[i32]| {
+        !voters.is_empty()
+            && voters.iter().filter(|id| !absent.contains(id)).count() <= voters.len() / 2
+    };
+    (status.is_quorum_lost, status.is_quorum_down) =
+        (lacks_majority(&status.unreachable), lacks_majority(&exited));
     status
 }
 

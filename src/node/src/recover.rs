@@ -80,6 +80,16 @@ format!("unregister the nodes {ids:?}, and reject them until they are wiped"),
 ];
         if confirm(&steps)? {
             recover(false)?;
+            if survivor
+                .image
+                .topics()
+                .flat_map(|topic| &topic.states)
+                .any(|state| !state.replicas.contains(&id))
+            {
+                notice!(
+                    "warning: wipe no intact disk before you have rescued the partitions that node {id} lacks; see \"Recover a lost quorum\" in docs/cluster.md"
+                );
+            }
             notice!(
                 "recovered: start node {id} as before, start the others with empty data directories, and run `tailwater cluster add-voter` for each"
             );

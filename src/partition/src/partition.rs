@@ -230,8 +230,10 @@ impl Partition {
         let mut high_watermark = end;
         if let Some(mut replica) = self.replica() {
             let before = self.high_watermark().0;
+            let is_adopting = replica.is_waiting_to_lead()
+                && replica.state.reset.is_some_and(|reset| reset.adopts_bucket);
             // An empty log restarts lower when its leader sends the batch that contains the log start offset.
-            if end < before && self.notified_log_start.get() < before {
+            if end < before && self.notified_log_start.get() < before && !is_adopting {
                 count(Counter::CommittedTruncations);
                 tracing::error!(
                     partition = %self.name(),

@@ -65,6 +65,8 @@ pub struct PeerStatus {
     pub unreachable: BrokerIds,
     /// Whether the remaining voters are no majority.
     pub is_quorum_lost: bool,
+    /// Whether that is so because their processes have exited, rather than perhaps because this node is cut off.
+    pub is_quorum_down: bool,
 }
 
 /// What the replicas on one shard know about the cluster, and the work that they leave to the broker.

@@ -40,6 +40,7 @@ def test_recover(cluster):
     for node in lost:
         node.kill()
     read_every_partition(cluster, survivor)
+    assert cluster.command("consume", EVENTS, "--from-beginning", "--follow", "-n", 3, at=survivor).count("\n") == 3
     survivor.stop()
     cluster.cli.run(*recover, says="dry run")
     cluster.cli.run(*recover, "--yes", says="recovered")

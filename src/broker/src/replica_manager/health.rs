@@ -65,6 +65,15 @@ impl Broker {
             .then(|| self.inner.broker_id())
     }
 
+    /// Returns whether so many voters have exited that no other node can have a quorum either.
+    pub fn is_quorum_down(&self) -> bool {
+        self.inner
+            .replica_manager
+            .context
+            .peer_status()
+            .is_quorum_down
+    }
+
     /// Prepares a controlled shutdown: stops accepting produce requests for partitions that can move, and waits briefly
     /// for their followers to catch up.
     pub async fn prepare_handover(&self) {

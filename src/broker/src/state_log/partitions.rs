@@ -161,6 +161,9 @@ fn removal_reason(
 ) -> &'static str {
     match image.cluster().and_then(|cluster| cluster.broker(broker)) {
         _ if !new.replicas.contains(&broker) => REASSIGNED,
+        _ if new.reset != old.reset && new.leader == old.leader => {
+            "leader adopts the bucket's records"
+        }
         _ if new.lost_replicas.contains(&broker) => "replica's log is lost or corrupt",
         None => "broker was unregistered",
         Some(registration) if registration.is_shutting_down => "broker is shutting down",

@@ -211,7 +211,10 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
         };
     };
     let configs = block_on(client.broker_configs(id, &[MAINTENANCE, CORDONED, bucket::CONFLICT]));
-    let configs = or_warn(configs, &format!("broker {id} may be in maintenance"));
+    let configs = or_warn(
+        configs,
+        &format!("the configuration of broker {id} is unknown"),
+    );
     let has = |key: &str, value: &str| {
         configs
             .as_ref()
@@ -278,7 +281,7 @@ impl Report {
         }
         let problem = match &quorum {
             Err(error) if error.is_retriable() => {
-                "no active controller, so leaders and ISRs may be stale and acks=all may block; start a majority of the voters"
+                "no active controller, so leaders and ISRs may be stale and acks=all may block; start a majority of the voters, or see `tailwater cluster recover --help`"
             }
             _ => "the controller is unknown",
         };
@@ -292,7 +295,12 @@ impl Report {
 
     fn problem(&self, name: &Position, partition: &Partition) -> Option<Problem> {
         let ongoing = self.snapshot.reassignments.get(name);
-        let adding = ongoing.map_or(0, |ongoing| ongoing.adding.len());
+        // After `cluster recover`, the replicas of the unregistered brokers are being added, and are missed until then.
+        let adding = ongoing
+            .iter()
+            .flat_map(|ongoing| &ongoing.adding)
+            .filter(|id| self.snapshot.brokers().any(|(known, _)| known == *id))
+            .count();
         let factor = partition.replicas.len().saturating_sub(adding);
         let min_isr: Option<usize> = self.min_isr.get(&*name.0).and_then(|it| it.parse().ok());
         match partition.isr.len() {

@@ -337,7 +337,12 @@ impl Consume {
 
     fn reader(&self, range: Range) -> anyhow::Result<RangeReader> {
         let client = self.target.connect()?;
-        let mut reader = RangeReader::begin(client, &self.topic, &self.partition, self.follow)?;
+        let mut reader = match range.from {
+            OffsetSpec::Start if self.follow => {
+                RangeReader::begin_unbounded(client, &self.topic, &self.partition)?
+            }
+            _ => RangeReader::begin(client, &self.topic, &self.partition, self.follow)?,
+        };
         reader.skip_deleted();
         reader.limit_to(range)?;
         Ok(reader)

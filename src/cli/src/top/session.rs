@@ -156,10 +156,10 @@ fn spawn_poller(
     spawn(move || {
         loop {
             let began = Instant::now();
-            let pause = match query().map(|update| events.send(Event::Update(update))) {
+            let pause = match query().map(|update| events.send(Event::Update(update)).is_ok()) {
                 None => POLL_INTERVAL,
-                Some(Ok(())) => REFRESH_INTERVAL.saturating_sub(began.elapsed()),
-                Some(Err(_)) => return,
+                Some(true) => REFRESH_INTERVAL.saturating_sub(began.elapsed()),
+                Some(false) => return,
             };
             std::thread::sleep(pause);
         }

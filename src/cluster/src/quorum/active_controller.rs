@@ -132,7 +132,7 @@ impl ActiveController {
         };
         let reason = match decision.response {
             ControllerResponse::RegisterBroker(_) => None,
-            _ => Some("its heartbeat"),
+            _ => Some("the broker requested it"),
         };
         log_broker_changes(&decision.records, reason);
         self.enqueue(&decision.records);

@@ -277,7 +277,8 @@ impl Quorum {
         if let (Some(theirs), Some(ours)) = (request.cluster_id, self.known_cluster_id())
             && theirs != ours
         {
-            if !self.has_seen_other_cluster.replace(true) {
+            // A node from before a recovery finds that out and exits.
+            if !self.former_ids().contains(&theirs) && !self.has_seen_other_cluster.replace(true) {
                 let cluster = kafka_format(theirs);
                 tracing::warn!(
                     cluster,

@@ -265,7 +265,8 @@ impl TopicDescriber<'_> {
     fn leader(&self, image: &MetadataImage, state: &PartitionState) -> (i32, i16) {
         let survivor = self.shard.broker.survivor(state);
         if let Some(id) = survivor
-            && self.context.session.opened_at.elapsed() < SURVIVOR_CONNECTION_AGE_MAX
+            && (self.shard.broker.is_quorum_down()
+                || self.context.session.opened_at.elapsed() < SURVIVOR_CONNECTION_AGE_MAX)
         {
             return (id, NONE);
         }
