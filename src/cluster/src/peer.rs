@@ -1,7 +1,7 @@
 //! Connections to the cluster listeners of other nodes.
 
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -54,6 +54,8 @@ impl PeerError {
 pub struct PeerConnector {
     config: Arc<RwLock<Arc<Config>>>,
     resolver: Resolver,
+    /// See [`Self::set_moves`].
+    moves: Arc<OnceLock<Vec<(Address, Address)>>>,
 }
 
 impl PeerConnector {
@@ -70,6 +72,7 @@ impl PeerConnector {
         Self {
             config: Arc::new(RwLock::new(Arc::new(config))),
             resolver: Resolver::default(),
+            moves: Arc::default(),
         }
     }
 
@@ -79,12 +82,24 @@ impl PeerConnector {
         Arc::make_mut(&mut config).tls = Some(tls);
     }
 
+    /// Makes this connector and its clones dial the second address of each pair in place of the first.
+    pub(crate) fn set_moves(&self, moves: Vec<(Address, Address)>) {
+        self.moves.get_or_init(|| moves);
+    }
+
     /// Connects to a cluster listener, and asks to be served by its shard `shard` (modulo its shard count).
     ///
     /// # Errors
     /// Fails if the peer is unreachable or either side does not authenticate the other.
     pub async fn connect(&self, to: &Address, shard: ShardId) -> Result<PeerConnection, PeerError> {
         let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
+        let moved = self
+            .moves
+            .get()
+            .into_iter()
+            .flatten()
+            .find(|(old, _)| old == to);
+        let to = moved.map_or(to, |(_, new)| new);
         let runtime = ToShard(shard, self.resolver.clone());
         let opening = Box::pin(Connection::open(&runtime, to, &config));
         let opened = timeout(OPEN_TIMEOUT, opening).await;

@@ -9,6 +9,7 @@ from cli import BINARY
 from system.cluster import faults, replicas
 from system.cluster.workload import EVENTS, PARTITIONS, Workload
 from system.harness.cluster import VOTERS
+from system.harness.node import NamespaceNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -76,6 +77,22 @@ def test_restore_node_and_change_addresses(cluster):
     for node in cluster.nodes.values():
         node.flags[-1] = VOTERS.replace("9093", "9193")
         node.start()
+    finish(cluster, workload)
+
+
+def test_copy_beside_the_original(cluster):
+    originals, flags = cluster.start().running(), ["--voters", "1@h4:9093,2@h5:9093,3@h6:9093"]
+    workload = Workload(cluster, producers_only=True)
+    copies = [NamespaceNode(cluster, node.id, flags, host=node.id + 3) for node in originals]
+    for node in originals:
+        node.kill()
+    for node, copy in zip(originals, copies):
+        shutil.copytree(node.data, copy.data)
+        node.start()
+    faults.recover(cluster, workload)
+    for copy in copies:
+        copy.start()
+    cluster.wait("the copy has formed", lambda: {broker["host"] for broker in copies[0].metadata()["brokers"]} == {"h4", "h5", "h6"})
     finish(cluster, workload)
 
 

@@ -105,6 +105,10 @@ async fn update_all(broker: &BrokerShard, bucket: &Bucket, mut previous: Snapsho
                 | PartitionError::ShuttingDown,
             )) => {}
             Err(error) => {
+                if matches!(error, TieringError::ForeignManifest { .. }) {
+                    count(Counter::RemoteManifestMismatches);
+                    tracing::error!(partition = %partition.name(), %error, "another copy of this broker has written to the bucket; the snapshot is left alone");
+                }
                 broker.report_bucket_conflict(&partition, &error).await;
                 count(Counter::RemoteSnapshotErrors);
                 if !std::mem::replace(&mut has_logged, true) {

@@ -37,7 +37,7 @@ use crate::{
 use active_controller::ActiveController;
 use membership::MembershipChange;
 use metadata_log::{CommittedMetadata, initial_entry};
-use transport::{PeerTransport, RefusedConnections};
+use transport::{PeerTransport, RefusedConnections, moved_voters};
 
 pub(crate) use discovery::{check_voters, discover};
 pub use recovery::{Survivor, recover_quorum};
@@ -144,6 +144,9 @@ impl Quorum {
             }
             opened => opened?,
         };
+        transport
+            .peers
+            .set_moves(moved_voters(config, node_id, &raft.status().members));
         Ok(Self {
             raft,
             metadata,

@@ -8,13 +8,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_client::{Address, Error as ClientError};
-use tailwater_raft::{Link, Member, MemberId, Transport};
+use tailwater_raft::{Link, Member, MemberId, MemberStatus, Transport};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{ShardId, timeout};
 
 use crate::cluster_id::StoredClusterId;
 use crate::rpc::{self, PeerRequest, PeerResponse, RequestBody};
-use crate::{PeerConnection, PeerConnector, PeerError, Voter};
+use crate::{ClusterConfig, PeerConnection, PeerConnector, PeerError, Voter};
 
 /// Well above the number of voters, so that only replaced members accumulate to it.
 const ADDRESS_HINTS_MAX: usize = 64;
@@ -156,4 +156,35 @@ impl PeerLink {
         self.connection = Some(connection);
         Ok(response)
     }
+}
+
+/// Returns the recorded and the configured address of each voter, if this node and all voters have moved. The old
+/// addresses must not be dialled then: if the disks are copies, the original cluster is still running there.
+pub(super) fn moved_voters(
+    config: &ClusterConfig,
+    node_id: i32,
+    members: &[MemberStatus],
+) -> Vec<(Address, Address)> {
+    let recorded = |id| {
+        members
+            .iter()
+            .find(|it| it.member.id.node_id == id)?
+            .member
+            .address
+            .parse::<Address>()
+            .ok()
+    };
+    let is_retired = |old: &Address| {
+        *old != config.advertise && config.voters.iter().all(|voter| voter.address != *old)
+    };
+    let moves = config.voters.iter().map(|voter| {
+        Some((
+            recorded(voter.node_id).filter(is_retired)?,
+            voter.address.clone(),
+        ))
+    });
+    recorded(node_id)
+        .filter(is_retired)
+        .and(moves.collect::<Option<Vec<_>>>())
+        .unwrap_or_default()
 }

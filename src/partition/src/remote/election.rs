@@ -171,25 +171,39 @@ impl Partition {
             && (is_tiered && (is_prefix || is_adopted) || is_snapshot && is_adopted))
     }
 
-    /// Checks that a leader of this cluster, in epoch `writer_epoch_max` or earlier, can have written the manifest. Does
-    /// nothing on a standalone broker.
+    /// Checks that a leader of this cluster, in epoch `writer_epoch_max` or earlier, can have written the manifest. On a
+    /// standalone broker, checks only compacted partitions.
     pub(crate) fn check_history(
         &self,
         manifest: &Manifest,
         writer_epoch_max: i32,
     ) -> Result<(), TieringError> {
-        let Some(mut replica) = self.replica() else {
-            return Ok(());
-        };
         let last_epoch = manifest.epochs.last().map_or(-1, |(epoch, _)| *epoch);
+        // A log that was restored from a snapshot ends before it if compaction had removed the last batches.
+        let is_restored_by = |epoch: i32| {
+            manifest.kind == ManifestKind::Snapshot
+                && epoch.saturating_sub(last_epoch) >= LEADER_EPOCH_GAP
+        };
+        let Some(mut replica) = self.replica() else {
+            let is_behind = self.topic().config.compact
+                && self.lacks_records_of(manifest)
+                && !is_restored_by(self.leader_epoch());
+            let (number, reason) = (
+                manifest.number,
+                "it has records that this broker's log does not have",
+            );
+            return if is_behind {
+                Err(TieringError::ForeignManifest { number, reason })
+            } else {
+                Ok(())
+            };
+        };
         let is_reset = replica
             .state
             .reset
             .is_some_and(|reset| reset.leader_epoch > last_epoch);
-        // A log that was restored from a snapshot ends before it if compaction had removed the last batches.
-        let is_restored = manifest.kind == ManifestKind::Snapshot
-            && manifest.leader_epoch.saturating_sub(last_epoch) >= LEADER_EPOCH_GAP;
-        replica.is_behind_bucket = self.lacks_records_of(manifest) && !is_reset && !is_restored;
+        replica.is_behind_bucket =
+            self.lacks_records_of(manifest) && !is_reset && !is_restored_by(manifest.leader_epoch);
         if !replica.is_behind_bucket && manifest.leader_epoch <= writer_epoch_max {
             return Ok(());
         }

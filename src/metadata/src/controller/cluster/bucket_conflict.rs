@@ -42,9 +42,16 @@ impl Resolution {
         }
     }
 
+    /// Returns by how many gaps epochs and producer IDs rise. An overwrite must outbid the other copy's adoption.
+    fn gaps(self) -> i32 {
+        if self == Self::Overwrite { 2 } else { 1 }
+    }
+
     fn apply(self, topic: &Topic, old: &PartitionState) -> PartitionState {
         let mut state = old.clone();
-        state.leader_epoch = old.leader_epoch.saturating_add(LEADER_EPOCH_GAP);
+        state.leader_epoch = old
+            .leader_epoch
+            .saturating_add(LEADER_EPOCH_GAP * self.gaps());
         state.partition_epoch = old.partition_epoch.saturating_add(1);
         // The bucket's committed offsets could skip new records of topics that are not in the bucket.
         let adopts_bucket = self == Self::Adopt && topic.is_uploaded() && !topic.is_internal();
@@ -154,7 +161,9 @@ impl Controller {
         }
         if resolution != Resolution::Detach {
             // The next metadata backup is of a new generation, which fences the other copy.
-            let end = image.next_producer_id().saturating_add(PRODUCER_ID_GAP);
+            let end = image
+                .next_producer_id()
+                .saturating_add(PRODUCER_ID_GAP * i64::from(resolution.gaps()));
             self.write(MetadataRecord::GrantProducerIds { end }, records);
             self.set_bucket_conflict(None, records);
         }

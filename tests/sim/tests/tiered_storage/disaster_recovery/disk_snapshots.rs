@@ -1,6 +1,7 @@
 //! A cluster that starts from snapshots of its disks, and finds the bucket ahead of them.
 
 use tailwater_metadata::config::{BUCKET_CONFLICT_CONFIG, ResourceKind};
+use tailwater_shards::Counter;
 use tailwater_shards::sim::DiskBackup;
 use tailwater_sim::BucketFault;
 use tailwater_sim::cluster::{RequestError, ResponseError};
@@ -123,4 +124,20 @@ fn copy_that_wrote_during_an_outage_overwrites_the_bucket_only_on_request() {
     tiered.write_segments(2);
     tiered.wait_until_offloaded();
     check_populated(&mut tiered);
+}
+
+#[test]
+fn standalone_copy_leaves_a_newer_snapshot_alone() {
+    let mut tiered = Tiered::standalone();
+    populate(&mut tiered, &[BROKER]);
+    let old = tiered.snapshot_all();
+    tiered.start_all();
+    put(&mut tiered, "c", Some("3"));
+    wait_for_snapshot(&mut tiered, TABLE);
+    tiered.restore_all(&old);
+    tiered.start_all();
+    tiered.wait_for_counter(BROKER, Counter::RemoteManifestMismatches);
+    tiered.run_for(ms(3000));
+    lose_disks_and_restore(&mut tiered);
+    assert_eq!(read_table(&mut tiered).len(), 3);
 }
