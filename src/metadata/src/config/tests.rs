@@ -54,7 +54,7 @@ fn has_all_kafka_topic_keys_plus_seven() {
 }
 
 #[test]
-fn has_all_kafka_broker_keys_once_plus_four() {
+fn has_all_kafka_broker_keys_once_plus_five() {
     let coordinators = group_keys::GROUP_KEYS.len() + transaction_keys::TRANSACTION_KEYS.len();
     let tables =
         server_keys::SERVER_KEYS.len() + controller_keys::CONTROLLER_KEYS.len() + coordinators;
@@ -64,10 +64,10 @@ fn has_all_kafka_broker_keys_once_plus_four() {
     let rows = tables + of_topics + text_tables::text_tables().count();
     let keys = broker_keys::broker_keys;
     assert_eq!(rows, keys().count(), "a key is defined in two tables");
-    assert_eq!(keys().filter(|key| key.listed).count(), 340 + 4);
+    assert_eq!(keys().filter(|key| key.listed).count(), 340 + 5);
     // The keys that DescribeConfigs does not list: 20 internal to Kafka, 3 that are dynamic only, 2 of Kafka's
-    // authorizer and 3 of Tailwater's.
-    assert_eq!(keys().filter(|key| !key.listed).count(), 20 + 3 + 2 + 3);
+    // authorizer and 4 of Tailwater's.
+    assert_eq!(keys().filter(|key| !key.listed).count(), 20 + 3 + 2 + 4);
 }
 
 #[test]
