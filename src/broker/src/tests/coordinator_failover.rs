@@ -133,6 +133,9 @@ impl Node {
             cluster: Rc::default(),
         };
         let cluster = node.cluster.clone();
+        cluster
+            .next_producer_id
+            .set(node.metadata.image().next_producer_id());
         node.machine.on(0, async move |broker| {
             broker.set_control_plane(cluster.clone());
             broker.set_transaction_channel(cluster);
@@ -499,8 +502,9 @@ fn delayed_marker_does_not_end_next_transaction() {
 fn producer_ids_are_available_without_quorum_until_spare_block_is_used() {
     let mut node = Node::new();
     node.cluster.lacks_quorum.set(true);
-    let rejection = node.machine.on(0, async |broker| {
-        for id in 0..PRODUCER_ID_BLOCK {
+    let first = node.metadata.image().next_producer_id();
+    let rejection = node.machine.on(0, async move |broker| {
+        for id in first..first + PRODUCER_ID_BLOCK {
             assert_eq!(broker.allocate_producer_id().await, Ok(id));
         }
         code_of(&broker.allocate_producer_id().await)
@@ -510,5 +514,5 @@ fn producer_ids_are_available_without_quorum_until_spare_block_is_used() {
     let id = node
         .machine
         .on(0, async |broker| broker.allocate_producer_id().await);
-    assert_eq!(id, Ok(PRODUCER_ID_BLOCK));
+    assert_eq!(id, Ok(first + PRODUCER_ID_BLOCK));
 }
