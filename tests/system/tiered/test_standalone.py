@@ -210,8 +210,13 @@ def test_read_only(deployment):
     assert requests["get"] and not requests["put"] and not requests["delete"], requests
 
 
+MARKED_NAME = f"name-with-{MARKER.decode()}"
+
+
 def check_no_plaintext(deployment, node):
-    files = [path for path in (*node.data.rglob("*"), node.log) if path.is_file()]
+    # The log names users and groups, but has no records.
+    assert MARKER.decode() not in node.log.read_text().replace(MARKED_NAME, "")
+    files = [path for path in node.data.rglob("*") if path.is_file()]
     leaks = [path for path in files if MARKER in path.read_bytes()]
     leaks += [name for name in deployment.objects() if MARKER in name.encode() + deployment.store.get(name)]
     assert not leaks, f"the marker is readable in {leaks}"
@@ -224,8 +229,8 @@ def test_encryption(deployment, engine):
     node = deployment.start_standalone(engine)
     events, table = create_events(deployment), CompactedTopic(deployment, "table")
     deployment.create("staged", 1, {})
-    deployment.command("users", "add", MARKER.decode(), stdin="password\n")
-    deployment.command("groups", "reset", MARKER.decode(), "--topic", "events", "--to", "start", "--execute")
+    deployment.command("users", "add", MARKED_NAME, stdin="password\n")
+    deployment.command("groups", "reset", MARKED_NAME, "--topic", "events", "--to", "start", "--execute")
     for _ in range(2):
         table.write(80)
         events.write(2)
