@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use tailwater_client::Config;
 use tailwater_security::Scram;
@@ -16,6 +17,11 @@ use crate::{Service, ValidationContext};
 
 /// Maximum connections that wait to be accepted. The kernel lowers it to `net.core.somaxconn`.
 const LISTEN_BACKLOG: i32 = 4096;
+
+/// The longest wait for a port that is in use, and the interval between attempts. The services process of a killed broker
+/// keeps its ports while it finishes its requests.
+const BIND_RETRY_MAX: Duration = Duration::from_secs(3);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How the Kafka listener that the services use is protected.
 #[derive(Default)]
@@ -117,11 +123,17 @@ pub(crate) fn bind(
 ) -> Result<TcpListener, String> {
     let address = address(name, settings)?;
     let may_move = is_playground && !settings.is_set(name);
-    let listener = match TcpListener::bind(address) {
-        Err(error) if error.kind() == ErrorKind::AddrInUse && may_move => {
-            TcpListener::bind((address.ip(), 0))
+    let deadline = Instant::now() + BIND_RETRY_MAX;
+    let listener = loop {
+        match TcpListener::bind(address) {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && may_move => {
+                break TcpListener::bind((address.ip(), 0));
+            }
+            Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < deadline => {
+                std::thread::sleep(BIND_RETRY_INTERVAL);
+            }
+            bound => break bound,
         }
-        bound => bound,
     };
     let listener = listener.and_then(|listener| {
         // The standard library's backlog of 128 overflows when thousands of subscribers reconnect.
