@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tailwater_mutant::{self as mutant, Mutant};
 
+use super::partition_change::without;
 use super::{BROKERS_MAX, Records};
 use crate::cluster_request::{
     BrokerHeartbeatRequest, BrokerHeartbeatResponse, RegisterBrokerRequest,
@@ -30,6 +31,7 @@ impl Controller {
         self.check_identity(&identity)?;
         let id = identity.id;
         let (mut is_unclean, mut is_lost) = (request.may_have_lost_records, false);
+        let is_restored = is_unclean && self.broker(id).is_none();
         if let Some(old) = self.broker(id).cloned() {
             if old.identity.incarnation == identity.incarnation {
                 self.control_mut().sessions.renew(id);
@@ -65,6 +67,17 @@ impl Controller {
         if is_lost {
             self.remove_lost_broker(id, records);
             return Ok(epoch);
+        }
+        if is_restored {
+            // Its replicas have counted as lost since it was unregistered. An unclean election must prefer them to empty ones.
+            self.change_partitions(
+                |_, state| {
+                    state.leader == NO_LEADER
+                        && without(&state.replicas, &state.lost_replicas).is_empty()
+                },
+                |change| change.target.lost_replicas.retain(|lost| *lost != id),
+                records,
+            );
         }
         let is_incomplete = |topic: &Topic| {
             (is_unclean || request.cached_topics.contains(&topic.id))
