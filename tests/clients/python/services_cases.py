@@ -3,6 +3,7 @@ import contextlib
 import os
 import signal
 import socket
+import threading
 from pathlib import Path
 
 import brokers
@@ -61,10 +62,14 @@ def child_is_isolated_restarted_and_stopped(work):
 def child_exits_when_the_broker_is_killed(work):
     with started(*serve(work, *CONSOLE)) as broker:
         console, child = broker.url("console"), services_process(broker)
+        # The child is slow to exit, and still has the port when the broker restarts.
+        os.kill(child, signal.SIGSTOP)
         broker.process.kill()
+        broker.process.wait()
+        threading.Timer(0.5, os.kill, (child, signal.SIGCONT)).start()
+        with started(*serve(work, "--services", "console", "--console", console.removeprefix("http://"))) as restarted:
+            assert "Tailwater" in get(restarted.url("console"))
         wait_until("the child has exited", lambda: has_exited(child))
-    with started(*serve(work, "--services", "console", "--console", console.removeprefix("http://"))) as broker:
-        assert "Tailwater" in get(broker.url("console"))
 
 
 def hung_child_is_killed_at_shutdown(work):
