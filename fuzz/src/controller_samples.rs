@@ -72,6 +72,14 @@ pub fn histories() -> Vec<Vec<Step>> {
         tokens(),
         shadows(),
         quorum(),
+        vec![
+            request(ReportBucketConflictRequest {
+                topic_id: TOPIC_ID,
+                partition: 0,
+                leader_epoch: 0,
+            }),
+            configure(ResourceKind::Broker, "", "remote.storage.conflict", "adopt"),
+        ],
     ]
 }
 
