@@ -9,7 +9,8 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parents[1]
 SCRATCH = Path(os.environ.get("CLIENTS_DIR") or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "tailwater-clients")
 # These JVMs are short-lived, so optimize for startup time.
-JAVA = ["java", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
+# JVMs in different PID namespaces would share a performance data file, and warn about it on standard output.
+JAVA = ["java", "-XX:-UsePerfData", "-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
 
 
 class Client:
