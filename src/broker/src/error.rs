@@ -264,7 +264,6 @@ impl From<PartitionError> for BrokerError {
             PartitionError::WrongRole => Self::NotLeaderOrFollower,
             PartitionError::ShuttingDown => Self::ShuttingDown,
             PartitionError::TimedOut => Self::RequestTimedOut,
-            PartitionError::BehindBucket => Self::BehindBucket,
             PartitionError::NotEnoughReplicas => Self::NotEnoughReplicas,
             PartitionError::NotEnoughReplicasAfterAppend => Self::NotEnoughReplicasAfterAppend,
             PartitionError::FencedLeaderEpoch { got, current } => {

@@ -24,9 +24,6 @@ pub enum PartitionError {
     /// The ISR became smaller than `min.insync.replicas` after the append. The records may still be committed later.
     #[error("the ISR became smaller than min.insync.replicas before the records were committed")]
     NotEnoughReplicasAfterAppend,
-    /// The bucket has records at the offsets that an append would use.
-    #[error("the bucket is ahead of the log")]
-    BehindBucket,
     /// The caller's leader epoch is below the partition's.
     #[error("leader epoch {got} is older than the current epoch {current}")]
     FencedLeaderEpoch {

@@ -2,7 +2,6 @@
 
 use tailwater_metadata::PartitionState;
 use tailwater_metadata::cluster_request::IsrChange;
-use tailwater_metadata::config::BucketConflict;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, count_many};
 
@@ -63,7 +62,7 @@ impl Partition {
             return;
         }
         replica.isr = None;
-        replica.is_behind_bucket = false;
+        self.is_behind_bucket.set(false);
         replica.leader_high_watermark = 0;
         replica.schedule_check(self, None);
         drop(replica);
@@ -207,7 +206,7 @@ impl Partition {
     /// request will wait for the in-sync replicas.
     ///
     /// # Errors
-    /// Fails if the leader is isolated, handing over or behind the bucket, or if the ISR is needed and too small.
+    /// Fails if the leader is isolated or handing over, or if the ISR is needed and too small.
     #[inline]
     pub fn check_accepts_produce(&self, needs_isr: bool) -> Result<(), PartitionError> {
         let Some(replica) = self.replica() else {
@@ -219,11 +218,6 @@ impl Partition {
         let (context, members) = (&replica.context, &replica.state.isr);
         if context.is_isolated_from(members) || (context.is_handing_over() && members.len() > 1) {
             return Err(PartitionError::WrongRole);
-        }
-        if replica.is_behind_bucket
-            && context.image().settings().bucket_conflict == BucketConflict::Detected
-        {
-            return Err(PartitionError::BehindBucket);
         }
         match needs_isr && isr.is_below_min() {
             true => Err(PartitionError::NotEnoughReplicas),

@@ -80,8 +80,6 @@ pub(crate) struct Replica {
     pub(crate) bucket_checked_epoch: i32,
     /// Whether this replica has led or has shared the ISR with another, since it was opened and since the last reset.
     pub(crate) has_been_in_sync: bool,
-    /// Whether this leader has found records in the bucket that it lacks for no known reason, or was unable to look.
-    pub(crate) is_behind_bucket: bool,
     /// The time of the scheduled ISR check.
     check_at: Option<Duration>,
     /// The tasks that wait for the high watermark, by awaited offset and waiter ID. Each entry belongs to a live
@@ -103,7 +101,6 @@ impl Replica {
             last_ack: None,
             bucket_checked_epoch: 0,
             has_been_in_sync: false,
-            is_behind_bucket: false,
             check_at: None,
             waiters: BTreeMap::new(),
             last_waiter_id: 0,

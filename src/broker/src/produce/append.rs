@@ -208,6 +208,10 @@ fn append_batch(
         partition.expect_retry(&validated.header);
         return Err(error.into());
     }
+    if partition.is_behind_bucket() && broker.has_bucket_conflict() {
+        partition.expect_retry(&validated.header);
+        return Err(BrokerError::BehindBucket.into());
+    }
     let params = AppendParams {
         now_ms,
         producer_expiration_ms: broker.image.borrow().settings().producer_id_expiration_ms,

@@ -17,14 +17,13 @@ use tailwater_partition::{
 };
 use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{
-    Counter, Instant, ShardId, YieldBudget, count, now, random_u64, sleep, spawn, timeout,
+    Counter, Instant, YieldBudget, count, now, random_u64, sleep, spawn, timeout,
 };
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Bucket, RemoteError};
 
 use super::backup;
 use crate::broker::BrokerShard;
-use crate::cross_shard::CallKind;
 
 /// The most segments that a shard uploads at a time. Further partitions wait.
 const UPLOADS_MAX: u64 = 4;
@@ -126,7 +125,9 @@ impl RemoteLogManager {
                 .as_ref()
                 .is_err_and(|error| self.report(&partition, error));
             match &result {
-                Err(TieringError::ForeignManifest { .. }) => Box::pin(self.halt()).await,
+                Err(error @ TieringError::ForeignManifest { .. }) => {
+                    Box::pin(self.broker.report_foreign_manifest(&partition, error)).await
+                }
                 Err(TieringError::ManifestLost { .. }) => partition.set_remote_conflicted(true),
                 Err(error) => self.broker.report_bucket_conflict(&partition, error).await,
                 Ok(_) => partition.set_remote_conflicted(self.broker.is_remote_halted()),
@@ -271,10 +272,8 @@ impl RemoteLogManager {
                 | PartitionError::ShuttingDown
                 | PartitionError::OffsetOutOfRange { .. },
             ) => return false,
-            TieringError::ForeignManifest { .. } => {
-                count(Counter::RemoteManifestMismatches);
-                tracing::error!(%partition, %error, "another cluster writes to this bucket prefix; uploads and deletions are stopped until a restart");
-            }
+            // `report_foreign_manifest` does both.
+            TieringError::ForeignManifest { .. } => {}
             TieringError::ManifestLost { .. } => {
                 count(Counter::RemoteManifestMismatches);
                 if is_due(&self.last_error) {
@@ -293,16 +292,6 @@ impl RemoteLogManager {
             }
         }
         true
-    }
-
-    /// Stops uploads and deletions on all shards.
-    async fn halt(&self) {
-        self.broker.halt_remote();
-        for shard in (0..self.broker.shards).map(ShardId) {
-            let halt = async |broker: &Rc<BrokerShard>| broker.halt_remote();
-            // This fails only if the shard has stopped.
-            _ = self.broker.invoke_on(shard, CallKind::Internal, halt).await;
-        }
     }
 
     fn partition(&self, tp: TopicPartition) -> Option<Rc<Partition>> {

@@ -3,6 +3,7 @@
 //!
 //! - `log_manager` schedules the uploads and the retention of tiered partitions.
 //! - `backup` copies the cluster metadata, and `snapshot` the compacted partitions.
+//! - `startup_check` compares a standalone broker's logs with the bucket before anything is written there.
 //! - `topic_deletion` removes the objects of deleted topics.
 //! - `read_only` follows another cluster's bucket, instead of all of the above.
 
@@ -10,6 +11,7 @@ pub(crate) mod backup;
 mod log_manager;
 pub(crate) mod read_only;
 mod snapshot;
+mod startup_check;
 mod topic_deletion;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -20,11 +22,12 @@ use tailwater_metadata::cluster_request::ReportBucketConflictRequest;
 use tailwater_metadata::config::BucketConflict;
 use tailwater_metadata::{ClusterImage, PRODUCER_IDS_PER_GENERATION};
 use tailwater_partition::{Partition, TieringError};
-use tailwater_shards::{Counter, count, sleep, spawn};
+use tailwater_shards::{Counter, ShardId, count, sleep, spawn};
 use tailwater_tiered::{Bucket, RemoteConfig};
 
 use crate::Broker;
 use crate::broker::BrokerShard;
+use crate::cross_shard::CallKind;
 
 /// The interval at which a broker without a bucket tries to drop a partition's remote-only records.
 const DISABLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,6 +53,10 @@ impl RemoteStorage {
     }
 }
 
+fn task_interval(config: &RemoteConfig) -> Duration {
+    Duration::from_millis(config.task_interval_ms.max(1))
+}
+
 /// Starts this shard's tasks, if the broker has a bucket.
 pub(crate) fn start(broker: &Rc<BrokerShard>) {
     let Some(RemoteStorage { config, .. }) = &broker.remote else {
@@ -58,9 +65,12 @@ pub(crate) fn start(broker: &Rc<BrokerShard>) {
     if config.is_read_only {
         return;
     }
-    let interval = Duration::from_millis(config.task_interval_ms.max(1));
+    let interval = task_interval(config);
     log_manager::start(broker, interval);
-    backup::start(broker, interval);
+    if broker.is_cluster_node {
+        // On a standalone broker, `startup_check` starts it.
+        backup::start(broker, interval);
+    }
     snapshot::start(broker, config);
     topic_deletion::start(broker, interval);
 }
@@ -129,6 +139,16 @@ impl BrokerShard {
         })
     }
 
+    /// Returns whether the partitions that are behind the bucket must reject writes.
+    pub(crate) fn has_bucket_conflict(&self) -> bool {
+        match self.settings().bucket_conflict {
+            BucketConflict::Detected => true,
+            BucketConflict::Detached => false,
+            // A standalone broker records no conflict, because it finds it again at every startup.
+            BucketConflict::None => !self.is_cluster_node && self.is_remote_halted(),
+        }
+    }
+
     /// Returns the generation of this broker's metadata backups. A cluster raises it when it takes the bucket over.
     fn bucket_generation(&self) -> u64 {
         match self.is_cluster_node {
@@ -157,6 +177,18 @@ impl BrokerShard {
         if Box::pin(self.send_to_controller(request)).await == Ok(true) {
             count(Counter::RemoteManifestMismatches);
             tracing::error!(partition = %partition.name(), %error, "another copy of this cluster has written to the bucket; see `tailwater cluster bucket --help`");
+        }
+    }
+
+    /// Counts and logs a [`TieringError::ForeignManifest`], and stops uploads and deletions on all shards.
+    async fn report_foreign_manifest(self: &Rc<Self>, partition: &Partition, error: &TieringError) {
+        count(Counter::RemoteManifestMismatches);
+        tracing::error!(partition = %partition.name(), %error, help = "tailwater cluster bucket --help", "another cluster writes to this bucket prefix; uploads and deletions are stopped");
+        self.halt_remote();
+        for shard in (0..self.shards).map(ShardId) {
+            let halt = async |broker: &Rc<BrokerShard>| broker.halt_remote();
+            // This fails only if the shard has stopped.
+            _ = self.invoke_on(shard, CallKind::Internal, halt).await;
         }
     }
 

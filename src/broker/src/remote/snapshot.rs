@@ -90,7 +90,11 @@ pub(super) fn start(broker: &Rc<BrokerShard>, config: &RemoteConfig) {
 }
 
 /// Runs one round, and returns the writers that remain usable. Logs only the round's first failure.
-async fn update_all(broker: &BrokerShard, bucket: &Bucket, mut previous: Snapshots) -> Snapshots {
+async fn update_all(
+    broker: &Rc<BrokerShard>,
+    bucket: &Bucket,
+    mut previous: Snapshots,
+) -> Snapshots {
     let (mut current, mut work, mut has_logged) = (Snapshots::new(), YieldBudget::default(), false);
     let partitions = broker.partitions.borrow().all();
     for partition in partitions {
@@ -106,8 +110,7 @@ async fn update_all(broker: &BrokerShard, bucket: &Bucket, mut previous: Snapsho
             )) => {}
             Err(error) => {
                 if matches!(error, TieringError::ForeignManifest { .. }) {
-                    count(Counter::RemoteManifestMismatches);
-                    tracing::error!(partition = %partition.name(), %error, "another copy of this broker has written to the bucket; the snapshot is left alone");
+                    Box::pin(broker.report_foreign_manifest(&partition, &error)).await;
                 }
                 broker.report_bucket_conflict(&partition, &error).await;
                 count(Counter::RemoteSnapshotErrors);

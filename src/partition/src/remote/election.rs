@@ -117,14 +117,39 @@ impl Partition {
         if self.requires_bucket_check() {
             return false;
         }
-        if let Some(mut replica) = self
+        if self
             .replica()
-            .filter(|replica| replica.is_waiting_to_lead())
+            .is_some_and(|replica| replica.is_waiting_to_lead())
         {
-            replica.is_behind_bucket = true;
+            self.assume_behind_bucket();
         }
         self.lead_after_check(self.leader_epoch());
         true
+    }
+
+    /// Returns whether this leader has found records in the bucket that it lacks for no known reason, or has been unable
+    /// to look.
+    #[inline]
+    pub fn is_behind_bucket(&self) -> bool {
+        self.is_behind_bucket.get() && self.is_leader()
+    }
+
+    /// Makes the log count as [behind the bucket](Self::is_behind_bucket) until the two are compared.
+    pub fn assume_behind_bucket(&self) {
+        self.is_behind_bucket.set(true);
+    }
+
+    /// Compares the log of a standalone broker with the bucket, which it only reads.
+    ///
+    /// # Errors
+    /// [`TieringError::ForeignManifest`] if the bucket is ahead. Also fails if a request does, or the log is unavailable.
+    pub async fn compare_with_bucket(&self, bucket: &Bucket) -> Result<(), TieringError> {
+        let manifest = bucket.load_manifest(self.tp()).await?;
+        self.check_available()?;
+        self.is_behind_bucket.set(false);
+        manifest.map_or(Ok(()), |manifest| {
+            self.check_history(&manifest, self.leader_epoch())
+        })
     }
 
     fn lead_after_check(&self, leader_epoch: i32) {
@@ -171,8 +196,7 @@ impl Partition {
             && (is_tiered && (is_prefix || is_adopted) || is_snapshot && is_adopted))
     }
 
-    /// Checks that a leader of this cluster, in epoch `writer_epoch_max` or earlier, can have written the manifest. On a
-    /// standalone broker, checks only compacted partitions.
+    /// Checks that a leader of this cluster, in epoch `writer_epoch_max` or earlier, can have written the manifest.
     pub(crate) fn check_history(
         &self,
         manifest: &Manifest,
@@ -184,10 +208,12 @@ impl Partition {
             manifest.kind == ManifestKind::Snapshot
                 && epoch.saturating_sub(last_epoch) >= LEADER_EPOCH_GAP
         };
-        let Some(mut replica) = self.replica() else {
-            let is_behind = self.topic().config.compact
+        let Some(replica) = self.replica() else {
+            // The snapshot of a topic that is no longer compacted is out of date.
+            let is_behind = (self.topic().config.compact || manifest.kind == ManifestKind::Tiered)
                 && self.lacks_records_of(manifest)
                 && !is_restored_by(self.leader_epoch());
+            self.is_behind_bucket.set(is_behind);
             let (number, reason) = (
                 manifest.number,
                 "it has records that this broker's log does not have",
@@ -202,9 +228,10 @@ impl Partition {
             .state
             .reset
             .is_some_and(|reset| reset.leader_epoch > last_epoch);
-        replica.is_behind_bucket =
+        let is_behind =
             self.lacks_records_of(manifest) && !is_reset && !is_restored_by(manifest.leader_epoch);
-        if !replica.is_behind_bucket && manifest.leader_epoch <= writer_epoch_max {
+        self.is_behind_bucket.set(is_behind);
+        if !is_behind && manifest.leader_epoch <= writer_epoch_max {
             return Ok(());
         }
         Err(TieringError::BucketConflict {

@@ -273,6 +273,8 @@ impl ShardMain {
             startup::load_read_only_bucket(&broker)
                 .boxed_local()
                 .await?;
+        } else {
+            broker.check_bucket().boxed_local().await;
         }
         if let Some(first) = &self.context.config.security.first_user {
             refresh::create_first_user(&broker, first).await?;

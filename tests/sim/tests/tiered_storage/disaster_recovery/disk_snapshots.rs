@@ -141,3 +141,45 @@ fn standalone_copy_leaves_a_newer_snapshot_alone() {
     lose_disks_and_restore(&mut tiered);
     assert_eq!(read_table(&mut tiered).len(), 3);
 }
+
+#[test]
+fn standalone_copy_rejects_writes_until_it_is_detached() {
+    for starts_in_outage in [false, true] {
+        let mut tiered = Tiered::standalone();
+        populate(&mut tiered, &[BROKER]);
+        let old = tiered.snapshot_all();
+        let mut tiered = tiered.started();
+        tiered.write_segments(2);
+        tiered.wait_until_offloaded();
+        tiered.restore_all(&old);
+        tiered.written.truncate(6);
+        tiered.run_for(ms(1000));
+        let version = tiered.store().version();
+        if starts_in_outage {
+            tiered.bucket.inject(BucketFault::Down);
+            tiered.restart(BROKER);
+            tiered.write();
+            tiered.bucket.heal();
+            tiered.wait_for_counter(BROKER, Counter::RemoteManifestMismatches);
+        } else {
+            tiered.restart(BROKER);
+        }
+        for _ in 0..2 {
+            assert_eq!(
+                tiered.send(BROKER, -1, "rejected"),
+                Err(RequestError::Code(ResponseError::PolicyViolation))
+            );
+            // This partition is not behind.
+            put(&mut tiered, "c", Some("3"));
+            tiered.run_for(ms(3000));
+            tiered.restart(BROKER);
+        }
+        resolve(&mut tiered, "detach");
+        tiered.write_segments(1);
+        tiered.restart(BROKER);
+        tiered.write_segments(2);
+        tiered.run_for(ms(3000));
+        tiered.check_log();
+        assert_eq!(tiered.store().version(), version);
+    }
+}
