@@ -310,6 +310,7 @@ impl Boot {
                     .reset_after_unknown_loss();
             }
             self.shared.report(Event::Started(found));
+            Box::pin(broker.check_bucket()).await;
             checker::read_everything(broker, &self.shared).await;
             self.is_open.set(true);
         }
