@@ -20,8 +20,8 @@ PROBES = {
     "franz-go": [SCRATCH / "go" / "matrix", "probe"],
 }
 ROUNDS = 3
-# More than 5 s of records, because franz-go requests metadata at most that often.
-RECORDS_BETWEEN_KILLS = 600
+# More than 10 s of records: franz-go requests metadata at most every 5 s, and one request is still due after a failover.
+RECORDS_BETWEEN_KILLS = 1100
 
 
 def start_probe(cluster, name):
