@@ -288,7 +288,11 @@ impl LogInner {
         shared.wal.release_bypassing(charge);
         let uncommitted_bytes = &shared.bypass.uncommitted_bytes;
         uncommitted_bytes.update(|sum| sum - memory_bytes);
+        let unflushed_bytes = self.flush.unflushed_bytes();
         self.release_flushed();
+        if self.flush.unflushed_bytes() < unflushed_bytes {
+            self.mark_changed();
+        }
         true
     }
 }

@@ -366,11 +366,7 @@ impl Log {
 impl Log {
     /// Marks the log for inclusion in the next checkpoint.
     pub(crate) fn mark_changed(&self) {
-        if !self.inner.changed.replace(true)
-            && let Some(shared) = self.inner.shared.upgrade()
-        {
-            shared.checkpoints.changed.borrow_mut().push(self.inner.tp);
-        }
+        self.inner.mark_changed();
     }
 
     pub(crate) fn clear_changed(&self) {

@@ -139,7 +139,18 @@ impl LogInner {
         }
     }
 
-    /// Marks the oldest unflushed extents as flushed, as far as their segment files are durable.
+    /// See [`Log::mark_changed`].
+    #[inline]
+    fn mark_changed(&self) {
+        if !self.changed.replace(true)
+            && let Some(shared) = self.shared.upgrade()
+        {
+            shared.checkpoints.changed.borrow_mut().push(self.tp);
+        }
+    }
+
+    /// Marks the oldest unflushed extents as flushed, as far as their segment files are durable. The log must then be in the
+    /// next checkpoint, which may free the WAL entries from which the last one would replay it.
     fn release_flushed(&self) {
         let (segments, mut tail) = (self.segments.borrow(), self.tail.borrow_mut());
         let mut previous = None;
