@@ -39,7 +39,8 @@ pub(crate) struct LocalControlPlane {
 impl LocalControlPlane {
     /// Creates a controller with the recovered `metadata`, and makes it the control plane of shard 0's `broker`.
     pub(crate) fn start(broker: &Rc<BrokerShard>, metadata: MetadataState) {
-        let controller = Controller::new(metadata, broker.generation.0, broker.nodes.clone());
+        let controller = Controller::new(metadata, broker.generation.0, broker.nodes.clone())
+            .with_cluster_id(broker.cluster_id);
         let controller = Rc::new(RefCell::new(controller));
         broker.set_control_plane(Rc::new(Self {
             broker: Rc::downgrade(broker),

@@ -31,6 +31,7 @@ pub use shadow::{SourceEpoch, SourceTopic};
 use std::collections::BTreeSet;
 use tailwater_mutant::{self as mutant, Mutant};
 pub use tiering::REMOTE_DELETIONS_MAX;
+use uuid::Uuid;
 
 /// The most partitions that one request may ask for, as in Kafka.
 pub(crate) const REQUEST_PARTITIONS_MAX: usize = 10_000;
@@ -69,6 +70,8 @@ impl<T> Decision<T> {
 pub struct Controller {
     state: MetadataState,
     generation: u64,
+    /// See [`Self::with_cluster_id`].
+    cluster_id: Uuid,
     nodes: Nodes,
     /// `None` on a standalone broker.
     control: Option<Box<cluster::ClusterControl>>,
@@ -78,12 +81,20 @@ impl Controller {
     /// Creates a standalone broker's controller from replayed state. `generation` identifies this run of the process and must increase with
     /// each restart.
     pub fn new(state: MetadataState, generation: u64, nodes: Nodes) -> Self {
+        let cluster = state.image().cluster();
         Self {
+            cluster_id: cluster.map_or(Uuid::nil(), |cluster| cluster.id()),
             state,
             generation,
             nodes,
             control: None,
         }
+    }
+
+    /// Sets the cluster ID of a standalone broker, whose metadata does not have it. Producer IDs depend on it.
+    #[must_use]
+    pub fn with_cluster_id(self, cluster_id: Uuid) -> Self {
+        Self { cluster_id, ..self }
     }
 
     /// Returns the state, including all changes decided so far.
@@ -222,12 +233,29 @@ impl Controller {
     /// Returns the first producer ID of this generation (process run). Each generation has its own ID range, because
     /// corruption may have lost earlier allocation records. A batch with a reused ID could be mistaken for a duplicate,
     /// and be acknowledged without being stored.
+    ///
+    /// After generation 0, the cluster ID selects a starting point in the first half of the range. Mirrored batches keep
+    /// another cluster's IDs, and can outlive the record of their origin, as in a restore from a bucket.
     fn first_producer_id(&self) -> i64 {
         if mutant::is(Mutant::ProducerIdsReused) {
             return 0;
         }
         let generation = i64::try_from(self.generation).unwrap_or(i64::MAX);
-        generation.saturating_mul(PRODUCER_IDS_PER_GENERATION)
+        // A cluster's generation is that of its last allocation.
+        let generation =
+            generation.max(self.state.image().next_producer_id() / PRODUCER_IDS_PER_GENERATION);
+        if generation == 0 {
+            return 0;
+        }
+        let start = self
+            .cluster_id
+            .as_u64_pair()
+            .1
+            .cast_signed()
+            .rem_euclid(PRODUCER_IDS_PER_GENERATION / 2);
+        generation
+            .saturating_mul(PRODUCER_IDS_PER_GENERATION)
+            .saturating_add(start)
     }
 
     /// Allocates a block of producer IDs and returns the first.

@@ -97,3 +97,20 @@ fn new_leader_does_not_mistake_local_producers_for_those_of_the_source() {
     }
     cluster.check_log(&["source", "source", "local", "local"]);
 }
+
+#[test]
+fn clusters_with_the_same_history_allocate_different_producer_ids() {
+    for spec in [ClusterSpec::standalone, || ClusterSpec::new(1)] {
+        let [first, second] = [seed(), seed() + 1].map(|seed| {
+            let mut cluster = SimCluster::started(seed, spec());
+            cluster.kill(1);
+            cluster.start(1);
+            cluster
+                .retry("get a producer ID", async |client| {
+                    client.init_producer(1, None, false).await
+                })
+                .id
+        });
+        assert!(first.abs_diff(second) > 1_000_000, "{first} and {second}");
+    }
+}

@@ -247,9 +247,10 @@ fn conversion_continues_leader_epochs_and_producer_ids() {
     cluster.heartbeat(1);
     cluster.assert_partition(1, &[1], &[]);
     assert_eq!(cluster.state().leader_epoch, 4);
+    // The cluster ID is 9.
     assert_eq!(
         cluster.call(AllocateProducerIdsRequest),
-        Ok(6 * PRODUCER_IDS_PER_GENERATION)
+        Ok(6 * PRODUCER_IDS_PER_GENERATION + 9)
     );
     assert_eq!(
         cluster
