@@ -22,7 +22,7 @@ use tailwater_shards::{
 use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Bucket, RemoteError};
 
-use super::backup;
+use super::backup::{self, BackupError, MetadataBackup};
 use crate::broker::BrokerShard;
 
 /// The most segments that a shard uploads at a time. Further partitions wait.
@@ -120,7 +120,12 @@ impl RemoteLogManager {
                 .partition(tp)
                 .is_some_and(|open| Rc::ptr_eq(&open, &partition))
         {
-            let result = Box::pin(self.step(&mut task)).await;
+            let mut result = Box::pin(self.step(&mut task)).await;
+            if matches!(result, Err(TieringError::ManifestLost { .. }))
+                && !partition.is_remote_conflicted()
+            {
+                result = Box::pin(self.check_not_deleted(&task)).await.and(result);
+            }
             let has_failed = result
                 .as_ref()
                 .is_err_and(|error| self.report(&partition, error));
@@ -141,6 +146,22 @@ impl RemoteLogManager {
             }
         }
         self.running.borrow_mut().remove(&tp);
+    }
+
+    /// Fails if the deletion of a partition's topic explains the loss of its manifest, or may do so. This node's metadata
+    /// can be old, but the bucket has a backup with the deletion before any object is removed.
+    async fn check_not_deleted(&self, task: &TieringTask) -> Result<(), TieringError> {
+        let (tp, _permit) = (task.partition.tp(), self.maintenance.acquire(1).await);
+        match MetadataBackup::load_latest(&task.bucket).await {
+            _ if self.partition(tp).is_none() => Err(PartitionError::NotFound.into()),
+            Ok(Some(backup)) if backup.contents.deletes(tp.topic) => {
+                Err(TieringError::TopicDeleted)
+            }
+            Err(BackupError::Remote(
+                error @ (RemoteError::Unavailable { .. } | RemoteError::Missing { .. }),
+            )) => Err(error.into()),
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Returns the time until a partition's next step. Retries are jittered, because all partitions fail together.
@@ -284,6 +305,7 @@ impl RemoteLogManager {
             | TieringError::Remote(_)
             | TieringError::NoCurrentManifest(_)
             | TieringError::BucketConflict { .. }
+            | TieringError::TopicDeleted
             | TieringError::TimedOut => {
                 count(Counter::RemoteTieringErrors);
                 if is_due(&self.last_warning) {

@@ -44,6 +44,9 @@ pub enum TieringError {
         /// The number of the manifest that the log has recorded.
         expected: u64,
     },
+    /// The manifest was removed with its topic, whose deletion this node has not seen.
+    #[error("the bucket's metadata backup says that the topic has been deleted")]
+    TopicDeleted,
     /// Another cluster has written to the partition's prefix.
     #[error("manifest {number} was written by another cluster: {reason}")]
     ForeignManifest {
@@ -177,6 +180,11 @@ impl Partition {
     /// Sets [`RemoteStats::is_conflicted`].
     pub fn set_remote_conflicted(&self, is_conflicted: bool) {
         self.is_remote_conflicted.set(is_conflicted);
+    }
+
+    /// Returns the value of the last [`Self::set_remote_conflicted`].
+    pub fn is_remote_conflicted(&self) -> bool {
+        self.is_remote_conflicted.get()
     }
 
     /// Closes the active segment of a tiered partition if it is old enough to be uploaded. Does not use the bucket.

@@ -1,6 +1,7 @@
 //! The removal of deleted topics from the bucket, and brokers that lack a bucket.
 
 use tailwater_partition::Partition;
+use tailwater_shards::Counter;
 use tailwater_sim::BucketFault;
 use tailwater_sim::cluster::ClusterSpec;
 
@@ -94,6 +95,24 @@ fn deletion_waits_for_a_paused_leader_and_removes_its_late_upload() {
     tiered.wait_for("the late put", |tiered| {
         tiered.store().names().iter().any(is_late)
     });
+    check_deletion_finishes(&mut tiered, &id);
+}
+
+#[test]
+fn follower_that_has_not_seen_the_deletion_raises_no_alarm() {
+    let mut tiered = Tiered::new(cluster_spec(), false);
+    let pausing = PausingStore::install(&mut tiered, A);
+    let mut tiered = tiered.started();
+    let id = upload_topic(&mut tiered);
+    // The followers keep reading the manifest while they have expired segments.
+    pausing.hold("/segments/", 0);
+    tiered.write_segments(2);
+    tiered.isolate(C);
+    tiered.wait_for_isr(TOPIC, 0, &[A, B]);
+    delete_topic(&mut tiered);
+    tiered.wait_for_counter(C, Counter::RemoteTieringErrors);
+    pausing.release();
+    tiered.heal();
     check_deletion_finishes(&mut tiered, &id);
 }
 

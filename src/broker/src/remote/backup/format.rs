@@ -117,6 +117,19 @@ pub(crate) struct BackupContents {
 }
 
 impl BackupContents {
+    /// Returns whether the backup records the deletion of a topic whose objects may still be in the bucket.
+    pub(crate) fn deletes(&self, topic: Uuid) -> bool {
+        // A backup from before the topic's creation omits it too, so look for the deletion itself. Deletions are the last
+        // records, in order, and their encoding sorts after that of all others.
+        let deletion = MetadataRecord::SetRemoteDeletion {
+            id: topic,
+            is_pending: true,
+        }
+        .encode();
+        let index = self.records.partition_point(|record| *record < deletion);
+        self.records.get(index) == Some(&deletion) && !self.topics.contains_key(&topic)
+    }
+
     /// Captures an image. Takes time in proportion to the number of partitions, so call it off the shard.
     pub(crate) fn capture(image: &MetadataImage, generation: u64) -> Self {
         let mut epoch_max = i32::try_from(generation).unwrap_or(i32::MAX);

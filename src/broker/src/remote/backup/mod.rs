@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_metadata::config::BucketConflict;
-use tailwater_metadata::{MetadataImage, MetadataRecord, NO_LEADER};
+use tailwater_metadata::{MetadataImage, NO_LEADER};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{
     Counter, Instant, ShardId, count, now, random_uuid, sleep, spawn, spawn_blocking, wall_clock_ms,
@@ -62,17 +62,7 @@ pub(crate) fn is_deletion_backed_up(broker: &BrokerShard, topic: Uuid) -> bool {
         return true;
     }
     let backup = broker.backup.borrow();
-    // A backup from before the topic's creation omits it too, so look for the deletion itself. Deletions are the last
-    // records, in order, and their encoding sorts after that of all others.
-    let deletion = MetadataRecord::SetRemoteDeletion {
-        id: topic,
-        is_pending: true,
-    }
-    .encode();
-    backup.as_ref().is_some_and(|backup| {
-        let index = backup.records.partition_point(|record| *record < deletion);
-        backup.records.get(index) == Some(&deletion) && !backup.topics.contains_key(&topic)
-    })
+    backup.as_ref().is_some_and(|backup| backup.deletes(topic))
 }
 
 /// Starts the backup task if this is shard 0. `interval` is the time between two checks for metadata changes.
