@@ -257,6 +257,8 @@ impl Reconciliation<'_> {
         }
         partition.check_version(self.version)?;
         let mut append = Vec::new();
+        // Records may have been deleted during the fence.
+        kept_end = kept_end.filter(|end| *end > partition.log_start());
         match kept_end {
             None => partition.drop_remote_only_records().await?,
             Some(end) => {

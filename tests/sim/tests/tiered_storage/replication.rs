@@ -396,3 +396,22 @@ fn node_with_other_storage_settings_does_not_join_silently() {
     tiered.restart(node);
     tiered.wait_for_counter(A, Counter::PeerStorageMismatches);
 }
+
+#[test]
+fn records_deleted_while_a_new_leader_fences_do_not_count_as_lost() {
+    let mut tiered = Tiered::new(cluster_spec(), false);
+    let pausing = PausingStore::install(&mut tiered, B);
+    let mut tiered = tiered.started();
+    tiered.create(&[]);
+    tiered.write_segments(1);
+    tiered.wait_until_offloaded();
+    pausing.hold("/manifests/", 0);
+    tiered.move_leader(TOPIC, 0, B);
+    tiered.wait_for("the fence", |_| pausing.is_holding());
+    tiered.write_segments(3);
+    tiered.delete_records(9);
+    tiered.run_for(ms(500));
+    pausing.release();
+    tiered.check_offloaded();
+    assert_eq!(tiered.counter(B, Counter::RemoteTruncations), 0);
+}
