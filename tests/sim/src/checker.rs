@@ -6,7 +6,7 @@ use std::rc::Rc;
 use tailwater_broker::Broker;
 use tailwater_broker::fetch::FetchOutcome;
 use tailwater_broker::offsets::{EpochQuery, OffsetQuery};
-use tailwater_metadata::{Topic, TopicTarget};
+use tailwater_metadata::{Topic, TopicTarget, error_code as code};
 use tailwater_partition::Isolation;
 use tailwater_shards::wall_clock_ms;
 
@@ -190,12 +190,14 @@ pub(crate) async fn fetch(
     outcome
 }
 
-/// Returns whether the broker uses tiered storage and `from` is below the partition's local log start offset.
+/// Returns whether the broker uses tiered storage and `from` is below the partition's local log start offset. A broker
+/// that is shutting down does not report that offset and abandons its downloads, so any offset then counts.
 pub(crate) async fn is_remote(broker: &Broker, world: &World, tp: Tp, from: i64) -> bool {
     world.bucket().is_some()
-        && offset(broker, tp, -4)
-            .await
-            .is_ok_and(|(start, _, _)| from < start)
+        && match offset(broker, tp, -4).await {
+            Ok((start, _, _)) => from < start,
+            Err(error) => error == code::NOT_LEADER_OR_FOLLOWER,
+        }
 }
 
 async fn offset(broker: &Broker, tp: Tp, timestamp: i64) -> Result<(i64, i64, i32), i16> {
