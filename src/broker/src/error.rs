@@ -151,7 +151,7 @@ pub enum BrokerError {
     },
     /// The bucket has records at the offsets that an append would use.
     #[error(
-        "The bucket has records that this partition lacks, as after a start from disk snapshots. Writes resume after `tailwater cluster bucket adopt` or `detach`."
+        "The bucket has records that this partition lacks, as after a start from disk snapshots. See `tailwater cluster bucket --help` for how to resume writes."
     )]
     BehindBucket,
     /// An in-memory broker is at its size limit.
