@@ -113,6 +113,8 @@ mutant! {
     DeletedTopicReplayed,
     /// Injected bug (WAL bypass): an external entry is logged although its records are not fsynced in their segment.
     BypassNotSynced,
+/// Injected bug (WAL bypass): a log is left out of the checkpoint after a commit has released its WAL entries.
+BypassReleaseNotCheckpointed,
     /// Injected bug (WAL bypass): a small append or transaction marker is logged before its partition's queued batches.
     AppendOvertakesBypass,
     /// Injected bug (WAL bypass): a round is committed without the earlier records of its segment that only the WAL has.

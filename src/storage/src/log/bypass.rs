@@ -290,7 +290,9 @@ impl LogInner {
         uncommitted_bytes.update(|sum| sum - memory_bytes);
         let unflushed_bytes = self.flush.unflushed_bytes();
         self.release_flushed();
-        if self.flush.unflushed_bytes() < unflushed_bytes {
+        if self.flush.unflushed_bytes() < unflushed_bytes
+            && !mutant::is(Mutant::BypassReleaseNotCheckpointed)
+        {
             self.mark_changed();
         }
         true

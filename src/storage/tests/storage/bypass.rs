@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::join;
 use tailwater_record::BatchHeader;
 use tailwater_shards::sim::{IoKind, Matching, Simulation};
 use tailwater_shards::{IoClass, dir, io_stats, sleep, timeout};
@@ -13,7 +14,7 @@ use tailwater_storage::{
 
 use crate::checks::read_all;
 use crate::cluster_node::{assert_verifies, node};
-use crate::harness::{DATA, small};
+use crate::harness::{DATA, below, small};
 use crate::single_shard::{TOPIC, append, fill, one, solo, tp, until_files_are_ready};
 
 const LARGE: usize = 20_000;
@@ -153,6 +154,48 @@ pub fn check_log_start_does_not_outlive_its_records(seed: u64) {
 #[test]
 fn log_start_does_not_outlive_its_records() {
     check_log_start_does_not_outlive_its_records(6);
+}
+
+/// Takes a checkpoint while a batch is complete in its segment but its WAL entry is not durable, and cuts the power after
+/// some WAL files have been freed.
+pub fn check_checkpoint_during_commit(seed: u64) {
+    let mut sim = Simulation::new(seed);
+    let faults = sim.faults();
+    solo(&mut sim, &small(), |started| async move {
+        let (log, other) = (started.log(0), started.log(1));
+        until_files_are_ready().await;
+        fill(&started, &other, below(20) as usize, 3000).await;
+        for kind in [IoKind::Write, IoKind::Sync] {
+            faults.slow(Matching::kind(kind).on("/wal/"), 4, SECOND);
+        }
+        put(&other, 100);
+        let appends = async {
+            for _ in 0..2 {
+                sleep(SECOND / 10).await;
+                append(&log, one(LARGE, 1), Durability::Cached).unwrap();
+                sleep(SECOND / 10).await;
+                for _ in 0..8 {
+                    put(&other, 3000);
+                }
+            }
+        };
+        join(started.storage.checkpoint_now(), appends)
+            .await
+            .0
+            .unwrap();
+        log.wait_durable(2).await.unwrap();
+        faults.clear();
+        fill(&started, &other, below(300) as usize, 3000).await;
+    });
+    sim.power_cut();
+    solo(&mut sim, &small(), |started| async move {
+        assert_eq!(read_all(&started.log(0)).await.len(), 2);
+    });
+}
+
+#[test]
+fn batches_survive_a_checkpoint_during_their_commit() {
+    (0..40).for_each(check_checkpoint_during_commit);
 }
 
 #[test]

@@ -12,10 +12,11 @@ use crate::{
 };
 
 /// The injected storage bugs (mutants) that this crate's randomized tests can trigger.
-const BUGS: [Mutant; 50] = [
+const BUGS: [Mutant; 51] = [
     Mutant::AppendOvertakesBypass,
     Mutant::BypassSkipsBacklog,
     Mutant::BypassNotSynced,
+    Mutant::BypassReleaseNotCheckpointed,
     Mutant::CheckpointOvertakesBypass,
     Mutant::MarkOvertakesBypass,
     Mutant::TruncationOvertakesBypass,
@@ -108,6 +109,9 @@ fn failure(bug: Mutant, seed: u64) -> Option<String> {
         _ if bug == Mutant::CorruptIndexTrusted => reads::check_index_bit_flip(seed),
         _ if bug == Mutant::MarkOvertakesBypass => {
             bypass::check_log_start_does_not_outlive_its_records(seed);
+        }
+        _ if bug == Mutant::BypassReleaseNotCheckpointed => {
+            bypass::check_checkpoint_during_commit(seed)
         }
         _ if bug == Mutant::ReturningReplicaReusesTimeline => returning_replicas::history(seed),
         _ if bug == Mutant::GroupFlushNotSynced => crate::many_partitions::history(seed),
