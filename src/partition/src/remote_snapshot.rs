@@ -31,6 +31,8 @@ pub struct RemoteSnapshot {
     next_sweep: Instant,
     /// The time until which the snapshot is not replaced, because it is the only copy of a lost log.
     kept_until: Option<Instant>,
+    /// Whether the snapshot has records that the log lacks, which its epochs do not show after a fork.
+    is_discarded: bool,
 }
 
 /// Keeps new compaction passes from starting on a log until it is dropped.
@@ -64,16 +66,23 @@ impl RemoteSnapshot {
             partition.leader_epoch(),
             partition.log_end(),
         );
-        let latest = bucket.load_manifest(tp).await?;
+        let latest = Box::pin(partition.load_for_comparison(bucket)).await?;
         partition.check_serves_as_leader()?;
         // The fence empties a tiered manifest, and the topic may have become tiered during the request.
         if !partition.topic().config.compact || partition.remote_summary().is_some() {
             return Err(PartitionError::WrongRole.into());
         }
         partition.check_epoch(epoch)?;
-        if let Some(latest) = &latest {
-            partition.check_history(latest, epoch)?;
+        let mut is_discarded = false;
+        if let Some((latest, upto)) = &latest {
+            is_discarded = partition.check_history(latest, *upto, epoch)?
+                && latest.kind == ManifestKind::Snapshot;
         }
+        if is_discarded {
+            count(Counter::RemoteTruncations);
+            tracing::error!(partition = %partition.name(), "replacing a snapshot whose last records an unclean election or a recovery has discarded");
+        }
+        let latest = latest.map(|(manifest, _)| manifest);
         let writer =
             ManifestWriter::fence(bucket, tp, latest, epoch, ManifestKind::Snapshot).await?;
         let is_only_copy =
@@ -86,6 +95,7 @@ impl RemoteSnapshot {
             inherited_end,
             next_sweep: now(),
             kept_until,
+            is_discarded,
         })
     }
 
@@ -129,6 +139,7 @@ impl RemoteSnapshot {
             None => Counter::RemoteIncrementalSnapshots,
         };
         self.writer.commit(edit).await?;
+        self.is_discarded = false;
         count(counter);
         Ok(())
     }
@@ -160,8 +171,9 @@ impl RemoteSnapshot {
         if end < log_start {
             return Ok(None);
         }
-        let is_reusable =
-            is_prefix(manifest, log, end) && manifest.bytes() <= GROWTH_MAX * log.bytes();
+        let is_reusable = !self.is_discarded
+            && is_prefix(manifest, log, end)
+            && manifest.bytes() <= GROWTH_MAX * log.bytes();
         if is_reusable && (manifest.log_start, old_end) == (log_start, end) {
             return Ok(None);
         }

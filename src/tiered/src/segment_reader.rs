@@ -1,7 +1,7 @@
 //! Sequential reads of a whole remote segment, for restore and verification.
 
 use bytes::{Bytes, BytesMut};
-use tailwater_record::{BatchHeader, HEADER_BYTES, crc_is_valid_in_steps};
+use tailwater_record::{BatchHeader, HEADER_BYTES, batches, crc_is_valid_in_steps};
 use tailwater_shards::{YieldBudget, yield_now};
 use tailwater_storage::TopicPartition;
 
@@ -32,6 +32,35 @@ impl SegmentReader {
             buffer: BytesMut::new(),
             next_offset: segment.base_offset,
         }
+    }
+
+    /// Returns the header of the segment's last batch that starts below offset `end`, if any. Reads only from the index
+    /// entry before it.
+    ///
+    /// # Errors
+    /// If a download fails, or the index or a batch is corrupt.
+    pub async fn last_header_before(
+        bucket: &Bucket,
+        tp: TopicPartition,
+        segment: &RemoteSegment,
+        end: i64,
+    ) -> Result<Option<BatchHeader>, RemoteError> {
+        let entries = bucket.load_index(tp, segment).await?.entries;
+        let Some(entry) = entries.into_iter().rfind(|entry| entry.offset < end) else {
+            return Ok(None);
+        };
+        let (mut reader, mut last) = (Self::new(bucket, tp, segment), None);
+        reader.position = entry.position;
+        while reader.next_offset < end
+            && let Some(bytes) = reader.next().await?
+        {
+            let headers = batches(&bytes).flatten().map(|batch| batch.header);
+            last = headers
+                .take_while(|header| header.base_offset < end)
+                .last()
+                .or(last);
+        }
+        Ok(last)
     }
 
     /// Returns one or more whole batches, or `None` at the segment's end.

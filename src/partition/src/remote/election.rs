@@ -76,7 +76,7 @@ impl Partition {
     /// [`TieringError::BucketConflict`] until the controller has recorded the conflict. Also fails like
     /// [`Self::attach_remote`]. The caller must retry, or [skip the check](Self::skip_optional_bucket_check).
     pub async fn check_bucket_and_lead(&self, bucket: &Bucket) -> Result<(), TieringError> {
-        let (version, loading) = (self.version(), bucket.load_manifest(self.tp()));
+        let (version, loading) = (self.version(), Box::pin(self.load_for_comparison(bucket)));
         let manifest = match self.awaited_bucket_check() {
             None => None,
             Some(BucketCheck::Required) => loading.await?,
@@ -86,8 +86,8 @@ impl Partition {
         };
         self.check_version(version)?;
         let mut aborts = Vec::new();
-        if let Some(manifest) = manifest
-            && self.must_take_over(&manifest)?
+        if let Some((manifest, upto)) = manifest
+            && self.must_take_over(&manifest, upto)?
         {
             if manifest.kind == ManifestKind::Tiered {
                 let log_start = manifest.log_start.max(self.log_start());
@@ -144,12 +144,25 @@ impl Partition {
     /// # Errors
     /// [`TieringError::ForeignManifest`] if the bucket is ahead. Also fails if a request does, or the log is unavailable.
     pub async fn compare_with_bucket(&self, bucket: &Bucket) -> Result<(), TieringError> {
-        let manifest = bucket.load_manifest(self.tp()).await?;
+        let manifest = self.load_for_comparison(bucket).await?;
         self.check_available()?;
         self.is_behind_bucket.set(false);
-        manifest.map_or(Ok(()), |manifest| {
-            self.check_history(&manifest, self.leader_epoch())
+        manifest.map_or(Ok(()), |(manifest, upto)| {
+            self.check_history(&manifest, upto, self.leader_epoch())
+                .map(drop)
         })
+    }
+
+    /// Loads the latest manifest, and returns it with the log's [unforked end](Self::unforked_end).
+    pub(crate) async fn load_for_comparison(
+        &self,
+        bucket: &Bucket,
+    ) -> Result<Option<(Rc<Manifest>, i64)>, TieringError> {
+        let Some(manifest) = bucket.load_manifest(self.tp()).await? else {
+            return Ok(None);
+        };
+        let upto = self.unforked_end(bucket, &manifest, self.log_end()).await?;
+        Ok(Some((manifest, upto)))
     }
 
     fn lead_after_check(&self, leader_epoch: i32) {
@@ -165,7 +178,7 @@ impl Partition {
 
     /// Returns whether the manifest's records must replace the log. Fails if they conflict with it, and the controller can
     /// record that but has not.
-    fn must_take_over(&self, manifest: &Manifest) -> Result<bool, TieringError> {
+    fn must_take_over(&self, manifest: &Manifest, upto: i64) -> Result<bool, TieringError> {
         let Some(replica) = self.replica() else {
             return Ok(false);
         };
@@ -177,7 +190,7 @@ impl Partition {
         let is_tiered = manifest.kind == ManifestKind::Tiered && !self.topic().config.compact;
         let is_empty = self.log_start() == self.log_end();
         // This replica has not led in the current epoch yet.
-        if let Err(conflict) = self.check_history(manifest, self.leader_epoch() - 1) {
+        if let Err(conflict) = self.check_history(manifest, upto, self.leader_epoch() - 1) {
             return match image.settings().bucket_conflict {
                 // Without recorded resets, an empty log counts as a lost one.
                 _ if !is_recordable => {
@@ -187,21 +200,23 @@ impl Partition {
                 BucketConflict::Detected | BucketConflict::Detached => Ok(false),
             };
         }
-        let is_prefix = is_empty || self.common_end_with(manifest) == self.log_end();
+        let is_prefix = is_empty || self.common_end_with(manifest, upto) == self.log_end();
         let is_adopted = reset.is_some_and(|reset| {
             reset.adopts_bucket && self.last_epoch() < Some(reset.leader_epoch)
         });
         let is_snapshot = manifest.kind == ManifestKind::Snapshot && self.topic().config.compact;
-        Ok(self.lacks_records_of(manifest)
+        Ok(self.lacks_records_of(manifest, upto)
             && (is_tiered && (is_prefix || is_adopted) || is_snapshot && is_adopted))
     }
 
     /// Checks that a leader of this cluster, in epoch `writer_epoch_max` or earlier, can have written the manifest.
+    /// `upto` is the [unforked end](Self::unforked_end). Returns whether a reset has discarded some of its records.
     pub(crate) fn check_history(
         &self,
         manifest: &Manifest,
+        upto: i64,
         writer_epoch_max: i32,
-    ) -> Result<(), TieringError> {
+    ) -> Result<bool, TieringError> {
         let last_epoch = manifest.epochs.last().map_or(-1, |(epoch, _)| *epoch);
         // A log that was restored from a snapshot ends before it if compaction had removed the last batches.
         let is_restored_by = |epoch: i32| {
@@ -211,7 +226,7 @@ impl Partition {
         let Some(replica) = self.replica() else {
             // The snapshot of a topic that is no longer compacted is out of date.
             let is_behind = (self.topic().config.compact || manifest.kind == ManifestKind::Tiered)
-                && self.lacks_records_of(manifest)
+                && self.lacks_records_of(manifest, upto)
                 && !is_restored_by(self.leader_epoch());
             self.is_behind_bucket.set(is_behind);
             let (number, reason) = (
@@ -221,18 +236,19 @@ impl Partition {
             return if is_behind {
                 Err(TieringError::ForeignManifest { number, reason })
             } else {
-                Ok(())
+                Ok(false)
             };
         };
         let is_reset = replica
             .state
             .reset
             .is_some_and(|reset| reset.leader_epoch > last_epoch);
-        let is_behind =
-            self.lacks_records_of(manifest) && !is_reset && !is_restored_by(manifest.leader_epoch);
+        let lacks_records =
+            self.lacks_records_of(manifest, upto) && !is_restored_by(manifest.leader_epoch);
+        let is_behind = lacks_records && !is_reset;
         self.is_behind_bucket.set(is_behind);
         if !is_behind && manifest.leader_epoch <= writer_epoch_max {
-            return Ok(());
+            return Ok(lacks_records);
         }
         Err(TieringError::BucketConflict {
             leader_epoch: self.leader_epoch(),
@@ -242,22 +258,22 @@ impl Partition {
         })
     }
 
-    fn common_end_with(&self, manifest: &Manifest) -> i64 {
+    fn common_end_with(&self, manifest: &Manifest, upto: i64) -> i64 {
         common_end(
             &self.leader_epochs(),
-            self.log_end(),
+            upto,
             &manifest.epochs,
             manifest.end_offset(),
         )
     }
 
-    fn lacks_records_of(&self, manifest: &Manifest) -> bool {
+    fn lacks_records_of(&self, manifest: &Manifest, upto: i64) -> bool {
         let (start, end) = (
             manifest.log_start.max(self.log_start()),
             manifest.end_offset(),
         );
         let diverges_at = if manifest.kind == ManifestKind::Tiered && !self.topic().config.compact {
-            self.common_end_with(manifest)
+            self.common_end_with(manifest, upto)
         } else {
             // A replica of a compacted log does not know the epochs whose records were removed before it copied them.
             let last_epoch = manifest.epochs.last().map_or(i32::MAX, |(epoch, _)| *epoch);
@@ -267,7 +283,7 @@ impl Partition {
                 .find(|(epoch, _)| *epoch > last_epoch);
             later.map_or(end, |(_, start)| start)
         };
-        end > self.log_end() || diverges_at.max(start) < end
+        end > upto || diverges_at.max(start) < end
     }
 
     /// Replaces the log by a snapshot. After an interruption the log ends before the snapshot, so this runs again.

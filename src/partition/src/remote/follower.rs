@@ -87,9 +87,10 @@ async fn follow_manifest(partition: &Partition, bucket: &Bucket) -> Result<(), T
         }
         return Ok(());
     }
-    let matching_end = partition
-        .matching_end(bucket, &manifest, partition.high_watermark().0)
+    let upto = partition
+        .unforked_end(bucket, &manifest, partition.high_watermark().0)
         .await?;
+    let matching_end = partition.matching_end(bucket, &manifest, upto).await?;
     partition.check_version(version)?;
     // The current leader may drop segments of an earlier one's manifest, if it was elected uncleanly.
     let covers_log =

@@ -16,6 +16,7 @@ mod attach;
 mod batch_headers;
 mod election;
 mod follower;
+mod fork;
 mod leader;
 mod producers;
 mod reconcile;

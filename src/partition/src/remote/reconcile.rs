@@ -136,10 +136,12 @@ impl Reconciliation<'_> {
         let recorded = partition.remote_summary();
         let mut kept_end = None;
         if let Some(latest) = &latest {
-            kept_end = partition
-                .matching_end(bucket, latest, partition.log_end())
+            let upto = partition
+                .unforked_end(bucket, latest, partition.log_end())
                 .await?;
+            kept_end = partition.matching_end(bucket, latest, upto).await?;
             partition.check_version(version)?;
+            partition.check_history(latest, upto, version.leader_epoch)?;
             self.check_writer(latest, kept_end)?;
             self.check_coverage(latest, kept_end)?;
             self.record_number(latest.number).await?;
@@ -205,7 +207,6 @@ impl Reconciliation<'_> {
         let recorded = self.partition.remote_summary();
         // A fence that seemed to fail may have taken effect, but then nothing was committed in its session.
         let is_other_session = ![*self.session, latest.number].contains(&latest.session);
-        self.partition.check_history(latest, epoch)?;
         if latest.leader_epoch > epoch {
             foreign("its leader epoch is higher than this broker's")
         } else if latest.kind == ManifestKind::Snapshot {

@@ -4,7 +4,7 @@ use tailwater_metadata::config::{BUCKET_CONFLICT_CONFIG, ResourceKind};
 use tailwater_shards::Counter;
 use tailwater_shards::sim::DiskBackup;
 use tailwater_sim::BucketFault;
-use tailwater_sim::cluster::{RequestError, ResponseError};
+use tailwater_sim::cluster::{ClusterSpec, RequestError, ResponseError};
 
 use super::*;
 use crate::log_capture::assert_logged;
@@ -182,4 +182,63 @@ fn standalone_copy_rejects_writes_until_it_is_detached() {
         tiered.check_log();
         assert_eq!(tiered.store().version(), version);
     }
+}
+
+/// Lets a standalone broker and a copy of its disk `write` in the same leader epoch, the copy twice and during an outage.
+/// Returns the copy as the only node of a cluster, after checking that it has left the bucket alone.
+fn fork(write: fn(&mut Tiered)) -> Tiered {
+    let mut tiered = Tiered::new(ClusterSpec::new(1), false);
+    let mut cluster = tiered.config_mut(BROKER).cluster.take().unwrap();
+    let mut tiered = tiered.started();
+    tiered.create(&[]);
+    tiered.create_topic(TABLE, &[&[BROKER]], &COMPACTED[..1]);
+    tiered.run_for(ms(1000));
+    let old = tiered.snapshot_all();
+    tiered.restart(BROKER);
+    write(&mut tiered);
+    tiered.wait_until_offloaded();
+    wait_for_snapshot(&mut tiered, TABLE);
+
+    tiered.restore_all(&old);
+    tiered.written.clear();
+    tiered.run_for(ms(1000));
+    let version = tiered.store().version();
+    tiered.bucket.inject(BucketFault::Down);
+    tiered.restart(BROKER);
+    write(&mut tiered);
+    write(&mut tiered);
+    tiered.kill(BROKER);
+    tiered.bucket.heal();
+    tiered.restart(BROKER);
+    tiered.wait_for_counter(BROKER, Counter::RemoteManifestMismatches);
+    cluster.convert = true;
+    tiered.config_mut(BROKER).cluster = Some(cluster);
+    tiered.restart(BROKER);
+    tiered.run_for(ms(3000));
+    assert_eq!(tiered.store().version(), version);
+    tiered
+}
+
+#[test]
+fn copy_that_wrote_past_the_bucket_in_the_same_epoch_keeps_its_own_records() {
+    let mut tiered = fork(|tiered| tiered.write_segments(1));
+    check_rejects_writes(&mut tiered);
+    resolve(&mut tiered, "overwrite");
+    tiered.write_segments(1);
+    tiered.wait_until_offloaded();
+    tiered.check_log();
+}
+
+#[test]
+fn copy_that_wrote_past_a_snapshot_in_the_same_epoch_does_not_extend_it() {
+    let mut tiered = fork(|tiered| {
+        let value = tiered.elapsed().as_micros().to_string();
+        tiered.produce(TABLE, 0, &value);
+    });
+    let values = tiered.values((TABLE, 0));
+    resolve(&mut tiered, "overwrite");
+    wait_for_snapshot(&mut tiered, TABLE);
+    assert_logged("replacing a snapshot");
+    lose_disks_and_restore(&mut tiered);
+    assert_eq!(tiered.values((TABLE, 0)), values);
 }

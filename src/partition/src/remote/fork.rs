@@ -1,0 +1,94 @@
+//! Detects a fork: a leader epoch in which the log and the bucket have different records.
+//!
+//! Within one cluster, an epoch and an offset identify a batch (KIP-101). But two copies of the same disks restart into
+//! the same epochs. Every startup begins a new one, so an epoch is shared or forked as a whole, and one batch tells which.
+
+use tailwater_record::BatchHeader;
+use tailwater_tiered::{Bucket, Manifest, RemoteError, SegmentReader};
+
+use super::TieringError;
+use super::batch_headers::BatchHeaders;
+use super::reconcile::common_end;
+use crate::Partition;
+
+impl Partition {
+    /// Returns the start of the first forked epoch below offset `upto`, or else `upto`. Sends no request for an epoch of
+    /// which the recorded manifest has records.
+    pub(crate) async fn unforked_end(
+        &self,
+        bucket: &Bucket,
+        manifest: &Manifest,
+        mut upto: i64,
+    ) -> Result<i64, TieringError> {
+        let epochs = self.leader_epochs();
+        let recorded_end = self
+            .remote_summary()
+            .filter(|summary| summary.segments > 0)
+            .map_or(0, |summary| summary.end_offset);
+        loop {
+            let end = common_end(&epochs, upto, &manifest.epochs, manifest.end_offset());
+            let Some((_, start)) = epochs.iter().rfind(|(_, start)| *start < end) else {
+                return Ok(upto);
+            };
+            if *start < recorded_end && recorded_end > self.log_start()
+                || end <= manifest.log_start.max(self.local_log_start())
+                || !Box::pin(self.is_forked_before(bucket, manifest, end)).await?
+            {
+                return Ok(upto);
+            }
+            upto = *start;
+        }
+    }
+
+    /// Compares the last remote batch below offset `end` with the local one.
+    async fn is_forked_before(
+        &self,
+        bucket: &Bucket,
+        manifest: &Manifest,
+        end: i64,
+    ) -> Result<bool, TieringError> {
+        let loading = async {
+            match bucket.find_segment(self.tp(), manifest, end - 1).await? {
+                Some(segment) => {
+                    SegmentReader::last_header_before(bucket, self.tp(), &segment, end).await
+                }
+                None => Ok(None),
+            }
+        };
+        let remote = match loading.await {
+            Ok(Some(header)) => header,
+            // A damaged object must not stop uploads for good.
+            Ok(None) | Err(RemoteError::Missing { .. } | RemoteError::Corrupt { .. }) => {
+                return Ok(false);
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let offset = remote.next_offset().min(end) - 1;
+        if offset < self.local_log_start() {
+            return Ok(false);
+        }
+        let read = self.log().read_uncached(offset, self.log_end(), 1).await?;
+        let local = BatchHeaders::new(&read).next().map(|(header, _)| header);
+        Ok(
+            local
+                .is_some_and(|local| local.base_offset <= offset && are_different(&local, &remote)),
+        )
+    }
+}
+
+/// Returns whether two batches that share an offset differ by more than compaction can explain.
+fn are_different(local: &BatchHeader, remote: &BatchHeader) -> bool {
+    let identity = |header: &BatchHeader| {
+        (
+            header.base_offset,
+            header.last_offset_delta,
+            header.producer_id,
+            header.base_sequence,
+        )
+    };
+    let is_original = |header: &BatchHeader| {
+        header.record_count > header.last_offset_delta && !header.attributes.has_delete_horizon()
+    };
+    identity(local) != identity(remote)
+        || is_original(local) && is_original(remote) && local.crc != remote.crc
+}
