@@ -149,7 +149,7 @@ def start_from_snapshots(deployment):
         shutil.copytree(node.data.with_suffix(".snapshot"), node.data)
         node.start()
     deployment.wait_until_replicated()
-    deployment.cli.run("produce", "events", "rejected", status=1, says="cluster bucket adopt")
+    deployment.cli.run("produce", "events", "rejected", status=1, says="cluster bucket --help")
     deployment.cli.run("cluster", "status", says="another copy of this cluster")
     return objects
 

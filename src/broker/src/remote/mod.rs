@@ -144,7 +144,7 @@ impl BrokerShard {
         match self.settings().bucket_conflict {
             BucketConflict::Detected => true,
             BucketConflict::Detached => false,
-            // A standalone broker records no conflict, because it finds it again at every startup.
+            // A standalone broker has no doubt about its leader epochs, so it need not wait for the record.
             BucketConflict::None => !self.is_cluster_node && self.is_remote_halted(),
         }
     }
@@ -169,15 +169,20 @@ impl BrokerShard {
         {
             return partition.set_remote_conflicted(true);
         }
+        if self.record_bucket_conflict(partition, leader_epoch).await {
+            count(Counter::RemoteManifestMismatches);
+            tracing::error!(partition = %partition.name(), %error, "another copy of this cluster has written to the bucket; see `tailwater cluster bucket --help`");
+        }
+    }
+
+    /// Returns whether the controller has recorded the conflict that the leader in `leader_epoch` has found.
+    async fn record_bucket_conflict(&self, partition: &Partition, leader_epoch: i32) -> bool {
         let request = ReportBucketConflictRequest {
             topic_id: partition.tp().topic,
             partition: partition.tp().partition,
             leader_epoch,
         };
-        if Box::pin(self.send_to_controller(request)).await == Ok(true) {
-            count(Counter::RemoteManifestMismatches);
-            tracing::error!(partition = %partition.name(), %error, "another copy of this cluster has written to the bucket; see `tailwater cluster bucket --help`");
-        }
+        Box::pin(self.send_to_controller(request)).await == Ok(true)
     }
 
     /// Counts and logs a [`TieringError::ForeignManifest`], and stops uploads and deletions on all shards.
@@ -189,6 +194,11 @@ impl BrokerShard {
             let halt = async |broker: &Rc<BrokerShard>| broker.halt_remote();
             // This fails only if the shard has stopped.
             _ = self.invoke_on(shard, CallKind::Internal, halt).await;
+        }
+        if !self.is_cluster_node {
+            // The next startup may not find the conflict again, for example if the topic has been deleted.
+            self.record_bucket_conflict(partition, partition.leader_epoch())
+                .await;
         }
     }
 

@@ -33,7 +33,7 @@ impl BucketConflict {
             Some("detected") => Ok(Self::Detected),
             Some("detach") => Ok(Self::Detached),
             Some(action) => Err(MetadataError::InvalidConfig(format!(
-                "{BUCKET_CONFLICT_CONFIG}={action} can be set only for all brokers of a running cluster. To give a standalone broker the bucket's records, use `tailwater restore`."
+                "{BUCKET_CONFLICT_CONFIG}={action} can be set only for all brokers of a running cluster. Convert a standalone broker to a cluster of one node first; see docs/cluster.md."
             ))),
         }
     }

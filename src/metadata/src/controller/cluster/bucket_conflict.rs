@@ -90,8 +90,9 @@ impl Controller {
         let state = image
             .topic_by_id(request.topic_id)
             .and_then(|topic| topic.state(request.partition));
-        let is_current = self.has_recovery_format()
-            && state.is_some_and(|state| state.leader_epoch == request.leader_epoch);
+        let is_current = !self.is_clustered()
+            || self.has_recovery_format()
+                && state.is_some_and(|state| state.leader_epoch == request.leader_epoch);
         let recorded = image
             .settings()
             .dynamic(BrokerScope::AllBrokers)

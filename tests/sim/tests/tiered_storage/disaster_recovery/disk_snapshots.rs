@@ -242,3 +242,23 @@ fn copy_that_wrote_past_a_snapshot_in_the_same_epoch_does_not_extend_it() {
     lose_disks_and_restore(&mut tiered);
     assert_eq!(tiered.values((TABLE, 0)), values);
 }
+
+#[test]
+fn standalone_copy_remembers_the_conflict_of_a_deleted_topic() {
+    let mut tiered = Tiered::standalone();
+    populate(&mut tiered, &[BROKER]);
+    let old = tiered.snapshot_all();
+    tiered.restart(BROKER);
+    tiered.write_segments(2);
+    tiered.wait_until_offloaded();
+    tiered.restore_all(&old);
+    tiered.run_for(ms(1000));
+    let version = tiered.store().version();
+    tiered.restart(BROKER);
+    tiered.retry("delete the topic", async |client| {
+        client.delete_topic(BROKER, TOPIC).await
+    });
+    tiered.restart(BROKER);
+    tiered.run_for(ms(3000));
+    assert_eq!(tiered.store().version(), version);
+}
