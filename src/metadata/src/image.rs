@@ -43,6 +43,12 @@ impl Topic {
             && &*self.name != crate::TRANSACTIONS_TOPIC
     }
 
+    /// Returns whether the bucket's records may replace the logs. Its committed offsets may not, because they could skip
+    /// new records of topics that are not in the bucket.
+    pub(crate) fn can_adopt_bucket(&self) -> bool {
+        self.is_uploaded() && !self.is_internal()
+    }
+
     /// Returns the stored state of a partition, or `None` on a standalone broker or if there is no such partition.
     #[inline]
     pub fn state(&self, partition: i32) -> Option<&PartitionState> {

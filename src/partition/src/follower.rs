@@ -184,7 +184,10 @@ impl Partition {
     /// Makes a new leader of a promoted topic forget the source's producers, which it may have learned of again by
     /// replication, by a replay or from remote storage. The same goes for the producers of an adopted bucket.
     pub(crate) fn forget_source_producers(&self) {
-        let reset = self.replica().and_then(|replica| replica.state.reset);
+        let reset = self
+            .replica()
+            .filter(|replica| replica.context.image().settings().has_remote_storage())
+            .and_then(|replica| replica.state.reset);
         if let Some(reset) = reset.filter(|reset| reset.adopts_bucket)
             && let Some((_, end)) = self
                 .log()

@@ -47,7 +47,7 @@ impl MetadataState {
             let states = topic
                 .states
                 .iter()
-                .map(|state| recovered_state(state, survivor));
+                .map(|state| recovered_state(&topic, state, survivor));
             self.image.insert(Topic {
                 states: states.collect(),
                 ..Topic::clone(&topic)
@@ -63,7 +63,7 @@ impl MetadataState {
     }
 }
 
-fn recovered_state(old: &PartitionState, survivor: i32) -> PartitionState {
+fn recovered_state(topic: &Topic, old: &PartitionState, survivor: i32) -> PartitionState {
     let leader_epoch = old.leader_epoch.saturating_add(LEADER_EPOCH_GAP);
     let others: BrokerIds = old
         .replicas
@@ -76,7 +76,7 @@ fn recovered_state(old: &PartitionState, survivor: i32) -> PartitionState {
         lost_replicas: others.clone(),
         reset: Some(LogReset {
             leader_epoch,
-            adopts_bucket: false,
+            adopts_bucket: topic.can_adopt_bucket(),
         }),
         ..PartitionState::new(old.replicas.clone(), BrokerIds::new(), leader_epoch)
     };

@@ -53,8 +53,7 @@ impl Resolution {
             .leader_epoch
             .saturating_add(LEADER_EPOCH_GAP * self.gaps());
         state.partition_epoch = old.partition_epoch.saturating_add(1);
-        // The bucket's committed offsets could skip new records of topics that are not in the bucket.
-        let adopts_bucket = self == Self::Adopt && topic.is_uploaded() && !topic.is_internal();
+        let adopts_bucket = self == Self::Adopt && topic.can_adopt_bucket();
         if self != Self::Detach {
             state.reset = Some(LogReset {
                 leader_epoch: state.leader_epoch,

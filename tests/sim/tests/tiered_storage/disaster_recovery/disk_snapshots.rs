@@ -1,6 +1,7 @@
 //! A cluster that starts from snapshots of its disks, and finds the bucket ahead of them.
 
 use tailwater_metadata::config::{BUCKET_CONFLICT_CONFIG, ResourceKind};
+use tailwater_server::recover_quorum;
 use tailwater_shards::Counter;
 use tailwater_shards::sim::DiskBackup;
 use tailwater_sim::BucketFault;
@@ -261,4 +262,26 @@ fn standalone_copy_remembers_the_conflict_of_a_deleted_topic() {
     tiered.restart(BROKER);
     tiered.run_for(ms(3000));
     assert_eq!(tiered.store().version(), version);
+}
+
+#[test]
+fn recovered_quorum_continues_after_the_records_of_the_bucket() {
+    let mut tiered = Tiered::cluster();
+    populate(&mut tiered, &[A, B, C]);
+    tiered.kill(C);
+    tiered.write_segments(2);
+    put(&mut tiered, "c", Some("3"));
+    tiered.wait_until_offloaded();
+    wait_for_snapshot(&mut tiered, TABLE);
+    tiered.power_off_all();
+    for topic in [TOPIC, TABLE] {
+        tiered.allow_data_loss(topic);
+    }
+    let recover = async || recover_quorum(StorageConfig::new("/data"), false).await;
+    tiered.run_offline(C, recover).unwrap().unwrap();
+    tiered.start(C);
+    assert_eq!(tiered.write(), 12);
+    put(&mut tiered, "d", Some("4"));
+    tiered.check_log();
+    assert_eq!(read_table(&mut tiered).len(), 4);
 }
