@@ -65,11 +65,13 @@ impl ReplicaDrops {
     /// Deletes directories in the background, except for those whose name says that they are quarantined.
     pub(crate) fn dispose(&self, mut paths: Vec<PathBuf>) {
         paths.retain(|path| {
-let Some(end_ms) = quarantine_end_ms(path) else { return true; };
-tracing::warn!(path = %path.display(), "keeping the files of a discarded replica for a day, unless the disk gets full");
-self.quarantined.borrow_mut().insert((end_ms, path.clone()));
-false
-});
+            let Some(end_ms) = quarantine_end_ms(path) else {
+                return true;
+            };
+            tracing::warn!(path = %path.display(), "keeping the files of a discarded replica for a day, unless the disk gets full");
+            self.quarantined.borrow_mut().insert((end_ms, path.clone()));
+            false
+        });
         if !paths.is_empty() {
             spawn("remove-log", remove_directories(paths)).detach();
         }

@@ -176,6 +176,9 @@ impl BrokerShard {
         let (image, manager) = (self.image(), &self.replica_manager);
         let (mut configs, mut dropped, mut closed) =
             (LogConfigs::default(), Vec::new(), Vec::new());
+        let is_recovered = image
+            .cluster()
+            .is_some_and(|cluster| cluster.quorum_id() != cluster.id());
         for tp in tps {
             let assignment = self.assignment(&image, tp);
             if let Some((topic, state)) = assignment.filter(|_| !self.is_replaceable(tp)) {
@@ -191,11 +194,13 @@ impl BrokerShard {
                 }
                 continue;
             }
+            // A recovered quorum does not know what the lost one assigned last.
+            let may_be_forgotten = is_recovered && self.replica(tp).is_none();
             closed.extend(self.close_replica(&image, tp));
             if self.storage.has_log(tp) && manager.dropping.borrow_mut().insert(tp) {
                 self.notify_fetchers(tp);
                 dropped.push(tp);
-                if self.assignment(&image, tp).is_some() {
+                if may_be_forgotten || self.assignment(&image, tp).is_some() {
                     self.storage.quarantine_on_drop(tp);
                 }
             }

@@ -3,7 +3,7 @@
 use tailwater_server::recover_quorum;
 use tailwater_shards::sim::{CutKind, CutMoment};
 use tailwater_sim::cluster::{
-    ClusterSpec, Election, FetchFrom, Isolation, ResponseError, SimCluster,
+    ClusterSpec, Election, FetchFrom, Isolation, ResponseError, SimCluster, WAIT_MAX,
 };
 use tailwater_storage::StorageConfig;
 
@@ -159,4 +159,25 @@ fn intact_broker_brings_its_partitions_into_the_recovered_cluster() {
     cluster.wait_until_ready();
     cluster.elect(TOPIC, 0, Election::Unclean);
     cluster.check_log(&["first"]);
+}
+
+#[test]
+fn replica_of_a_topic_that_the_survivor_never_knew_is_quarantined() {
+    let mut cluster = start_three();
+    cluster.stop(1);
+    cluster.create_topic("late", &[&[2, 3]], &[]);
+    cluster.produce("late", 0, "first");
+    cluster.stop(2);
+    cluster.power_off_all();
+    assert!(recover(&mut cluster, 1));
+    cluster.start(1);
+    cluster.wait_until_ready();
+    cluster.cluster_config_mut(2).restored_from_backup = true;
+    cluster.start(2);
+    cluster.wait_until("the quarantine", WAIT_MAX, |cluster| {
+        let files = cluster.machine(2).files();
+        files
+            .iter()
+            .any(|(path, _)| path.to_string_lossy().contains("quarantined"))
+    });
 }
