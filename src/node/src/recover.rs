@@ -15,7 +15,7 @@ use clap::Args;
 use serde_json::json;
 use tailwater_metadata::{BrokerRegistration, Endpoint, PartitionState};
 use tailwater_server::{Survivor, recover_quorum};
-use tailwater_storage::StorageConfig;
+use tailwater_storage::{StorageConfig, verify_directory};
 use tailwater_terminal::table::{Column, Row, table};
 use tailwater_terminal::{TerminalSafe, counted, notice};
 
@@ -38,6 +38,12 @@ pub struct Recover {
     /// Data directory of the surviving node, which must be stopped. Among several, choose the highest metadata version
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
+    /// WAL directory, if the node has a separate one
+    #[arg(long, value_name = "DIR")]
+    wal_dir: Option<PathBuf>,
+    /// Do not verify the data directory, which reads all of it, and recover even if it is damaged
+    #[arg(long)]
+    skip_verify: bool,
     #[command(flatten)]
     keys: KeyArgs,
 }
@@ -50,6 +56,7 @@ impl Recover {
     pub fn run(&self, confirm: impl FnOnce(&[String]) -> io::Result<bool>) -> anyhow::Result<()> {
         let config = StorageConfig {
             encryption: self.keys.load().map_err(anyhow::Error::msg)?,
+            wal_dir: self.wal_dir.clone(),
             ..StorageConfig::new(&self.data_dir)
         };
         let recover = |is_dry_run| -> anyhow::Result<Survivor> {
@@ -60,6 +67,9 @@ impl Recover {
             )
         };
         let survivor = recover(true)?;
+        if !self.skip_verify {
+            check_intact(config.clone())?;
+        }
         print_losses(&survivor)?;
         let (id, brokers) = (
             survivor.node_id,
@@ -73,11 +83,11 @@ impl Recover {
         others.iter().copied().try_for_each(check_stopped)?;
         let ids: Vec<_> = others.iter().map(|broker| broker.identity.id).collect();
         let steps = [
-format!("make node {id} the only voter, with new epochs and producer IDs"),
-format!("unregister the nodes {ids:?}, and reject them until they are wiped"),
-"acknowledge writes with one replica, whatever min.insync.replicas is, until a second is back".to_owned(),
-"take over the bucket, if there is one, unless the node starts with --set remote.storage.conflict=detach".to_owned(),
-];
+            format!("make node {id} the only voter, with new epochs and producer IDs"),
+            format!("unregister the nodes {ids:?}, and reject them until they are wiped"),
+            "acknowledge writes with one replica, whatever min.insync.replicas is, until a second is back".to_owned(),
+            "take over the bucket, if there is one, unless the node starts with --set remote.storage.conflict=detach".to_owned(),
+        ];
         if confirm(&steps)? {
             recover(false)?;
             if survivor
@@ -96,6 +106,18 @@ format!("unregister the nodes {ids:?}, and reject them until they are wiped"),
         }
         Ok(())
     }
+}
+
+fn check_intact(config: StorageConfig) -> anyhow::Result<()> {
+    notice!("verifying the data directory; --skip-verify saves that time");
+    let report =
+        run_on_shard(async move || verify_directory(&config).await).map_err(anyhow::Error::msg)?;
+    if let Some(problem) = report.problems.first() {
+        bail!(
+            "this node's data is damaged: {problem}; `tailwater verify` lists all problems. Recover from another node, or accept the loss with --skip-verify"
+        );
+    }
+    Ok(())
 }
 
 fn check_stopped(broker: &BrokerRegistration) -> anyhow::Result<()> {

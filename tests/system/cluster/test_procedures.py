@@ -43,7 +43,11 @@ def test_recover(cluster):
     read_every_partition(cluster, survivor)
     assert cluster.command("consume", EVENTS, "--from-beginning", "--follow", "-n", 3, at=survivor).count("\n") == 3
     survivor.stop()
-    cluster.cli.run(*recover, says="dry run")
+    segment = max(survivor.data.glob("*-*/*/*.log"), key=lambda path: path.stat().st_size)
+    moved = segment.rename(cluster.work / "segment")
+    cluster.cli.run(*recover, "--yes", status=1, says="is damaged")
+    cluster.cli.run(*recover, "--skip-verify", says="dry run")
+    moved.rename(segment)
     cluster.cli.run(*recover, "--yes", says="recovered")
     survivor.start()
     workload.wait_for_progress()
