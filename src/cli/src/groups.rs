@@ -465,7 +465,7 @@ impl Reset {
             anyhow::bail!("group {group} has no committed offsets: select a topic with --topic");
         }
         let first = offsets(client, &now, OffsetQuery::Earliest)?;
-        let end = offsets(client, &now, OffsetQuery::Latest)?;
+        let end = offsets(client, &now, OffsetQuery::HighWatermark)?;
         let timed = match to {
             OffsetSpec::At(ms) => offsets(client, &now, OffsetQuery::At(ms))?,
             _ => Committed::new(),

@@ -506,7 +506,7 @@ impl<R: Runtime> Client<R> {
         Ok(found.into_iter().map(or_end).collect())
     }
 
-    /// Returns the start and end offset of each partition that has a leader.
+    /// Returns the log start offset and the high watermark of each partition that has a leader.
     ///
     /// # Errors
     /// Returns the first error of any partition.
@@ -522,7 +522,7 @@ impl<R: Runtime> Client<R> {
             .offsets_or_end(&at(OffsetQuery::Earliest).collect::<Vec<_>>())
             .await?;
         let next = self
-            .offsets_or_end(&at(OffsetQuery::Latest).collect::<Vec<_>>())
+            .offsets_or_end(&at(OffsetQuery::HighWatermark).collect::<Vec<_>>())
             .await?;
         Ok(led
             .iter()

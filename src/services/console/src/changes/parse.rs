@@ -158,7 +158,7 @@ async fn reset_offsets(client: &mut Kafka, fields: &Location) -> Result<Change> 
     let to = fields.required("to")?;
     let query = match to {
         "earliest" | "offset" => OffsetQuery::Earliest,
-        "latest" => OffsetQuery::Latest,
+        "latest" => OffsetQuery::HighWatermark,
         "time" => OffsetQuery::At(fields.time_ms("at")?),
         _ => {
             return Err(ConsoleError::Invalid(format!(
@@ -169,7 +169,7 @@ async fn reset_offsets(client: &mut Kafka, fields: &Location) -> Result<Change> 
     let mut after = kafka::offsets(client, &partitions, query).await?;
     if to == "offset" {
         let offset: i64 = fields.required_number("at")?;
-        let ends = kafka::offsets(client, &partitions, OffsetQuery::Latest).await?;
+        let ends = kafka::offsets(client, &partitions, OffsetQuery::HighWatermark).await?;
         // As in Kafka's tool, an offset outside the log becomes the nearest one inside.
         for (start, end) in after.values_mut().zip(ends.values()) {
             *start = offset.min(*end).max(*start);

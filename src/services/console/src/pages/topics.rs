@@ -65,7 +65,7 @@ impl Logs {
             .unwrap_or_default();
         let ends = match starts.is_empty() {
             true => ByPartition::new(),
-            false => kafka::offsets(client, partitions, OffsetQuery::Latest)
+            false => kafka::offsets(client, partitions, OffsetQuery::HighWatermark)
                 .await
                 .unwrap_or_default(),
         };

@@ -136,7 +136,9 @@ pub(super) async fn offsets(
     find_partition(&topic, index)?;
     let query = |at| [(Arc::clone(&topic.name), index, at)];
     let beginning = client.offsets_or_end(&query(OffsetQuery::Earliest)).await?;
-    let end = client.offsets_or_end(&query(OffsetQuery::Latest)).await?;
+    let end = client
+        .offsets_or_end(&query(OffsetQuery::HighWatermark))
+        .await?;
     Ok(json_response(
         &json!({ "beginning_offset": beginning.first(), "end_offset": end.first() }),
     ))
