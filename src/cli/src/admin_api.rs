@@ -1,10 +1,12 @@
 //! A client for the broker's admin HTTP API (`serve --admin`).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
 use clap::Args;
 use serde_json::Value;
+use tailwater_client::Config;
 use tailwater_settings::client::credentials;
 use tailwater_terminal::Usage;
 
@@ -25,12 +27,16 @@ pub(crate) struct AdminApiClient {
     /// Address of the broker's admin API (`serve --admin`) [default: $TAILWATER_ADMIN_URL, or 127.0.0.1:9644]
     #[arg(long, value_name = "HOST:PORT")]
     admin: Option<String>,
+    /// The Kafka client's configuration, whose TLS settings also apply here.
+    #[arg(skip)]
+    kafka: Option<Arc<Config>>,
 }
 
 impl AdminApiClient {
-    pub(crate) fn at(address: &str) -> Self {
+    pub(crate) fn at(address: &str, kafka: &Config) -> Self {
         Self {
             admin: Some(address.to_owned()),
+            kafka: Some(Arc::new(kafka.clone())),
         }
     }
 
@@ -57,8 +63,14 @@ impl AdminApiClient {
             .ok()
             .map(|source| credentials::secret(&source))
             .transpose()?;
-        let requested =
-            tailwater_client::security::http::get(&address, &path, token.as_ref(), REQUEST_TIMEOUT);
+        let tls = self.kafka.as_ref().and_then(|kafka| kafka.tls.clone());
+        let requested = tailwater_client::security::http::get(
+            &address,
+            &path,
+            token.as_ref(),
+            tls,
+            REQUEST_TIMEOUT,
+        );
         let (status, text) = requested.map_err(no_response)?;
         if status == UNAUTHORIZED {
             let message =

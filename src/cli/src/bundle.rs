@@ -155,7 +155,7 @@ impl Bundle {
         let Some(addresses) = self.node_args.named(target) else {
             return Nodes::discover_or_local(target, None);
         };
-        let named = Nodes::at(&addresses)?;
+        let named = Nodes::at(&addresses, target)?;
         // An unreachable cluster is reported with the other parts.
         Ok(Nodes::discover(target, None, &named.found).unwrap_or(named))
     }

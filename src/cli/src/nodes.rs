@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
 use serde_json::Value;
-use tailwater_client::{Address, AdminListener, Client, PORT, Thread, block_on};
+use tailwater_client::{Address, AdminListener, Client, Config, PORT, Thread, block_on};
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::notice;
 
@@ -57,23 +57,27 @@ impl NodeArgs {
     /// Returns the named nodes, or else all that can be discovered. Fails if there are none.
     pub(crate) fn find(&self, target: &Target) -> anyhow::Result<Nodes> {
         match self.named(target) {
-            Some(addresses) => Nodes::at(&addresses),
+            Some(addresses) => Nodes::at(&addresses, target),
             None => Nodes::discover_or_local(target, None),
         }
     }
 }
 
 impl Node {
-    fn connect(address: &str) -> anyhow::Result<Self> {
-        let api = AdminApiClient::at(address);
+    fn connect(address: &str, kafka: &Config) -> anyhow::Result<Self> {
+        let api = AdminApiClient::at(address, kafka);
         let identity = serde_json::from_str(&api.get("/v1/node")?.1).unwrap_or_default();
         Ok(Self { identity, api })
     }
 
-    fn connect_discovered(listener: AdminListener, advertised: &Address) -> anyhow::Result<Self> {
+    fn connect_discovered(
+        listener: AdminListener,
+        advertised: &Address,
+        kafka: &Config,
+    ) -> anyhow::Result<Self> {
         let scheme = if listener.uses_tls { "https://" } else { "" };
         let address = format!("{scheme}{}", listener.address(advertised));
-        match Self::connect(&address) {
+        match Self::connect(&address, kafka) {
             Ok(node) if node.is(listener) => Ok(node),
             _ if listener.bound.ip().is_loopback() && !listener.uses_tls => Err(anyhow!(
                 "its admin API at {address} accepts only local clients; start it with --admin 0.0.0.0:PORT --admin-token FILE"
@@ -153,10 +157,11 @@ impl<T> Partial<T> {
 
 impl Nodes {
     /// Connects to comma-separated addresses. Fails if none responds.
-    pub(crate) fn at(addresses: &str) -> anyhow::Result<Self> {
+    pub(crate) fn at(addresses: &str, target: &Target) -> anyhow::Result<Self> {
+        let kafka = target.config()?;
         let addresses = Vec::from_iter(BTreeSet::from_iter(addresses.split(',').map(str::trim)));
         let mut nodes = Self::of(in_parallel(&addresses, |address| {
-            ((*address).to_owned(), Node::connect(address))
+            ((*address).to_owned(), Node::connect(address, &kafka))
         }))?;
         let sizes = nodes
             .found
@@ -190,7 +195,7 @@ impl Nodes {
         });
         match discovered {
             Err(error) if is_local && !target.is_explicit() => {
-                Self::at(ADDRESS_DEFAULT).map_err(|_| error)
+                Self::at(ADDRESS_DEFAULT, target).map_err(|_| error)
             }
             nodes => nodes,
         }
@@ -228,8 +233,9 @@ impl Nodes {
                 Err(error) => nodes.missing.push(format!("broker {id}: {error:#}")),
             }
         }
+        let kafka = target.config()?;
         let connected = in_parallel(&listeners, |(id, it, address)| {
-            (*id, Node::connect_discovered(*it, address))
+            (*id, Node::connect_discovered(*it, address, &kafka))
         });
         for (id, node) in connected {
             match node {

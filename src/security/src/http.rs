@@ -3,8 +3,10 @@
 
 mod connector;
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use rustls::ClientConfig;
 use ureq::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Connector as _, TcpConnector};
@@ -61,7 +63,7 @@ pub fn redact_url(url: &str) -> String {
 }
 
 /// Sends a GET request to a broker's admin API at `HOST:PORT` or `https://HOST:PORT`. Returns the status code and the
-/// body.
+/// body. Without `tls`, HTTPS trusts the system's CAs.
 ///
 /// # Errors
 /// The request fails, or does not complete within `at_most`.
@@ -69,13 +71,15 @@ pub fn get(
     address: &str,
     path: &str,
     token: Option<&Secret>,
+    tls: Option<Arc<ClientConfig>>,
     at_most: Duration,
 ) -> Result<(u16, String), String> {
     let address = match address.contains("://") {
         true => address.to_owned(),
         false => format!("http://{address}"),
     };
-    let mut request = agent(at_most, false, None)?.get(format!("{address}{path}"));
+    let tls = tls.map_or_else(|| ClientTls::default().load(), Ok)?;
+    let mut request = agent_with(at_most, false, tls).get(format!("{address}{path}"));
     if let Some(Secret(token)) = token {
         request = request.header("Authorization", format!("Bearer {token}"));
     }
@@ -172,16 +176,16 @@ pub fn agent(
         trust: trust.cloned(),
         ..ClientTls::default()
     };
-    let connector = TcpConnector::default().chain(TlsConnector(tls.load()?));
+    Ok(agent_with(at_most, has_to_succeed, tls.load()?))
+}
+
+fn agent_with(at_most: Duration, has_to_succeed: bool, tls: Arc<ClientConfig>) -> ureq::Agent {
+    let connector = TcpConnector::default().chain(TlsConnector(tls));
     let config = ureq::Agent::config_builder()
         .http_status_as_error(has_to_succeed)
         .proxy(None)
         .timeout_global(Some(at_most));
-    Ok(ureq::Agent::with_parts(
-        config.build(),
-        connector,
-        DefaultResolver::default(),
-    ))
+    ureq::Agent::with_parts(config.build(), connector, DefaultResolver::default())
 }
 
 #[cfg(test)]

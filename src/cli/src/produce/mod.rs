@@ -276,7 +276,7 @@ impl Produce {
     fn explained(&self, client: &str, last: Option<&Delivered>) -> anyhow::Result<()> {
         let leader = last.and_then(|last| self.leader(last.partition));
         let nodes = match self.node_args.named(&self.target) {
-            Some(addresses) => Nodes::at(&addresses)?.found,
+            Some(addresses) => Nodes::at(&addresses, &self.target)?.found,
             None => Nodes::discover_or_local(&self.target, leader)?.found,
         };
         let node = nodes.iter().find(|node| node.id() == leader.map(i64::from));
