@@ -130,11 +130,17 @@ impl Bundle {
     }
 
     /// Returns the configuration that was set at run time, by broker ID.
-    fn dynamic_configuration(&self) -> anyhow::Result<Value> {
+    fn dynamic_configuration(&self, missing: &mut Vec<String>) -> anyhow::Result<Value> {
         let mut client = self.connect()?;
         let mut brokers = Map::new();
         for id in running_brokers(&mut client)? {
-            let mut configs = block_on(client.resource_configs(&ConfigResource::Broker(id)))?;
+            let mut configs = match block_on(client.resource_configs(&ConfigResource::Broker(id))) {
+                Ok(configs) => configs,
+                Err(error) => {
+                    missing.push(format!("dynamic configuration of broker {id}: {error}"));
+                    continue;
+                }
+            };
             configs.retain(|_, it| {
                 matches!(
                     it.source,
@@ -189,6 +195,7 @@ impl Bundle {
         let (progress, mut bundle) = (Progress::steps("collecting", 5), Parts::default());
         bundle.add("version", Ok(tailwater_terminal::version().into()));
         let nodes = self.nodes(&mut bundle.missing);
+        let configuration = self.dynamic_configuration(&mut bundle.missing);
         let mut add = |name, result| {
             bundle.add(name, result);
             progress.advance(1);
@@ -196,7 +203,7 @@ impl Bundle {
         add("nodes", nodes);
         add("quorum", self.quorum());
         add("groups", self.groups());
-        add("dynamic_configuration", self.dynamic_configuration());
+        add("dynamic_configuration", configuration);
         add("cluster", self.cluster(&progress));
         bundle
     }
