@@ -23,7 +23,7 @@ enum Resolution {
 /// Arguments of `cluster bucket`.
 #[derive(Debug, Args)]
 pub(crate) struct ResolveConflict {
-    /// What to do with the bucket
+    /// What to do with the bucket. A standalone broker can only detach, until it is converted to a cluster
     resolution: Resolution,
     #[command(flatten)]
     confirmation: Confirmation,

@@ -4,7 +4,7 @@ use super::cluster::check_per_broker_keys;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
 use crate::MetadataError;
 use crate::config::{
-    BUCKET_CONFLICT_CONFIG, BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG,
+    Alteration, BUCKET_CONFLICT_CONFIG, BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG,
     REPLICATED_MARKER, ResourceKind,
 };
 use crate::image::Topic;
@@ -88,6 +88,13 @@ impl Controller {
                 let mut values = change.alteration.of_broker(current)?;
                 // A request that replaces all values must not make a copy of the cluster write to the bucket.
                 if let Some(conflict) = current.get(BUCKET_CONFLICT_CONFIG) {
+                    if matches!(change.alteration, Alteration::Operations(_))
+                        && !values.contains_key(BUCKET_CONFLICT_CONFIG)
+                    {
+                        return Err(MetadataError::InvalidConfig(format!(
+                            "{BUCKET_CONFLICT_CONFIG} cannot be removed. Use `tailwater cluster bucket`."
+                        )));
+                    }
                     values
                         .entry(BUCKET_CONFLICT_CONFIG.to_owned())
                         .or_insert_with(|| conflict.clone());
