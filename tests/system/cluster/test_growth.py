@@ -121,6 +121,9 @@ def roll_back(cluster, promoted, source):
 def test_convert_shadow(cluster):
     cluster.configure(AUTHORIZER)
     source = cluster.nodes[1] = NamespaceNode(cluster, 1, [], host=6)
+    # After a restart, the source allocates producer IDs from a range that the shadow uses too.
+    start_standalone(source)
+    source.stop()
     start_standalone(source)
     consumed = write_history(cluster, source)
     cluster.create_topic("returns", 1)

@@ -84,6 +84,18 @@ def test_restore_node_and_change_addresses(cluster):
     finish(cluster, workload)
 
 
+def test_replace_node_on_another_host(cluster):
+    old, voters = cluster.start().nodes[3], VOTERS.replace("h3", "h4")
+    workload = Workload(cluster, producers_only=True)
+    old.kill()
+    faults.wait_for_failover(cluster, workload, old)
+    new = cluster.nodes[3] = NamespaceNode(cluster, 3, old.flags, host=4)
+    for node in cluster.nodes.values():
+        node.flags[-1] = voters
+    new.start()
+    finish(cluster, workload)
+
+
 def test_copy_beside_the_original(cluster):
     originals, flags = cluster.start().running(), ["--voters", "1@h4:9093,2@h5:9093,3@h6:9093"]
     workload = Workload(cluster, producers_only=True)

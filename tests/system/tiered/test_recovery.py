@@ -136,6 +136,8 @@ def test_disaster(deployment, megabytes):
     events.write(1)
     deployment.wait("the new cluster uploads", lambda: deployment.uploaded("events") == events.ends)
     events.check()
+    table.write(5)
+    table.check()
     deployment.verify()
 
 
@@ -187,3 +189,84 @@ def test_disk_snapshots(deployment):
     table.check()
     deployment.wait_until_offloaded("events")
     deployment.verify()
+
+
+def check_every_leader(deployment, events, table):
+    for node in deployment.running():
+        for topic in ("events", "table"):
+            deployment.move_leader(topic, 0, node)
+        events.write(0.1)
+        table.write(3)
+        deployment.wait_until_offloaded("events")
+        events.check()
+        table.check()
+    deployment.verify()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+def test_standalone_drill_then_overwrite(deployment):
+    node, snapshot = deployment.start_standalone(), deployment.work / "snapshot"
+    deployment.create_tiered("events", 1)
+    events, table = Sequence(node.address, "events", [0]), CompactedTopic(deployment, "table")
+    events.write(1)
+    deployment.wait_until_offloaded("events")
+    node.stop()
+    shutil.copytree(node.data, snapshot)
+    node.start_and_wait()
+    deployment.command("produce", "events", "only in the original")
+    deployment.wait_until_offloaded("events")
+    node.stop()
+    shutil.rmtree(node.data)
+    snapshot.rename(node.data)
+
+    objects = deployment.objects()
+    node.start_and_wait("--set", "remote.storage.conflict=detach")
+    events.write(1)
+    node.stop()
+    node.start_and_wait()
+    deployment.cli.run("produce", "events", "rejected", status=1, says="cluster bucket --help")
+    deployment.cli.run("cluster", "status", says="another copy of this cluster")
+    deployment.cli.run("cluster", "bucket", "overwrite", "--yes", status=1, says="Convert a standalone broker")
+    deployment.cli.run("configs", "unset", "remote.storage.conflict", status=1, says="cannot be removed")
+    assert deployment.objects() == objects
+
+    node.stop()
+    node.start_and_wait("--convert-to-cluster", "--voters", node.voter, "--cluster-secret-file", deployment.secret_file())
+    deployment.command("cluster", "bucket", "overwrite", "--yes")
+    grow(deployment, node, *(deployment.add(node_id, *deployment.remote_flags) for node_id in (2, 3)))
+    check_every_leader(deployment, events, table)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+def test_recover_quorum_from_a_stale_node(deployment):
+    survivor, intact, lost = deployment.start(*deployment.remote_flags).running()
+    deployment.create_tiered("events", 1)
+    events, table = Sequence(deployment.bootstrap, "events", [0]), CompactedTopic(deployment, "table")
+    deployment.tool("TopicCommand", "--create", "--topic", "elsewhere", "--replica-assignment", "3:2")
+    elsewhere = Sequence(deployment.bootstrap, "elsewhere", [0])
+    elsewhere.write(1)
+    events.write(1)
+    table.write(20)
+    survivor.stop()
+    events.write(1)
+    table.write(25)
+    deployment.wait_until_offloaded("events")
+    wait_for_snapshots(deployment, ["table"])
+    for node in (intact, lost):
+        node.kill()
+    shutil.rmtree(lost.data)
+
+    deployment.cli.run("cluster", "recover", "--data-dir", survivor.data, "--yes", says="wipe no intact disk")
+    survivor.start_and_wait()
+    intact.start_and_wait("--restored-from-backup")
+    lost.start_and_wait()
+    for node in (intact, lost):
+        deployment.command("cluster", "add-voter", node.id, "--yes")
+    deployment.tool("LeaderElectionCommand", "--election-type", "UNCLEAN", "--topic", "elsewhere", "--partition", 0)
+    deployment.wait_until_replicated()
+    deployment.move_leader("elsewhere", 0, lost)
+    elsewhere.write(1)
+    elsewhere.check()
+    check_every_leader(deployment, events, table)
