@@ -236,12 +236,15 @@ fn copy_that_wrote_past_a_snapshot_in_the_same_epoch_does_not_extend_it() {
         let value = tiered.elapsed().as_micros().to_string();
         tiered.produce(TABLE, 0, &value);
     });
-    let values = tiered.values((TABLE, 0));
+    let values = |tiered: &mut Tiered| {
+        Vec::from_iter(read_table(tiered).into_iter().map(|record| record.value))
+    };
+    let written = values(&mut tiered);
     resolve(&mut tiered, "overwrite");
     wait_for_snapshot(&mut tiered, TABLE);
     assert_logged("replacing a snapshot");
     lose_disks_and_restore(&mut tiered);
-    assert_eq!(tiered.values((TABLE, 0)), values);
+    assert_eq!(values(&mut tiered), written);
 }
 
 #[test]
