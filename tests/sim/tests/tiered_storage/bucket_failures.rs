@@ -331,15 +331,19 @@ fn copied_data_directory_raises_an_alarm_and_loses_nothing() {
         }
         let mut tiered = tiered.started();
         // Both brokers have the same leader epoch, and write batches of the same size at the same offsets.
+        let mut ends = [(BROKER, 6), (copy, 6)];
         for offset in 6..12 {
-            for node in [BROKER, copy] {
-                assert_eq!(
-                    tiered.send(node, -1, &format!("{offset} of {node}")),
-                    Ok(offset)
-                );
+            for (node, end) in &mut ends {
+                let result = tiered.send(*node, -1, &format!("{offset} of {node}"));
+                // A broker rejects writes once it has found the other's records in the bucket.
+                if result != Err(RequestError::Code(ResponseError::PolicyViolation)) {
+                    assert_eq!(result, Ok(offset));
+                    *end += 1;
+                }
             }
             tiered.run_for(ms(500));
         }
+        assert!(ends.iter().all(|(_, end)| *end > 6) && ends.iter().any(|(_, end)| *end == 12));
         tiered.wait_for("an alarm", |tiered| tiered.alarms() > 0);
         assert_logged("another cluster writes to this bucket prefix");
         // A restart must not make a broker adopt the other's records.
@@ -347,9 +351,9 @@ fn copied_data_directory_raises_an_alarm_and_loses_nothing() {
             tiered.restart(node);
             tiered.run_for(ms(3_000));
         }
-        for node in [BROKER, copy] {
+        for (node, end) in ends {
             assert_eq!(fetch(&mut tiered, node, 0).unwrap()[0], tiered.written[0].1);
-            for offset in 6..12 {
+            for offset in 6..end {
                 let values = fetch(&mut tiered, node, offset).unwrap();
                 tiered.require(
                     values[0] == format!("{offset} of {node}"),
