@@ -21,6 +21,8 @@ use uuid::Uuid;
 use super::backup;
 use crate::broker::BrokerShard;
 
+/// The shortest time for which a prefix must stay empty. It outlasts the pauses between the retries of a put.
+const QUIET_PERIOD_MIN: Duration = Duration::from_millis(500);
 /// The longest time for which a prefix must stay empty. The wait starts again after a restart.
 const QUIET_PERIOD_MAX: Duration = Duration::from_secs(3600);
 
@@ -76,8 +78,8 @@ impl DeletionTask {
         if has_fenced_broker {
             self.fenced_at = now();
         }
-        let quiet_period =
-            Duration::from_millis(bucket.config().sweep_interval_ms).min(QUIET_PERIOD_MAX);
+        let quiet_period = Duration::from_millis(bucket.config().sweep_interval_ms)
+            .clamp(QUIET_PERIOD_MIN, QUIET_PERIOD_MAX);
         let is_cluster_settled = !has_fenced_broker && self.fenced_at.elapsed() >= quiet_period;
         let (mut topic_ids, mut failures, mut work) = (Vec::new(), 0, YieldBudget::default());
         let last_failed = self.last_failed;
