@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Address, Client, Config, ConfigChange, Consumer, Error};
+use tailwater_client::{Address, Client, Config, ConfigChange, Consumer, Error, OffsetQuery};
 use tailwater_client_shards::OnShard;
 use tailwater_metadata::SOURCE_CONFIG;
 use tailwater_server::{ListenerConfig, PollMode, ServerConfig, ServerContext};
@@ -178,10 +178,15 @@ async fn compare(partitions: Vec<Partition>) -> Result<(), Box<dyn std::error::E
     let mut client = connect().await?;
     let topic = client.topic(TOPIC).await?;
     let bounds = client.bounds(&topic).await?;
+    let latest = bounds
+        .keys()
+        .map(|index| (TOPIC.into(), *index, OffsetQuery::Latest));
+    let stable_ends = client.offsets_or_end(&Vec::from_iter(latest)).await?;
     let found: Vec<_> = topic
         .partitions
         .iter()
-        .map(|of| (of.leader_epoch, bounds[&of.index]))
+        .zip(stable_ends)
+        .map(|(of, stable_end)| (of.leader_epoch, (bounds[&of.index].0, stable_end)))
         .collect();
     let wanted: Vec<_> = partitions
         .iter()
