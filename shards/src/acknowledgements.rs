@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::io_class::FULL_SHARE;
+use crate::io_scheduler::FULL_SHARE;
 use crate::{ShardId, context};
 
 /// One shard's counts, on their own cache lines.

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use crate::ShardId;
 use crate::engine::EngineHandle;
 use crate::file_encryption::FileKeys;
-use crate::io_class::ClassBudget;
+use crate::io_scheduler::IoScheduler;
 use crate::memory_dir::TmpfsQuota;
 use crate::metrics::ShardMetrics;
 
@@ -21,7 +21,7 @@ pub(crate) struct ShardContext {
     pub(crate) shard_count: u16,
     pub(crate) engine: EngineHandle,
     /// In-flight limits and counters for each class of file operation.
-    pub(crate) io: ClassBudget,
+    pub(crate) io: IoScheduler,
     /// Number of task panics caught since the shard started.
     pub(crate) caught_panics: Cell<u64>,
     /// The metrics of all shards in the process.
@@ -47,7 +47,7 @@ impl ShardContext {
             id,
             shard_count,
             engine,
-            io: ClassBudget::new(&metrics.io_busy_shards),
+            io: IoScheduler::new(&metrics.io_busy_shards),
             caught_panics: Cell::new(0),
             metrics,
             tmpfs: OnceCell::new(),

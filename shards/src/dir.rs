@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::context;
 use crate::engine::{EngineHandle, fs_ops, syncfs};
-use crate::io_class::IoClass;
+use crate::io_scheduler::IoClass;
 use crate::sim::engine::dir as sim;
 
 /// A directory entry.

@@ -19,7 +19,7 @@ use crate::engine::EngineHandle;
 use crate::engine::glommio::file as glommio;
 use crate::engine::native::file as native;
 use crate::file_encryption::{decrypt, encrypt, file_keys};
-use crate::io_class::{ClassStats, IoClass};
+use crate::io_scheduler::{ClassStats, IoClass};
 use crate::sim::engine::file as sim;
 use crate::time::Instant;
 

@@ -27,7 +27,7 @@ mod engine;
 mod fatal;
 mod file;
 mod file_encryption;
-mod io_class;
+mod io_scheduler;
 mod latency;
 mod memory_dir;
 mod mesh;
@@ -60,7 +60,7 @@ pub use embedded::Failure;
 pub use fatal::fatal;
 pub use file::{File, OpenOptions};
 pub use file_encryption::{FileKeys, file_keys, set_file_keys};
-pub use io_class::{ClassStats, FULL_SHARE, IoClass, IoStats, io_stats, set_background_share};
+pub use io_scheduler::{ClassStats, FULL_SHARE, IoClass, IoStats, io_stats, set_background_share};
 pub use latency::{
     Histogram, KINDS_MAX, Latencies, PackedSnapshot, PercentileBucket, STAGES, Snapshot, Stage,
     StageTimes, record_latency,

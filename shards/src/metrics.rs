@@ -8,7 +8,7 @@ use crate::boot::PollMode;
 use crate::busy_time::BusyTime;
 use crate::context;
 use crate::counters::Counters;
-use crate::io_class::BusyShardsByClass;
+use crate::io_scheduler::BusyShardsByClass;
 use crate::latency::Latencies;
 use crate::slow_requests::SlowRequestLog;
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use super::{BLOCK, boot, create, durable_file, filled, flag, open, write};
 use crate::dir;
 use crate::file::{File, OpenOptions};
-use crate::io_class::IoClass;
+use crate::io_scheduler::IoClass;
 use crate::sim::{CutKind, CutMoment, ProcessExit, Simulation};
 
 #[test]

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::{BLOCK, filled};
 use crate::file::{File, OpenOptions};
-use crate::io_class::IoClass;
+use crate::io_scheduler::IoClass;
 use crate::sim::Simulation;
 use crate::{
     Listener, ShardId, Shutdown, Stream, dir, random_u64, sleep, spawn, timeout, wall_clock_ms,

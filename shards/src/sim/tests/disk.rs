@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{BLOCK, boot, create, durable_file, filled, open, sync, write};
 use crate::file::{File, OpenOptions};
-use crate::io_class::IoClass;
+use crate::io_scheduler::IoClass;
 use crate::sim::{EIO, ENOSPC, IoKind, Matching, ProcessExit, Simulation};
 use crate::{dir, now, spawn};
 

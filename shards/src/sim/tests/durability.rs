@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{BLOCK, create, durable_file, filled, open, outcomes, sync, write};
 use crate::buf::BLOCK_BYTES;
-use crate::io_class::IoClass;
+use crate::io_scheduler::IoClass;
 use crate::sim::{EIO, IoKind, Matching, Simulation};
 use crate::{dir, sleep, spawn};
 

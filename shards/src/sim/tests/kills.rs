@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::{BLOCK, boot, create, durable_file, filled, flag, open, outcomes, write};
-use crate::io_class::IoClass;
+use crate::io_scheduler::IoClass;
 use crate::sim::{IoKind, Matching, ProcessExit, Simulation};
 use crate::{dir, now, sleep};
 

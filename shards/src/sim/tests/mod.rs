@@ -16,7 +16,7 @@ use std::rc::Rc;
 use super::{Process, Simulation};
 use crate::buf::{BLOCK_BYTES, DmaBuf, SharedBuf};
 use crate::file::{File, OpenOptions};
-use crate::io_class::IoClass;
+use crate::io_scheduler::IoClass;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 

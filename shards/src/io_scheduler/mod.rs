@@ -168,7 +168,7 @@ pub(crate) struct Admitted<'a> {
 pub(crate) type BusyShardsByClass = [BusyShards; IoClass::ALL.len()];
 
 /// A shard's part of the device's limits on in-flight operations, and its I/O counters.
-pub(crate) struct ClassBudget {
+pub(crate) struct IoScheduler {
     limits: [Option<DeviceLimit>; IoClass::ALL.len()],
     duty_cycles: [DutyCycle; IoClass::ALL.len()],
     gate: ColdReadGate,
@@ -178,9 +178,9 @@ pub(crate) struct ClassBudget {
     stats: std::cell::RefCell<IoStats>,
 }
 
-impl ClassBudget {
-    pub(crate) fn new(busy_shards: &BusyShardsByClass) -> ClassBudget {
-        ClassBudget {
+impl IoScheduler {
+    pub(crate) fn new(busy_shards: &BusyShardsByClass) -> IoScheduler {
+        IoScheduler {
             limits: IoClass::ALL.map(|class| {
                 let device = class.device_in_flight_max()?;
                 Some(DeviceLimit::new(device, busy_shards[class.index()].clone()))
@@ -248,7 +248,7 @@ mod tests {
     fn cold_read_waits_for_wal_gap_up_to_previous_read_time() {
         Simulation::new(1).run(async {
             let (budget, ms) = (
-                ClassBudget::new(&BusyShardsByClass::default()),
+                IoScheduler::new(&BusyShardsByClass::default()),
                 Duration::from_millis,
             );
             // Runs one operation and returns how long it waited for admission.
@@ -271,7 +271,7 @@ mod tests {
     #[test]
     fn cold_reads_are_serialized_while_wal_is_active() {
         Simulation::new(1).run(async {
-            let budget = ClassBudget::new(&BusyShardsByClass::default());
+            let budget = IoScheduler::new(&BusyShardsByClass::default());
             let begins = || budget.admit(IoClass::ColdRead).now_or_never();
             let both = (begins(), begins());
             assert!(both.0.is_some() && both.1.is_some());
