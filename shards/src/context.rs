@@ -20,7 +20,7 @@ pub(crate) struct ShardContext {
     pub(crate) id: ShardId,
     pub(crate) shard_count: u16,
     pub(crate) engine: EngineHandle,
-    /// In-flight limits and counters for each class of file operation.
+
     pub(crate) io: IoScheduler,
     /// Number of task panics caught since the shard started.
     pub(crate) caught_panics: Cell<u64>,
@@ -47,7 +47,7 @@ impl ShardContext {
             id,
             shard_count,
             engine,
-            io: IoScheduler::new(&metrics.io_busy_shards),
+            io: IoScheduler::new(&metrics.io_devices, id),
             caught_panics: Cell::new(0),
             metrics,
             tmpfs: OnceCell::new(),

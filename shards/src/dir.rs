@@ -9,7 +9,7 @@ use futures_util::future::LocalBoxFuture;
 
 use crate::context;
 use crate::engine::{EngineHandle, fs_ops, syncfs};
-use crate::io_scheduler::IoClass;
+use crate::io_scheduler::{IoClass, Operation, Volume};
 use crate::sim::engine::dir as sim;
 
 /// A directory entry.
@@ -77,7 +77,7 @@ pub fn try_sync_file_system(
 ) -> LocalBoxFuture<'_, io::Result<bool>> {
     Box::pin(async move {
         let context = context::current();
-        let _admitted = context.io.admit(class).await;
+        let _admitted = context.io.admit(Volume::Data, class, Operation::Sync).await;
         let result = match context.engine {
             EngineHandle::Glommio(_) | EngineHandle::Native(_) => syncfs::try_sync(files).await,
             EngineHandle::Sim(_) => sim::sync_files(files).await.map(|()| true),
@@ -97,6 +97,12 @@ pub fn exists(path: &Path) -> LocalBoxFuture<'_, io::Result<bool>> {
 /// Returns an id that is unique among existing files. A copy gets a new id; a renamed file keeps its id.
 pub fn identity(path: &Path) -> LocalBoxFuture<'_, io::Result<u128>> {
     Box::pin(async move { dispatch!(identity(path)) })
+}
+
+/// Returns whether two existing files are on the same file system.
+pub(crate) async fn is_same_file_system(first: &Path, second: &Path) -> io::Result<bool> {
+    // The upper half of an id is the device number.
+    Ok(identity(first).await? >> 64 == identity(second).await? >> 64)
 }
 
 /// Returns the bytes available to this process and the total bytes of the file system that holds `path`, within

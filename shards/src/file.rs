@@ -11,17 +11,21 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use futures_util::{StreamExt, stream};
 use tailwater_encryption::{CIPHER_BLOCK_BYTES, FileCipher};
 
-use crate::buf::{BLOCK_BYTES, SharedBuf};
+use crate::buf::{BLOCK_BYTES, DmaBuf, SharedBuf};
 use crate::context::{self, ShardContext};
 use crate::engine::EngineHandle;
 use crate::engine::glommio::file as glommio;
 use crate::engine::native::file as native;
 use crate::file_encryption::{decrypt, encrypt, file_keys};
-use crate::io_scheduler::{ClassStats, IoClass};
+use crate::io_scheduler::{Admitted, ClassStats, IoClass, OPERATION_BYTES_MAX, Operation, Volume};
 use crate::sim::engine::file as sim;
 use crate::time::Instant;
+
+/// The pieces of a split write that may be waiting or in flight.
+const PIECES_IN_FLIGHT_MAX: usize = 8;
 
 /// Options for opening a file. Read access is always included.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -58,6 +62,7 @@ impl OpenOptions {
 pub struct File {
     inner: Inner,
     context: Rc<ShardContext>,
+    volume: Volume,
     cipher: Option<Rc<FileCipher>>,
 }
 
@@ -125,6 +130,7 @@ impl File {
             };
             Ok(File {
                 inner,
+                volume: context.io.volume_of(path),
                 context,
                 cipher: None,
             })
@@ -151,21 +157,43 @@ impl File {
     /// durable until synced.
     pub async fn write(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
         assert_aligned(pos, buf.len());
-        let _admitted = self.context.io.admit(class).await;
+        match self.context.io.must_split(self.volume, class, buf.len()) {
+            true => Box::pin(self.write_in_pieces(class, pos, buf)).await,
+            false => self.write_at_once(class, pos, buf).await,
+        }
+    }
+
+    /// Copies and writes each piece on its own. Waits for all even if one fails, so that none completes later.
+    async fn write_in_pieces(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
+        let pieces = (pos..)
+            .step_by(OPERATION_BYTES_MAX)
+            .zip(buf.chunks(OPERATION_BYTES_MAX));
+        let writes = stream::iter(pieces).map(|(pos, piece)| async move {
+            let piece = DmaBuf::gathered(piece.len(), 0, [piece]).freeze();
+            self.write_at_once(class, pos, &piece).await
+        });
+        let results: Vec<_> = writes.buffered(PIECES_IN_FLIGHT_MAX).collect().await;
+        results.into_iter().collect()
+    }
+
+    async fn write_at_once(&self, class: IoClass, pos: u64, buf: &SharedBuf) -> io::Result<()> {
+        let admitted = self.admit(class, Operation::Write(buf.len())).await;
         let encrypted = match &self.cipher {
             Some(cipher) => Some(encrypt(cipher, pos, buf).await),
             None => None,
         };
         let buf = encrypted.as_ref().unwrap_or(buf);
         let result = dispatch!(self, file => file.write(pos, buf).await);
+        admitted.finish(result.is_ok());
         self.count(class, |stats| count_write(stats, &result, buf.len()));
         result
     }
 
     /// Makes durable (fdatasync) all writes that completed before this call. Writes still in flight are not covered.
     pub async fn sync(&self, class: IoClass) -> io::Result<()> {
-        let _admitted = self.context.io.admit(class).await;
+        let admitted = self.admit(class, Operation::Sync).await;
         let result = dispatch!(self, file => file.sync().await);
+        admitted.finish(result.is_ok());
         self.count(class, |stats| stats.syncs += 1);
         result
     }
@@ -195,13 +223,14 @@ impl File {
     ) -> io::Result<()> {
         assert_aligned(pos, buf.len());
         let written = |at_nanos| written(Instant::from_nanos(at_nanos));
-        let _admitted = self.context.io.admit(class).await;
+        let admitted = self.admit(class, Operation::DurableWrite(buf.len())).await;
         let encrypted = match &self.cipher {
             Some(cipher) => Some(encrypt(cipher, pos, buf).await),
             None => None,
         };
         let buf = encrypted.as_ref().unwrap_or(buf);
         let result = dispatch!(self, file => file.write_durable(pos, buf, written).await);
+        admitted.finish(result.is_ok());
         self.count(class, |stats| {
             count_write(stats, &result, buf.len());
             stats.syncs += 1;
@@ -218,8 +247,9 @@ impl File {
     ) -> LocalBoxFuture<'_, io::Result<Bytes>> {
         Box::pin(async move {
             assert_aligned(pos, len);
-            let _admitted = self.context.io.admit(class).await;
+            let admitted = self.admit(class, Operation::Read(len)).await;
             let result = dispatch!(self, file => file.read(pos, len).await);
+            admitted.finish(result.as_ref().is_ok_and(|bytes| bytes.len() == len));
             self.count(class, |stats| {
                 stats.reads += 1;
                 stats.bytes_read += result.as_ref().map_or(0, |bytes| bytes.len() as u64);
@@ -250,6 +280,25 @@ impl File {
         Box::pin(async move { dispatch!(self, file => file.descriptor().truncate(len).await) })
     }
 
+    /// Truncates the file to `len` bytes in steps, so that discarding its blocks does not stall the device. While
+    /// `is_urgent` returns true, the steps are large and have no pauses. A shorter file stays as it is.
+    pub async fn shrink(&self, len: u64, is_urgent: impl Fn() -> bool) -> io::Result<()> {
+        let mut size = self.size().await?;
+        while size > len {
+            // Cutting inside a block would rewrite it.
+            let end = size.next_multiple_of(BLOCK_BYTES as u64);
+            let free = async |bytes| self.truncate(end - bytes).await;
+            size = end
+                - self
+                    .context
+                    .io
+                    .discards
+                    .step(end - len, is_urgent(), free)
+                    .await?;
+        }
+        Ok(())
+    }
+
     /// Allocates disk space for the first `len` bytes without changing the file's length. The file system marks that
     /// space as unwritten, so the first write to it costs more than an overwrite.
     pub fn preallocate(&self, len: u64) -> LocalBoxFuture<'_, io::Result<()>> {
@@ -265,6 +314,10 @@ impl File {
                 Inner::Sim(file) => file.close().await,
             }
         })
+    }
+
+    fn admit(&self, class: IoClass, operation: Operation) -> impl Future<Output = Admitted<'_>> {
+        self.context.io.admit(self.volume, class, operation)
     }
 
     fn count(&self, class: IoClass, change: impl FnOnce(&mut ClassStats)) {

@@ -3,12 +3,14 @@
 //! Each shard receives these metrics at startup. Every value is written only by its shard, and any thread may read it,
 //! even after the shards exit.
 
+use std::sync::Arc;
+
 use crate::acknowledgements::AckLatencyStats;
 use crate::boot::PollMode;
 use crate::busy_time::BusyTime;
 use crate::context;
 use crate::counters::Counters;
-use crate::io_scheduler::BusyShardsByClass;
+use crate::io_scheduler::IoDevices;
 use crate::latency::Latencies;
 use crate::slow_requests::SlowRequestLog;
 
@@ -25,8 +27,8 @@ pub struct ShardMetrics {
     pub busy_time: BusyTime,
     /// Durable acknowledgements counted against the latency target, if one is set.
     pub acknowledgements: AckLatencyStats,
-    /// The number of shards that are using each I/O class. Unlike the other values, all shards write to it.
-    pub(crate) io_busy_shards: BusyShardsByClass,
+    /// The storage devices' limits and use. Unlike the other values, all shards write to them.
+    pub io_devices: Arc<IoDevices>,
 }
 
 impl ShardMetrics {
@@ -38,7 +40,7 @@ impl ShardMetrics {
             slowest: SlowRequestLog::new(shards),
             busy_time: BusyTime::new(shards, poll),
             acknowledgements: AckLatencyStats::new(shards),
-            io_busy_shards: BusyShardsByClass::default(),
+            io_devices: Arc::new(IoDevices::new(shards)),
         }
     }
 }

@@ -38,6 +38,11 @@ impl DeviceLimit {
         }
     }
 
+    /// Returns the number of shards with operations in flight or waiting.
+    pub(super) fn busy_shards(&self) -> u32 {
+        self.busy_shards.0.load(Ordering::Relaxed) as u32
+    }
+
     /// Waits in FIFO order until this shard has fewer operations in flight than its part of the limit, and than
     /// `depth_max` if that is given. One operation is always allowed.
     pub(super) async fn acquire(&self, depth_max: Option<u64>) -> DeviceSlot<'_> {

@@ -1,144 +1,45 @@
-//! I/O classes: per-class concurrency limits and counters for file operations.
+//! The I/O scheduler, which decides when a file operation may start. See docs/decisions/io-scheduler.md.
 //!
-//! Every file operation names its class. The engines are unaware of classes.
+//! It is the same for all engines. An operation passes these steps:
 //!
-//! The limits apply to the device, so the shards that are busy share each (see device_limit.rs). WAL writes are never
-//! delayed here; the WAL limits its own in-flight writes. While the WAL is active, cold reads run between WAL
-//! writes, and only as many at a time as its latency allows (see cold_read_gate.rs).
+//! 1. Its class's limit on operations in flight (device_limit.rs).
+//! 2. Its class's fraction of the time, if [`set_background_share`] has lowered that (duty_cycle.rs).
+//! 3. If the device has a known IOPS or bandwidth limit, the budgets that all shards share (device_queue.rs).
+//! 4. For a cold read, a gap between WAL writes (cold_read_gate.rs).
 //!
-//! [`set_background_share`] can further limit the background classes to a fraction of the time (see duty_cycle.rs).
+//! Its completion is a sample for estimating those limits (device.rs).
 
+mod class;
 mod cold_read_gate;
+mod cost;
+mod device;
 mod device_limit;
+mod device_queue;
+mod discard;
 mod duty_cycle;
+mod estimator;
+mod rate_budget;
+#[cfg(test)]
+mod tests;
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell, RefCell};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 
+pub use class::{ClassStats, IoClass, IoStats};
 use cold_read_gate::{ColdReadGate, GateGuard};
+use cost::Cost;
+pub use cost::{IoLimits, IoResource, PerResource};
+pub(crate) use cost::{OPERATION_BYTES_MAX, Operation};
+pub use device::{IoDevice, ResourceUsage};
 use device_limit::{BusyShards, DeviceLimit, DeviceSlot};
+use device_queue::DeviceQueue;
+use discard::DiscardPacer;
 use duty_cycle::{DutyCycle, DutyCycleGuard};
 
-use crate::context;
-
-/// The purpose of a file operation, which determines its limits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum IoClass {
-    /// WAL writes, which acknowledgements wait for. This class has no concurrency limit.
-    Wal,
-    /// Writes of large appends directly to their segments, which acknowledgements also wait for. Storage limits them.
-    Bypass,
-    /// Reads near the end of a log, for consumers that are caught up.
-    TailRead,
-    /// Reads of old data.
-    ColdRead,
-    /// Flushes of data from the WAL to segment files.
-    SegmentFlush,
-    /// All other file I/O: checkpoints, recovery, zeroing and deletion.
-    Maintenance,
-}
-
-impl IoClass {
-    /// All classes, in order.
-    pub const ALL: [IoClass; 6] = [
-        IoClass::Wal,
-        IoClass::Bypass,
-        IoClass::TailRead,
-        IoClass::ColdRead,
-        IoClass::SegmentFlush,
-        IoClass::Maintenance,
-    ];
-
-    /// Returns the class's name for metrics.
-    pub fn name(self) -> &'static str {
-        match self {
-            IoClass::Wal => "wal",
-            IoClass::Bypass => "bypass",
-            IoClass::TailRead => "tail_read",
-            IoClass::ColdRead => "cold_read",
-            IoClass::SegmentFlush => "segment_flush",
-            IoClass::Maintenance => "maintenance",
-        }
-    }
-
-    /// Returns the class's limit on in-flight operations across all shards, or `None` if it is unlimited.
-    ///
-    /// An NVMe device serves a few dozen requests in parallel. Further requests queue inside it and delay WAL writes,
-    /// so the limits add up to 64.
-    pub const fn device_in_flight_max(self) -> Option<u64> {
-        match self {
-            IoClass::Wal | IoClass::Bypass => None,
-            IoClass::TailRead => Some(32),
-            IoClass::ColdRead => Some(16),
-            IoClass::SegmentFlush => Some(8),
-            IoClass::Maintenance => Some(8),
-        }
-    }
-
-    /// Returns the minimum fraction of time, in thousandths, that the class may run when it is throttled because
-    /// acknowledgements are late. WAL space must still be freed, and consumers that are nearly caught up must not fall
-    /// behind.
-    const fn share_min(self) -> u32 {
-        match self {
-            IoClass::Wal | IoClass::Bypass => FULL_SHARE,
-            IoClass::TailRead => 250,
-            IoClass::ColdRead => 31,
-            IoClass::SegmentFlush | IoClass::Maintenance => 125,
-        }
-    }
-
-    /// Returns whether freeing WAL space depends on this class.
-    const fn frees_wal(self) -> bool {
-        match self {
-            IoClass::TailRead | IoClass::SegmentFlush | IoClass::Maintenance => true,
-            IoClass::Wal | IoClass::Bypass | IoClass::ColdRead => false,
-        }
-    }
-
-    const fn index(self) -> usize {
-        self as usize
-    }
-}
-
-/// One class's I/O counters on one shard since startup. Failed operations are counted, with zero bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct ClassStats {
-    /// Completed reads.
-    pub reads: u64,
-    /// Completed writes.
-    pub writes: u64,
-    /// Completed syncs. A `write_durable` counts as one write and one sync.
-    pub syncs: u64,
-    /// Bytes read.
-    pub bytes_read: u64,
-    /// Bytes written.
-    pub bytes_written: u64,
-}
-
-/// The I/O counters of all classes on one shard.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct IoStats {
-    classes: [ClassStats; IoClass::ALL.len()],
-}
-
-impl IoStats {
-    /// Returns the counters of one class.
-    pub fn class(&self, class: IoClass) -> ClassStats {
-        self.classes[class.index()]
-    }
-
-    /// Returns the counters summed over all classes.
-    pub fn total(&self) -> ClassStats {
-        self.classes
-            .iter()
-            .fold(ClassStats::default(), |sum, class| ClassStats {
-                reads: sum.reads + class.reads,
-                writes: sum.writes + class.writes,
-                syncs: sum.syncs + class.syncs,
-                bytes_read: sum.bytes_read + class.bytes_read,
-                bytes_written: sum.bytes_written + class.bytes_written,
-            })
-    }
-}
+use crate::time::{Instant, now, poll_began};
+use crate::{ShardId, context, dir};
 
 /// The background I/O share that means no throttling: all of the time, in thousandths.
 pub const FULL_SHARE: u32 = 1000;
@@ -157,44 +58,187 @@ pub fn io_stats() -> IoStats {
     context::with(|context| context.io.stats())
 }
 
-/// A guard for an admitted operation. Dropping it marks the operation as complete.
+/// Tells the current shard's scheduler the `limits` of the data directory's device. If `wal_dir` is on another file
+/// system, files that are opened there from now on get budgets of their own.
+///
+/// # Errors
+/// Fails if there is a `wal_dir` and either directory cannot be examined.
+pub async fn configure_devices(
+    limits: IoLimits,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> io::Result<()> {
+    let context = context::current();
+    let devices = &context.metrics.io_devices;
+    devices.data.configure(limits);
+    if let Some(wal_dir) = wal_dir
+        && !dir::is_same_file_system(data_dir, wal_dir).await?
+    {
+        let device = devices
+            .wal
+            .get_or_init(|| Arc::new(IoDevice::new(context.shard_count)));
+        context.io.wal.get_or_init(|| {
+            (
+                wal_dir.to_owned(),
+                DeviceQueue::new(Arc::clone(device), context.id),
+            )
+        });
+    }
+    Ok(())
+}
+
+/// Reserves the current shard's next WAL write, which has `bytes` so far, unless it is reserved already. Returns when
+/// it may start, or `None` if it may start now. A batch that is built only then takes all appends that arrive meanwhile.
+pub fn reserve_wal_write(bytes: usize) -> Option<Instant> {
+    context::with(|context| {
+        let queue =
+            Some(context.io.queue(Volume::Wal)).filter(|queue| queue.device.is_limited())?;
+        let (start, _) = queue.reserve_wal_write(Operation::Write(bytes).cost(true));
+        (start > now()).then_some(start)
+    })
+}
+
+/// Returns whether the WAL's device lacks the bandwidth to write the current load twice.
+pub fn is_wal_bandwidth_scarce() -> bool {
+    context::with(|context| {
+        context
+            .io
+            .queue(Volume::Wal)
+            .device
+            .is_bandwidth_scarce(poll_began)
+    })
+}
+
+/// Returns the best size for a background write that is in no hurry, from 32 to 256 KiB. Small writes delay the WAL
+/// least on a fast device. On a distant device, or one with few IOPS, they only waste operations.
+pub fn background_step_bytes() -> u64 {
+    context::with(|context| context.io.data.device.step_bytes())
+}
+
+/// The scheduler's state that all shards of a process share.
+#[derive(Debug)]
+pub struct IoDevices {
+    data: Arc<IoDevice>,
+    /// The WAL's device, if it has its own.
+    wal: OnceLock<Arc<IoDevice>>,
+    busy_shards: [BusyShards; IoClass::ALL.len()],
+    discarding_shards: BusyShards,
+}
+
+impl IoDevices {
+    pub(crate) fn new(shards: u16) -> Self {
+        Self {
+            data: Arc::new(IoDevice::new(shards)),
+            wal: OnceLock::new(),
+            busy_shards: Default::default(),
+            discarding_shards: BusyShards::default(),
+        }
+    }
+
+    /// Returns the devices with their names: `data`, and `wal` if the WAL has its own.
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, &IoDevice)> {
+        let wal = self.wal.get().map(|device| ("wal", &**device));
+        [("data", &*self.data)].into_iter().chain(wal)
+    }
+}
+
+/// The directory whose device a file is on.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Volume {
+    Data,
+    Wal,
+}
+
+/// A guard for an admitted operation. Dropping it lets the next one start.
 pub(crate) struct Admitted<'a> {
+    queue: &'a DeviceQueue,
+    operation: Operation,
+    cost: Cost,
+    began: Instant,
     _paced: Option<DutyCycleGuard<'a>>,
     _gate_guard: Option<GateGuard<'a>>,
     _slot: Option<DeviceSlot<'a>>,
 }
 
-/// For each class, the number of shards in the process that are using it.
-pub(crate) type BusyShardsByClass = [BusyShards; IoClass::ALL.len()];
+impl Admitted<'_> {
+    /// Ends the operation. One that failed or was short says nothing about the device's speed.
+    pub(crate) fn finish(self, is_complete: bool) {
+        let DeviceQueue { device, shard, .. } = self.queue;
+        if is_complete {
+            device.record_completion(*shard, self.operation, self.cost, self.began, poll_began());
+        }
+    }
+}
 
-/// A shard's part of the device's limits on in-flight operations, and its I/O counters.
+/// One shard's part of the scheduler, and its I/O counters.
 pub(crate) struct IoScheduler {
+    data: DeviceQueue,
+    /// The WAL's directory and device, if that is not the data directory's.
+    wal: OnceCell<(PathBuf, DeviceQueue)>,
     limits: [Option<DeviceLimit>; IoClass::ALL.len()],
     duty_cycles: [DutyCycle; IoClass::ALL.len()],
     gate: ColdReadGate,
+    pub(crate) discards: DiscardPacer,
     /// The fraction of time in which background I/O may run, in thousandths.
     share: Cell<u32>,
     is_freeing: Cell<bool>,
-    stats: std::cell::RefCell<IoStats>,
+    stats: RefCell<IoStats>,
 }
 
 impl IoScheduler {
-    pub(crate) fn new(busy_shards: &BusyShardsByClass) -> IoScheduler {
+    pub(crate) fn new(devices: &IoDevices, shard: ShardId) -> IoScheduler {
         IoScheduler {
+            data: DeviceQueue::new(Arc::clone(&devices.data), shard),
+            wal: OnceCell::new(),
             limits: IoClass::ALL.map(|class| {
                 let device = class.device_in_flight_max()?;
-                Some(DeviceLimit::new(device, busy_shards[class.index()].clone()))
+                Some(DeviceLimit::new(
+                    device,
+                    devices.busy_shards[class.index()].clone(),
+                ))
             }),
             duty_cycles: Default::default(),
             gate: ColdReadGate::default(),
+            discards: DiscardPacer::new(devices.discarding_shards.clone()),
             share: Cell::new(FULL_SHARE),
             is_freeing: Cell::new(false),
-            stats: std::cell::RefCell::default(),
+            stats: RefCell::default(),
         }
     }
 
-    /// Waits until the class may start another operation.
-    pub(crate) async fn admit(&self, class: IoClass) -> Admitted<'_> {
+    pub(crate) fn volume_of(&self, file: &Path) -> Volume {
+        match self.wal.get() {
+            Some((dir, _)) if file.parent() == Some(dir) => Volume::Wal,
+            _ => Volume::Data,
+        }
+    }
+
+    fn queue(&self, volume: Volume) -> &DeviceQueue {
+        match (volume, self.wal.get()) {
+            (Volume::Wal, Some((_, queue))) => queue,
+            _ => &self.data,
+        }
+    }
+
+    /// Returns whether a write must be split, because the WAL could not overtake it once it is in the device.
+    pub(crate) fn must_split(&self, volume: Volume, class: IoClass, len: usize) -> bool {
+        len > 2 * OPERATION_BYTES_MAX
+            && class != IoClass::Wal
+            && self
+                .queue(volume)
+                .device
+                .budgets
+                .bytes
+                .exceeds_burst(len as u64)
+    }
+
+    /// Waits until an operation may start.
+    pub(crate) async fn admit(
+        &self,
+        volume: Volume,
+        class: IoClass,
+        operation: Operation,
+    ) -> Admitted<'_> {
         let depth_max = match class {
             IoClass::ColdRead => self.gate.depth_max(),
             _ => None,
@@ -205,12 +249,20 @@ impl IoScheduler {
         };
         let duty_cycle = &self.duty_cycles[class.index()];
         let paced = duty_cycle.begin(|| self.share_of(class)).await;
-        let gate_guard = match class {
-            IoClass::Wal | IoClass::Bypass => Some(self.gate.begin_wal_write()),
-            IoClass::ColdRead => Some(self.gate.read().await),
+        let (queue, cost) = (self.queue(volume), operation.cost(class == IoClass::Wal));
+        if queue.device.is_limited() {
+            queue.acquire(class, cost).await;
+        }
+        let gate_guard = match (class, volume) {
+            (IoClass::Wal | IoClass::Bypass, Volume::Data) => Some(self.gate.begin_wal_write()),
+            (IoClass::ColdRead, _) => Some(self.gate.read().await),
             _ => None,
         };
         Admitted {
+            queue,
+            operation,
+            cost,
+            began: poll_began(),
             _paced: paced,
             _gate_guard: gate_guard,
             _slot: slot,
@@ -230,60 +282,5 @@ impl IoScheduler {
 
     fn stats(&self) -> IoStats {
         *self.stats.borrow()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use futures_util::FutureExt;
-    use futures_util::future::join;
-
-    use super::*;
-    use crate::sim::Simulation;
-    use crate::{now, sleep};
-
-    #[test]
-    fn cold_read_waits_for_wal_gap_up_to_previous_read_time() {
-        Simulation::new(1).run(async {
-            let (budget, ms) = (
-                IoScheduler::new(&BusyShardsByClass::default()),
-                Duration::from_millis,
-            );
-            // Runs one operation and returns how long it waited for admission.
-            let operation = async |class, takes| {
-                let requested = now();
-                let _admitted = budget.admit(class).await;
-                let waited = now() - requested;
-                sleep(takes).await;
-                waited.as_millis()
-            };
-            for (read_takes, commit_takes, waits) in [(4, 2, 2), (4, 50, 4), (30, 50, 10)] {
-                assert_eq!(operation(IoClass::ColdRead, ms(read_takes)).await, 0);
-                let commit = operation(IoClass::Wal, ms(commit_takes));
-                let read = operation(IoClass::ColdRead, ms(1));
-                assert_eq!(join(commit, read).await, (0, waits));
-            }
-        });
-    }
-
-    #[test]
-    fn cold_reads_are_serialized_while_wal_is_active() {
-        Simulation::new(1).run(async {
-            let budget = IoScheduler::new(&BusyShardsByClass::default());
-            let begins = || budget.admit(IoClass::ColdRead).now_or_never();
-            let both = (begins(), begins());
-            assert!(both.0.is_some() && both.1.is_some());
-            drop(both);
-            drop(budget.admit(IoClass::Wal).await);
-            let first = begins();
-            assert!(first.is_some() && begins().is_none());
-            drop(first);
-            assert!(begins().is_some(), "the next read is admitted");
-            sleep(Duration::from_secs(1)).await;
-            let both = (begins(), begins());
-            assert!(both.0.is_some() && both.1.is_some());
-        });
     }
 }

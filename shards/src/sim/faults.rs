@@ -10,6 +10,7 @@ use rustix::io::Errno;
 use super::disk::IoKind;
 use super::machine::MachineId;
 use super::world::Shared;
+use super::{VolumeLimits, VolumeModel};
 
 /// Input/output error.
 pub const EIO: i32 = Errno::IO.raw_os_error();
@@ -195,6 +196,12 @@ impl Faults {
     pub fn clear(&self) {
         self.shared
             .world(|world| world.machine(self.machine).faults = FaultRules::default());
+    }
+
+    /// Limits the disk's IOPS and bandwidth like a cloud volume's, or removes the limits.
+    pub fn volume_limits(&self, limits: Option<VolumeLimits>) {
+        self.shared
+            .world(|world| world.machine(self.machine).ios.volume = limits.map(VolumeModel::new));
     }
 
     /// Sets the disk's capacity. Allocations beyond it fail with ENOSPC.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use super::VolumeModel;
 use super::disk::{BLOCK_BYTES, IoKind, Op, Output, error};
 use super::machine::MachineId;
 use super::rng::Rng;
@@ -91,6 +92,8 @@ pub(crate) struct IoState {
     next: u64,
     pub(crate) counts: IoCounts,
     pub(crate) plan: Option<CutPlan>,
+    /// The limits on IOPS and bandwidth, if the disk has any.
+    pub(crate) volume: Option<VolumeModel>,
     /// Whether the disk is stalled, so that no operation takes effect.
     is_stalled: bool,
     /// The key of the event that ends the stall.
@@ -172,7 +175,12 @@ impl World {
         self.trace.word(op.kind() as u64);
         let path = self.machine(machine).disk.path_of(&op);
         let effect = self.machine(machine).faults.effect(op.kind(), &path);
-        let delay = latency(&op, &mut self.rng.disk) + effect.delay;
+        let mut delay = latency(&op, &mut self.rng.disk) + effect.delay;
+        if let (Some(volume), IoKind::Read | IoKind::Write) =
+            (&mut self.machine(machine).ios.volume, op.kind())
+        {
+            delay += volume.transfer(now, op.bytes());
+        }
         let event = self.after(delay, Event::Io(machine, id));
         let nth = self.io_count(machine, process, &op);
         let in_flight = InFlight {

@@ -45,6 +45,7 @@ mod object_store;
 mod rng;
 mod simulation;
 mod trace;
+mod volume;
 mod world;
 
 #[cfg(test)]
@@ -60,4 +61,6 @@ pub use self::machine::{DiskBackup, Machine, MachineId};
 pub use self::net::{Network, Party, Traffic};
 pub use self::object_store::{ObjectFaults, ObjectRequestCounts, SimObjectStore};
 pub use self::simulation::{Process, Simulation, Step, StepKind};
+pub use self::volume::VolumeLimits;
+pub(crate) use self::volume::VolumeModel;
 pub use self::world::ProcessExit;

@@ -443,6 +443,18 @@ const TRAILING_KEYS: &[Key] = &[
         doc: "I/O engine: `uring` (built-in io_uring executor; Linux 5.19 or later, 6.1 recommended), `glommio` (io_uring; Linux 5.8 or later) or `epoll` (built-in executor without io_uring). Default: the first of these that works on this host.",
     },
     Key {
+        name: "disk-iops",
+        shape: "N",
+        default: None,
+        doc: "Reads and writes per second that the data directory's volume allows, such as 3000. The broker stays just below this, and gives the WAL priority. `tailwater tune` measures it. Default: estimated whenever the volume is saturated.",
+    },
+    Key {
+        name: "disk-bandwidth",
+        shape: "SIZE",
+        default: None,
+        doc: "Bytes per second that the data directory's volume allows for reads and writes together, such as 125MiB. Default: estimated whenever the volume is saturated.",
+    },
+    Key {
         name: "latency-target",
         shape: "TIME",
         default: None,

@@ -1,16 +1,14 @@
-//! Periodic per-shard maintenance: retention, free disk space monitoring and directory removal.
+//! Periodic per-shard maintenance: retention and free disk space monitoring.
 
-use std::path::PathBuf;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use tailwater_shards::{dir, timeout, wall_clock_ms, yield_now};
+use tailwater_shards::{timeout, wall_clock_ms, yield_now};
 
-use crate::encryption::remove_topic_directory;
+use crate::deletion;
 use crate::log::Log;
-use crate::segment::writer::shrink_before_delete;
 use crate::storage::{StorageShard, free_bytes};
 
 /// Interval between free space checks. A check also runs when half of the shard's disk budget is used.
@@ -18,6 +16,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum disk budget at which appends resume after the disk was full.
 const RESUME_BYTES_MIN: u64 = 64 << 10;
+
+/// Free space beyond the reserve below which deletions are not paced, so that they stay ahead of appends.
+const PACED_DELETION_FREE_BYTES_MIN: u64 = 2 << 30;
 
 /// Sleeps for `duration`. Returns `false` immediately if the shard shuts down.
 pub(crate) async fn pause(shared: &StorageShard, duration: Duration) -> bool {
@@ -86,6 +87,9 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
                 }
             }
             shared.drops.expire_quarantine(full || short);
+            deletion::set_needs_space(
+                full || free < reserve.saturating_add(PACED_DELETION_FREE_BYTES_MIN),
+            );
             was_full = full;
             shared.set_full(full);
             shared.wal.set_growth_stopped(short);
@@ -94,40 +98,6 @@ pub(crate) async fn watch_disk(shared: Rc<StorageShard>) {
         let paused = pin!(pause(&shared, WATCH_INTERVAL));
         if let Either::Left((false, _)) = select(paused, refresh_requested).await {
             break;
-        }
-    }
-}
-
-/// Removes directories recursively, truncating large files incrementally first.
-pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
-    for path in paths {
-        let mut pending = vec![path.clone()];
-        while let Some(next) = pending.pop() {
-            for entry in dir::list(&next).await.unwrap_or_default() {
-                let child = next.join(&entry.name);
-                if entry.is_dir {
-                    pending.push(child);
-                } else {
-                    shrink_before_delete(&child).await;
-                }
-            }
-        }
-        match dir::remove_dir_all(&path).await {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                tracing::warn!(%error, path = %path.display(), "failed to remove directory");
-            }
-            _ => {}
-        }
-        // Remove the topic's directory with its last partition, but only if it is empty: shards that have not seen the
-        // deletion yet may still be writing other partitions.
-        if let Some(parent) = path.parent() {
-            let is_topic = parent
-                .file_name()
-                .and_then(|name| name.to_str())
-                .is_some_and(|name| uuid::Uuid::try_parse(name).is_ok());
-            if is_topic {
-                remove_topic_directory(parent).await;
-            }
         }
     }
 }

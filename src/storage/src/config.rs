@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use tailwater_encryption::MasterKeys;
-use tailwater_shards::BLOCK_BYTES;
+use tailwater_shards::{BLOCK_BYTES, IoLimits};
 
 /// Block size, 4 KiB: the alignment of all direct I/O and the minimum size of a WAL batch.
 pub(crate) const BLOCK: u64 = 4096;
@@ -54,6 +54,8 @@ pub struct StorageConfig {
     pub pending_bytes_max: usize,
     /// Free disk space below which appends are rejected with [`crate::StorageError::DiskFull`].
     pub disk_reserve_bytes: u64,
+    /// Upper limits on the IOPS and bandwidth of the data directory's device. Lower or missing ones are estimated.
+    pub disk_limits: IoLimits,
     /// The size limit of a data directory on tmpfs, which the shards report as the size of the disk. `None` on a disk.
     pub in_memory_bytes: Option<u64>,
     /// Per-shard memory budget for the tail cache (recently appended records), the read cache and the staging buffer.
@@ -100,6 +102,7 @@ impl StorageConfig {
             bypass_bytes_min: 96 << 10,
             pending_bytes_max: 8 << 20,
             disk_reserve_bytes: 256 << 20,
+            disk_limits: IoLimits::default(),
             in_memory_bytes: None,
             memory_bytes: 64 << 20,
             segment_flush_bytes: 1 << 20,

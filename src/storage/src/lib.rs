@@ -29,6 +29,7 @@ mod bypass;
 mod checkpoint;
 mod compaction;
 mod config;
+mod deletion;
 mod deque;
 mod dir_meta;
 mod disk_budget;

@@ -2,14 +2,14 @@
 //!
 //! A WAL write completes only after the device has also stored everything submitted before it. A single 1 MiB
 //! background write therefore adds milliseconds to the concurrent acknowledgements; at 2,000 requests per second it
-//! determined the 99th percentile. Steps of [`STEP_BYTES`] are barely measurable.
+//! determined the 99th percentile. The I/O scheduler knows which size suits the device.
 //!
 //! Steps grow with the backlog, so that background writes keep up at any append rate. Writes that appends will soon
 //! block on are issued without pauses.
 
 use std::time::Duration;
 
-use tailwater_shards::sleep;
+use tailwater_shards::{background_step_bytes, sleep};
 
 /// Minimum size of a step.
 const STEP_BYTES: u64 = 32 << 10;
@@ -77,7 +77,16 @@ impl WriteStep {
     /// Merges several steps of a range of `range_bytes` into one, at the same rate. This saves CPU time when small steps
     /// would not shorten any acknowledgement.
     pub(crate) fn merged(self, range_bytes: u64) -> Self {
-        let steps = (range_bytes.min(MERGED_STEP_BYTES) / self.bytes).max(1);
+        self.enlarged_to(range_bytes.min(MERGED_STEP_BYTES))
+    }
+
+    /// Merges steps like [`Self::merged`], up to the size that suits the device.
+    pub(crate) fn for_device(self, range_bytes: u64) -> Self {
+        self.enlarged_to(range_bytes.min(background_step_bytes()))
+    }
+
+    fn enlarged_to(self, bytes: u64) -> Self {
+        let steps = (bytes / self.bytes).max(1);
         Self {
             bytes: self.bytes * steps,
             pause: self.pause * u32::try_from(steps).expect("factor is small"),

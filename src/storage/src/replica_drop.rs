@@ -18,8 +18,8 @@ use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{dir, fatal, spawn, wall_clock_ms};
 
-use crate::background::remove_directories;
 use crate::checkpoint::checkpointer::checkpoint_with_retry;
+use crate::deletion::remove_directories;
 use crate::encryption::remove_topic_directory;
 use crate::error::StorageError;
 use crate::ids::{Timeline, TopicPartition};

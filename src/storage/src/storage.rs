@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_shards::sync::{Notify, Permit, Semaphore};
-use tailwater_shards::{Task, dir, now, spawn, timeout};
+use tailwater_shards::{Task, configure_devices, dir, now, spawn, timeout};
 use uuid::Uuid;
 
 use crate::bypass::Bypass;
@@ -130,7 +130,8 @@ impl StorageShard {
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
         match self.pressure() {
             WalPressure::Low if !self.has_flush_waiters() => {
-                let step = WriteStep::of(backlog_bytes + others, self.wal.left_for_appends());
+                let step = WriteStep::of(backlog_bytes + others, self.wal.left_for_appends())
+                    .for_device(backlog_bytes);
                 match self.wal.is_write_cached_only() {
                     true => step.merged(backlog_bytes),
                     false => step,
@@ -219,6 +220,13 @@ impl Storage {
             ..
         } = recovered;
         Keyring::install(recovered.keyring);
+        let configured = configure_devices(
+            config.disk_limits,
+            &config.data_dir,
+            config.wal_dir.as_deref(),
+        )
+        .await;
+        configured.map_err(StorageError::io("cannot stat", &config.wal_path()))?;
         let (stream, metadata_next) = (recovered.stream, recovered.metadata_next);
         let wal = Wal::start(
             config,
@@ -365,7 +373,7 @@ impl Storage {
         let path = tp.directory(&self.shared.config.data_dir);
         spawn(
             "remove-log",
-            crate::background::remove_directories(vec![path]),
+            crate::deletion::remove_directories(vec![path]),
         )
         .detach();
     }

@@ -27,6 +27,7 @@ use tailwater_server::{
 };
 use tailwater_settings::secrets::first_line;
 use tailwater_shadow::ShadowConfig;
+use tailwater_shards::{IoLimits, IoResource};
 use tailwater_storage::STAGING_DIR_NAME;
 
 pub(crate) use cluster::cluster_config;
@@ -126,6 +127,8 @@ const SHARDS_MAX: u16 = 256;
 const LATENCY_TARGET_MIN: Duration = Duration::from_micros(10);
 const LATENCY_TARGET_MAX: Duration = Duration::from_secs(60);
 
+const DISK_IOPS_MAX: u64 = 100_000_000;
+
 /// The highest value of the `metrics-max-*` settings.
 const SERIES_LIMIT_MAX: usize = 100_000;
 
@@ -174,6 +177,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         })?,
         wal_bypass_bytes_min: required(settings, "wal-bypass-size", wal_bypass_size)?,
         disk_reserve_bytes: required(settings, "disk-reserve", size)?,
+        disk_limits: disk_limits(settings)?,
         in_memory_bytes: in_memory::size_limit(settings, wal_bytes, cpus.len())?,
         node_id: required(settings, "node-id", |text| number(text, 0, i32::MAX))?,
         cpus,
@@ -194,6 +198,17 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         series_limits: series_limits(settings)?,
         process: tailwater_server::ProcessHandles::default(),
         broker,
+    })
+}
+
+fn disk_limits(settings: &Settings) -> Result<IoLimits, SettingsError> {
+    Ok(IoLimits {
+        operations: settings.parse("disk-iops", |text| {
+            number(text, IoResource::Operations.limit_min(), DISK_IOPS_MAX)
+        })?,
+        bytes: settings.parse("disk-bandwidth", |text| {
+            at_least(text, IoResource::Bytes.limit_min())
+        })?,
     })
 }
 

@@ -151,6 +151,8 @@ pub struct ServerConfig {
     pub wal_bypass_bytes_min: usize,
     /// Appends are rejected while free disk space is below this many bytes.
     pub disk_reserve_bytes: u64,
+    /// Upper limits on the IOPS and bandwidth of the data directory's device.
+    pub disk_limits: tailwater_shards::IoLimits,
     /// The size limit of the data directory, including the WALs, if it is on tmpfs. `None` on a disk.
     pub in_memory_bytes: Option<u64>,
     /// The master keys of encryption at rest. `None` stores data unencrypted.
@@ -331,6 +333,7 @@ pub(crate) mod tests {
             poll: PollMode::Park,
             engine: None,
             latency_target: None,
+            disk_limits: Default::default(),
             memory_bytes,
             limits: ConnectionLimits::default(),
             series_limits: SeriesLimits::default(),

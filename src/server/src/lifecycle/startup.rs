@@ -137,6 +137,7 @@ pub(crate) fn storage_config(config: &ServerConfig, settings: &BrokerSettings) -
         wal_batch_bytes_max: config.wal_batch_bytes_max,
         wal_in_flight_max: config.wal_in_flight_max,
         bypass_bytes_min: config.wal_bypass_bytes_min,
+        disk_limits: config.disk_limits,
         disk_reserve_bytes: config.disk_reserve_bytes,
         in_memory_bytes: config.in_memory_bytes,
         encryption: config.encryption.clone(),

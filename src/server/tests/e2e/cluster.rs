@@ -42,6 +42,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         poll: PollMode::Park,
         engine: None,
         latency_target: None,
+        disk_limits: Default::default(),
         memory_bytes: 128 << 20,
         limits: ConnectionLimits::default(),
         series_limits: tailwater_server::SeriesLimits::default(),

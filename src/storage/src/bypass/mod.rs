@@ -42,6 +42,8 @@ pub(crate) const ROUND_BYTES_MAX: usize = 4 << 20;
 pub(crate) struct Bypass {
     /// Appends of at least this many bytes bypass the WAL.
     pub(crate) bytes_min: usize,
+    /// While bandwidth is scarce, so do consecutive appends of this total size.
+    pub(crate) run_bytes_min: usize,
     /// The most that one batch counts against the limit on pending bytes, so that a single huge batch does not block the
     /// shard's other appends. A batch up to this size can go through the WAL if its segment cannot grow.
     charge_max: usize,
@@ -68,12 +70,13 @@ pub(crate) enum Drained {
 impl Bypass {
     pub(crate) fn new(config: &StorageConfig, wal: &WalLimits) -> Self {
         let descriptions = wal.wal_batch_bytes_max / 4 / BATCH_DESCRIPTION_BYTES;
+        // An external entry needs a whole block in the segment, and a batch that is too large for the WAL must bypass it.
+        let bytes_min = config
+            .bypass_bytes_min
+            .clamp(BLOCK_BYTES + 1, wal.body_bytes_max);
         Self {
-            // An external entry needs a whole block in the segment, and a batch that is too large for the WAL must
-            // bypass it.
-            bytes_min: config
-                .bypass_bytes_min
-                .clamp(BLOCK_BYTES + 1, wal.body_bytes_max),
+            bytes_min,
+            run_bytes_min: (bytes_min / 2).max(BLOCK_BYTES + 1),
             charge_max: wal.wal_batch_bytes_max.max(wal.pending_bytes_max / 2),
             round_limits: RoundLimits {
                 bytes: ROUND_BYTES_MAX,

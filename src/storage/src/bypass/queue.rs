@@ -79,6 +79,8 @@ pub(crate) struct BypassQueue {
     blocked_on: RefCell<Option<PathBuf>>,
     changed: Notify,
     uncommitted: RefCell<VecDeque<Uncommitted>>,
+    /// Whether the last round was large enough to be written directly, so that the next one is worth waiting for.
+    pub(crate) has_run: Cell<bool>,
     /// When the write or fsync in flight began.
     pub(super) write_began: Cell<Option<Instant>>,
 }
@@ -102,6 +104,10 @@ impl BypassQueue {
             self.is_open.set(false);
         }
         items.is_empty()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.items.borrow().len()
     }
 
     /// Queues an item. Returns `false` if the queue discards it.

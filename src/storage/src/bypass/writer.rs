@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{DmaBuf, IoClass, SharedBuf, fatal, footprint, now, yield_now};
+use tailwater_shards::{
+    DmaBuf, IoClass, SharedBuf, fatal, footprint, is_wal_bandwidth_scarce, now, sleep, yield_now,
+};
 
 use super::ROUND_BYTES_MAX;
 use super::queue::{BypassQueue, Queued, QueuedBatch};
@@ -26,15 +28,27 @@ use crate::wal::write_queue::{ExternalEntry, LogSpan, PendingEntry};
 /// Size of one write of the unflushed data that precedes a round in its segment.
 const BACKLOG_STEP_BYTES: u64 = 1 << 20;
 
+/// While bandwidth is scarce, a round waits up to this many times for more batches.
+const LINGER_STEPS: u32 = 8;
+const LINGER_STEP: Duration = Duration::from_millis(1);
+
 /// Writes and hands over the queue's items until it is empty, and then closes it.
 pub(super) async fn run(shared: &Rc<StorageShard>, log: &Log, queue: &BypassQueue) {
     let writer = Writer { shared, log, queue };
     while !queue.close_if_empty() {
+        let bytes_min = match is_wal_bandwidth_scarce() {
+            true => {
+                writer.linger().await;
+                shared.bypass.run_bytes_min
+            }
+            false => shared.bypass.bytes_min,
+        };
         if !writer.can_continue() {
             return writer.discard();
         }
         let round = queue.next_round(shared.bypass.round_limits);
-        if bytes_of(&round) < shared.bypass.bytes_min {
+        queue.has_run.set(bytes_of(&round) >= bytes_min);
+        if !queue.has_run.get() {
             writer.pass_to_wal(round.len().max(1));
             continue;
         }
@@ -96,6 +110,20 @@ struct Writer<'a> {
 impl Writer<'_> {
     fn can_continue(&self) -> bool {
         self.log.is_available() && !self.shared.wal.is_stopping()
+    }
+
+    /// Waits briefly for the next round to reach the size of a large batch. Each round costs a journal commit and a WAL
+    /// entry, and the device has a queue anyway.
+    async fn linger(&self) {
+        let bypass = &self.shared.bypass;
+        for _ in 0..LINGER_STEPS {
+            let round = self.queue.next_round(bypass.round_limits);
+            let can_grow = round.len() == self.queue.len() && !self.shared.wal.is_pending_full();
+            if !can_grow || bytes_of(&round) >= bypass.bytes_min {
+                return;
+            }
+            sleep(LINGER_STEP).await;
+        }
     }
 
     /// Writes the next round to the segment at `base`, fsyncs it, and hands its external entry to the WAL. Leaves the

@@ -176,7 +176,10 @@ impl Log {
             is_cached: sync == Durability::Cached,
         };
         let must_queue = self.is_bypassing_wal() && !mutant::is(Mutant::AppendOvertakesBypass);
-        if queued.body.len() >= shared.bypass.bytes_min || must_queue {
+        if queued.body.len() >= shared.bypass.bytes_min
+            || must_queue
+            || self.is_part_of_run(&shared, &queued)
+        {
             self.queue_batch(&shared, queued);
         } else {
             let (flush, config) = (&self.inner.flush, &self.inner.config);

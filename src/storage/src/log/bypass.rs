@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{DmaBuf, IoClass};
+use tailwater_shards::{DmaBuf, IoClass, is_wal_bandwidth_scarce};
 
 use super::read::extent_is_valid;
 use super::{Log, LogInner, WalExtent};
@@ -53,6 +53,22 @@ impl Log {
         });
         crate::bypass::open(shared, self, queue);
         queue
+    }
+
+    /// Returns whether a small batch should bypass the WAL together with its neighbours: bandwidth is scarce, and the
+    /// log's producers keep enough in flight to fill a round.
+    #[inline]
+    pub(super) fn is_part_of_run(&self, shared: &StorageShard, batch: &QueuedBatch) -> bool {
+        let in_flight = usize_of(self.inner.flush.pending_bytes()) + batch.body.len();
+        let continues_run = || {
+            self.inner
+                .bypass
+                .get()
+                .is_some_and(|queue| queue.has_run.get())
+        };
+        (in_flight >= shared.bypass.run_bytes_min || continues_run())
+            && !batch.is_cached
+            && is_wal_bandwidth_scarce()
     }
 
     /// Queues a batch for the bypass.
@@ -109,9 +125,13 @@ impl Log {
         cached: Option<Duration>,
     ) -> WalSeq {
         let end = entry.span().map(|span| span.end);
+        let bytes = match &entry {
+            PendingEntry::Batch { body, .. } => body.len() as u64,
+            _ => 0,
+        };
         let wal_seq = shared.wal.push(entry, cached);
         if let Some(end) = end {
-            self.inner.flush.add_pending(end, wal_seq);
+            self.inner.flush.add_pending(end, bytes, wal_seq);
         }
         wal_seq
     }

@@ -31,6 +31,8 @@ pub(crate) struct FlushRange {
 pub(super) struct FlushState {
     /// End offset and WAL sequence number of the appends that are not yet durable, one pair per WAL batch.
     pending: RefCell<VecDeque<(i64, WalSeq)>>,
+    /// The size of the record batches among them that are written to the WAL.
+    pending_bytes: Cell<u64>,
     /// Write-cached bytes appended since an fsync was last requested or completed.
     cached_bytes: Cell<u64>,
     unflushed_bytes: Cell<u64>,
@@ -41,6 +43,7 @@ impl FlushState {
     pub(super) fn new(unflushed_bytes: u64) -> Self {
         Self {
             pending: RefCell::default(),
+            pending_bytes: Cell::new(0),
             cached_bytes: Cell::new(0),
             unflushed_bytes: Cell::new(unflushed_bytes),
         }
@@ -79,9 +82,16 @@ impl FlushState {
         Duration::from_millis(config.flush_ms)
     }
 
+    /// Returns the size of the record batches that are queued for the WAL and not yet durable.
+    #[inline]
+    pub(super) fn pending_bytes(&self) -> u64 {
+        self.pending_bytes.get()
+    }
+
     /// Records that an append that ends at offset `end` is queued for the WAL batch `wal_seq`.
     #[inline]
-    pub(super) fn add_pending(&self, end: i64, wal_seq: WalSeq) {
+    pub(super) fn add_pending(&self, end: i64, bytes: u64, wal_seq: WalSeq) {
+        self.pending_bytes.update(|before| before + bytes);
         let mut pending = self.pending.borrow_mut();
         match pending.back_mut() {
             Some((last_end, last)) if *last == wal_seq => *last_end = end,
@@ -96,6 +106,11 @@ impl FlushState {
         self.unflushed_bytes.update(|before| before + bytes);
         let mut pending = self.pending.borrow_mut();
         while pending.pop_front_if(|(_, seq)| *seq <= wal_seq).is_some() {}
+        self.pending_bytes
+            .update(|before| match pending.is_empty() {
+                true => 0,
+                false => before.saturating_sub(bytes),
+            });
         if pending.is_empty() && pending.capacity() > 8 {
             pending.shrink_to(0);
         }

@@ -15,6 +15,7 @@ use tailwater_shards::{DmaBuf, File, IoClass, OpenOptions, SharedBuf, dir, now, 
 use super::index::MemIndex;
 use super::{SegmentName, aborted_path, index_path, log_path};
 use crate::config::{BLOCK, blocks};
+use crate::deletion::remove_large_file;
 use crate::error::{Corrupt, ReadError, StorageError};
 use crate::log::{FlushRange, Log, WalExtent};
 use crate::pacing::WriteStep;
@@ -26,9 +27,6 @@ use crate::wal::file::usize_of;
 const SYNC_BYTES: u64 = 1 << 20;
 /// Maximum size of one preallocation.
 pub(super) const PREALLOCATE_BYTES: u64 = 16 << 20;
-/// Bytes truncated per step when deleting a file. With the `discard` mount option, each truncation blocks the file
-/// system journal until the device has discarded the blocks.
-const SHRINK_STEP_BYTES: u64 = 4 << 20;
 
 /// Number of retries for creating a directory whose parent is removed concurrently.
 const CREATE_RETRIES: u32 = 16;
@@ -439,7 +437,7 @@ async fn remove_torn_index(path: &Path) -> Result<(), StorageError> {
     }
 }
 
-/// Deletes a segment's files, shrinking the log file incrementally first.
+/// Deletes a segment's files. The log file's space is freed in the background.
 pub(crate) async fn remove_segment(
     shared: &StorageShard,
     log: &Log,
@@ -448,14 +446,18 @@ pub(crate) async fn remove_segment(
     let tp = log.topic_partition();
     shared.cache.forget(tp, Some(name));
     let path = log_path(&shared.config.data_dir, tp, name);
-    shrink_before_delete(&path).await;
+
     let data_dir = &shared.config.data_dir;
     let indexes = [
         index_path(data_dir, tp, name),
         aborted_path(data_dir, tp, name),
     ];
-    for path in [path].into_iter().chain(indexes) {
-        match dir::remove_file(&path).await {
+    for (index, path) in [path].into_iter().chain(indexes).enumerate() {
+        let removed = match index {
+            0 => remove_large_file(&path).await,
+            _ => dir::remove_file(&path).await,
+        };
+        match removed {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(StorageError::io("cannot remove", &path)(error));
             }
@@ -469,32 +471,11 @@ pub(crate) async fn remove_segment(
 /// would rewrite acknowledged data. Errors are ignored, because the rest of the file is never read.
 pub(crate) async fn shrink_segment(shared: &StorageShard, log: &Log, name: SegmentName, len: u64) {
     let path = log_path(&shared.config.data_dir, log.topic_partition(), name);
-    shrink(&path, len.next_multiple_of(BLOCK), 0).await;
-}
-
-/// Shrinks a file in steps before its deletion. Errors are ignored, because the deletion frees the rest.
-pub(crate) async fn shrink_before_delete(path: &Path) {
-    shrink(path, 0, SHRINK_STEP_BYTES).await;
-}
-
-/// Shrinks a file towards `len` bytes in steps, until at most `excess_max` further bytes are left.
-async fn shrink(path: &Path, len: u64, excess_max: u64) {
-    // The topic's key may be gone already.
-    let Ok(file) = File::open_unencrypted(path, OpenOptions::WRITE).await else {
-        return;
-    };
-    if let Ok(mut size) = file.size().await {
-        while size > len + excess_max {
-            size = size.saturating_sub(SHRINK_STEP_BYTES).max(len);
-            let began = now();
-            if file.truncate(size).await.is_err() {
-                break;
-            }
-            // Pause for as long as the truncation took, because WAL file creation also needs the file system journal.
-            sleep(now() - began).await;
-        }
+    if let Ok(file) = File::open_unencrypted(&path, OpenOptions::WRITE).await {
+        // The replica cannot fetch again until this is done.
+        drop(file.shrink(len.next_multiple_of(BLOCK), || true).await);
+        file.close().await;
     }
-    file.close().await;
 }
 
 #[cfg(test)]

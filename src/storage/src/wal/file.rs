@@ -226,7 +226,7 @@ impl WalFile {
     /// step.
     pub(crate) async fn fill_next(&self, position: u64) -> Result<Option<WriteStep>, StorageError> {
         let from = self.filled.get();
-        let step = WriteStep::of(0, from.saturating_sub(position));
+        let step = WriteStep::of(0, from.saturating_sub(position)).for_device(self.bytes - from);
         let upto = self.bytes.min(from + step.bytes);
         if from == upto {
             return Ok(None);

@@ -1,7 +1,7 @@
 //! The flusher task, which turns queued appends into a WAL batch as soon as a write can be issued (group commit).
 //!
 //! At most `wal_in_flight_max` writes are in flight, and appends queued in the meantime form the next batch. The
-//! flusher delays a batch only while the host is stalling writes ([`super::group_commit_delay`]). Beyond the in-flight
+//! flusher delays a batch only while the device is at its limit ([`reserve_wal_write`]). Beyond the in-flight
 //! limit, it builds batches only for the staging buffer. [`super::writer`] writes the batches.
 
 use std::rc::Rc;
@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{Counter, Instant, count, now, sleep_until, spawn, timeout};
+use tailwater_shards::{
+    Counter, Instant, count, now, reserve_wal_write, sleep_until, spawn, timeout,
+};
 
 use super::batch::{
     BatchChain, BatchLayout, EncodedBatch, build_append_batch, build_header_only_batch,
@@ -85,11 +87,10 @@ impl Wal {
 
     async fn flush(self: Rc<Self>) {
         loop {
-            self.delay_for_group_commit().await;
             let notified = self.signals.work.notified();
             match self.next_step() {
                 FlusherAction::Write(outgoing) => {
-                    self.writes.group_commit_delay.on_batch_sent(outgoing.built);
+                    self.writes.last_built.set(outgoing.built);
                     self.stage_if_wanted();
                     self.send(outgoing);
                     self.notify_replicas();
@@ -132,16 +133,10 @@ impl Wal {
         replicas.iter().for_each(|log| log.observe());
     }
 
-    /// Applies the group commit delay, if it is active and a write is in flight. Batches that only need to reach the
-    /// staging buffer are not delayed.
-    async fn delay_for_group_commit(&self) {
-        let can_coalesce = self.writes.in_flight.get() > 0 && !self.write_queue.borrow().is_empty();
-        if can_coalesce
-            && let Some(next) = self.writes.group_commit_delay.next()
-            && !self.stages_next()
-        {
-            sleep_until(next).await;
-        }
+    /// Returns until when the device's limits delay the next batch. One that only has to be staged is not delayed.
+    fn delayed_until(&self) -> Option<Instant> {
+        let bytes = self.write_queue.borrow().front()?.bytes;
+        reserve_wal_write(bytes).filter(|_| !self.stages_next())
     }
 
     /// Writes the end marker periodically, and immediately when the WAL becomes idle.
@@ -175,13 +170,16 @@ impl Wal {
             if !self.stages_next() {
                 return FlusherAction::Wait;
             }
-            let next = self.writes.group_commit_delay.left() + HELD_BATCH_INTERVAL;
+            let next = self.writes.last_built.get() + HELD_BATCH_INTERVAL;
             if self.writes.held.borrow().len() >= HELD_UNDELAYED_MAX && now() < next {
                 return FlusherAction::WaitUntil(next);
             }
         }
         if is_empty {
             return self.step_when_idle();
+        }
+        if let Some(start) = self.delayed_until() {
+            return FlusherAction::WaitUntil(start);
         }
         if let Some(outgoing) = self.next_wal_batch() {
             return FlusherAction::Write(outgoing);

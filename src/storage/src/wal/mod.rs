@@ -16,7 +16,7 @@ pub(crate) mod external;
 pub(crate) mod file;
 mod flusher;
 pub(crate) mod format;
-mod group_commit_delay;
+
 pub(crate) mod listener;
 mod preallocator;
 mod progress;

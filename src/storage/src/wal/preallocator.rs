@@ -85,6 +85,7 @@ impl Wal {
         let ahead = self.ring.borrow().left_without_next();
         let took = u64::try_from((now() - began).as_millis()).unwrap_or(u64::MAX);
         WriteStep::for_deadline(left, ahead, had.saturating_sub(ahead) / took.max(1))
+            .for_device(left)
     }
 
     async fn prepare_file(&self, next: Prepare) -> Result<(), StorageError> {

@@ -19,7 +19,6 @@ use tailwater_shards::{
     sleep_until, spawn,
 };
 
-use super::group_commit_delay::GroupCommitDelay;
 use super::listener::WalPosition;
 use super::progress::Advance;
 use super::ring::{FREE_FROM_PERCENT, Placement};
@@ -42,7 +41,8 @@ pub(super) struct InFlightWrites {
     /// Writes that are ready for a writer task.
     ready: RefCell<VecDeque<InFlightWrite>>,
     pub(super) in_flight: Cell<usize>,
-    pub(super) group_commit_delay: GroupCommitDelay,
+    /// When the last batch was built.
+    pub(super) last_built: Cell<Instant>,
     pub(super) spares: RefCell<BufferPool>,
     /// Whether the linger timer is running.
     lingers: Cell<bool>,
@@ -60,7 +60,7 @@ impl InFlightWrites {
             held: RefCell::default(),
             ready: RefCell::default(),
             in_flight: Cell::new(0),
-            group_commit_delay: GroupCommitDelay::new(),
+            last_built: Cell::new(now()),
             spares: RefCell::default(),
             lingers: Cell::new(false),
             cached_due: Cell::new(None),
@@ -210,7 +210,7 @@ impl Wal {
             with_fsync,
             ..
         } = outgoing;
-        let (file, began) = (placement.file.handle(), poll_began());
+        let file = placement.file.handle();
         let noted = |at| ids.clone().for_each(|id| self.times.written(id, at));
         let written = if mutant::mutate(Mutant::AckBeforeSync, with_fsync, |_| false) {
             file.write_durable_with_callback(IoClass::Wal, placement.position, &buf, noted)
@@ -236,7 +236,6 @@ impl Wal {
         if !with_fsync {
             self.sync_if_wanted(ids).await;
         }
-        self.writes.group_commit_delay.on_write_completed(began);
     }
 
     /// Returns whether the shard is appending, but only write-cached records that are acknowledged from the staging

@@ -106,6 +106,7 @@ impl Node {
             poll: PollMode::Park,
             engine: None,
             latency_target: None,
+            disk_limits: Default::default(),
             memory_bytes: 256 << 20,
             limits: Default::default(),
             series_limits: Default::default(),

@@ -75,6 +75,7 @@ fn config() -> ServerConfig {
         poll: PollMode::Park,
         engine: None,
         latency_target: None,
+        disk_limits: Default::default(),
         memory_bytes: 128 << 20,
         limits: Default::default(),
         series_limits: Default::default(),

@@ -1,0 +1,62 @@
+//! A model of a cloud volume, which serves reads and writes in arrival order within limits on IOPS and bandwidth.
+
+use std::time::Duration;
+
+use crate::io_scheduler::OPERATION_BYTES_MAX;
+
+/// The unused time that a volume may catch up on.
+const BURST_NANOS: u64 = 20_000_000;
+
+/// The limits of a simulated volume.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct VolumeLimits {
+    /// Reads and writes of up to 256 KiB per second. Must be positive.
+    pub iops: u64,
+    /// Bytes read or written per second. Must be positive.
+    pub bytes_per_s: u64,
+    /// The latency of a read or write that is within the limits.
+    pub latency: Duration,
+}
+
+impl VolumeLimits {
+    /// The baseline of an AWS gp3 volume.
+    pub const GP3: Self = Self {
+        iops: 3_000,
+        bytes_per_s: 125 << 20,
+        latency: Duration::from_micros(700),
+    };
+}
+
+/// A volume's queue.
+#[derive(Debug)]
+pub(crate) struct VolumeModel {
+    limits: VolumeLimits,
+    operations_done_nanos: u64,
+    bytes_done_nanos: u64,
+}
+
+impl VolumeModel {
+    pub(crate) fn new(limits: VolumeLimits) -> Self {
+        Self {
+            limits,
+            operations_done_nanos: 0,
+            bytes_done_nanos: 0,
+        }
+    }
+
+    /// Queues a read or write, and returns its latency.
+    pub(crate) fn transfer(&mut self, now_nanos: u64, bytes: usize) -> Duration {
+        let wait = |done: &mut u64, units: usize, rate: u64| {
+            *done = now_nanos.saturating_sub(BURST_NANOS).max(*done)
+                + units as u64 * 1_000_000_000 / rate;
+            Duration::from_nanos(done.saturating_sub(now_nanos))
+        };
+        let for_iops = wait(
+            &mut self.operations_done_nanos,
+            bytes.div_ceil(OPERATION_BYTES_MAX),
+            self.limits.iops,
+        );
+        let for_bandwidth = wait(&mut self.bytes_done_nanos, bytes, self.limits.bytes_per_s);
+        for_iops.max(for_bandwidth) + self.limits.latency
+    }
+}

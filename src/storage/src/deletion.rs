@@ -1,0 +1,103 @@
+//! Deletes large files gradually, because freeing many blocks at once stalls a device that discards them.
+
+use std::cell::Cell;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use tailwater_shards::{File, OpenOptions, dir, shard_local, spawn};
+
+use crate::encryption::remove_topic_directory;
+
+/// The size up to which a file is deleted at once.
+const SMALL_FILE_BYTES: u64 = 256 << 10;
+
+/// The most unlinked files that a shard keeps open. Further files are freed without pauses while their caller waits, so
+/// deletion keeps up with any rate of appends.
+const UNLINKED_FILES_MAX: usize = 16;
+
+/// A shard's deletions in progress.
+#[derive(Default)]
+struct Deletions {
+    unlinked_files: Cell<usize>,
+    needs_space: Cell<bool>,
+}
+
+/// Sets whether the disk is so full that the shard frees space without pauses.
+pub(crate) fn set_needs_space(needs_space: bool) {
+    shard_local::<Deletions>().needs_space.set(needs_space);
+}
+
+/// Opens a file, unless it is small or cannot be opened. Its topic's key may be gone already.
+async fn open_large(path: &Path) -> Option<File> {
+    let file = File::open_unencrypted(path, OpenOptions::WRITE)
+        .await
+        .ok()?;
+    if file.size().await.is_ok_and(|size| size > SMALL_FILE_BYTES) {
+        return Some(file);
+    }
+    file.close().await;
+    None
+}
+
+/// Empties and closes a file. Errors are ignored, because its deletion frees the rest.
+async fn free_blocks(file: File, is_urgent: bool) {
+    let deletions = shard_local::<Deletions>();
+    drop(
+        file.shrink(0, || is_urgent || deletions.needs_space.get())
+            .await,
+    );
+    file.close().await;
+}
+
+/// Unlinks a file, and frees its blocks in the background. If the process ends first, the file system frees them.
+pub(crate) async fn remove_large_file(path: &Path) -> io::Result<()> {
+    let file = open_large(path).await;
+    dir::remove_file(path).await?;
+    let Some(file) = file else { return Ok(()) };
+    let deletions = shard_local::<Deletions>();
+    if deletions.unlinked_files.get() == UNLINKED_FILES_MAX {
+        free_blocks(file, true).await;
+        return Ok(());
+    }
+    deletions.unlinked_files.update(|files| files + 1);
+    spawn("free-blocks", async move {
+        free_blocks(file, false).await;
+        deletions.unlinked_files.update(|files| files - 1);
+    })
+    .detach();
+    Ok(())
+}
+
+/// Removes directories recursively, truncating large files incrementally first.
+pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
+    for path in paths {
+        let mut pending = vec![path.clone()];
+        while let Some(next) = pending.pop() {
+            for entry in dir::list(&next).await.unwrap_or_default() {
+                let child = next.join(&entry.name);
+                if entry.is_dir {
+                    pending.push(child);
+                } else if let Some(file) = open_large(&child).await {
+                    free_blocks(file, false).await;
+                }
+            }
+        }
+        match dir::remove_dir_all(&path).await {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                tracing::warn!(%error, path = %path.display(), "failed to remove directory");
+            }
+            _ => {}
+        }
+        // Remove the topic's directory with its last partition, but only if it is empty: shards that have not seen the
+        // deletion yet may still be writing other partitions.
+        if let Some(parent) = path.parent() {
+            let is_topic = parent
+                .file_name()
+                .and_then(|name| name.to_str())
+                .is_some_and(|name| uuid::Uuid::try_parse(name).is_ok());
+            if is_topic {
+                remove_topic_directory(parent).await;
+            }
+        }
+    }
+}
