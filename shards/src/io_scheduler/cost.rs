@@ -6,7 +6,7 @@ use std::ops::{Index, IndexMut};
 pub(crate) const OPERATION_BYTES_MAX: usize = 256 << 10;
 
 /// Something of which a device provides a limited amount per second.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum IoResource {
     /// Reads and writes of up to 256 KiB (IOPS).
     Operations,
@@ -83,6 +83,12 @@ impl<T> IndexMut<IoResource> for PerResource<T> {
 
 /// A device's operations and bytes per second, where known.
 pub type IoLimits = PerResource<Option<u64>>;
+
+/// Returns the most shards that suit a device with `iops`. Each shard writes its own WAL, and with 750 writes per second
+/// an append waits about as long for the next write as that takes on a cloud volume.
+pub fn shards_for_iops(iops: u64) -> usize {
+    ((iops as f64 / 750.0).round() as usize).max(1)
+}
 
 /// The operations and bytes that a file operation takes from its device.
 pub(super) type Cost = PerResource<u64>;

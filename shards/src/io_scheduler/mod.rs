@@ -30,7 +30,7 @@ use std::sync::{Arc, OnceLock};
 pub use class::{ClassStats, IoClass, IoStats};
 use cold_read_gate::{ColdReadGate, GateGuard};
 use cost::Cost;
-pub use cost::{IoLimits, IoResource, PerResource};
+pub use cost::{IoLimits, IoResource, PerResource, shards_for_iops};
 pub(crate) use cost::{OPERATION_BYTES_MAX, Operation};
 pub use device::{IoDevice, ResourceUsage};
 use device_limit::{BusyShards, DeviceLimit, DeviceSlot};

@@ -1,5 +1,5 @@
-//! The commands of every edition: `serve`, `doctor`, `keys`, `config` and `verify`. The flags of `serve`, which `doctor`
-//! also accepts, are generated from the configuration keys.
+//! The commands of every edition: `serve`, `doctor`, `tune`, `keys`, `config` and `verify`. The flags of `serve`, which
+//! `doctor` and `tune` also accept, are generated from the configuration keys.
 
 use std::path::PathBuf;
 
@@ -7,6 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches as _, value_parse
 use tailwater_settings::{CommandLine, Key, example};
 
 use crate::encryption::{KeyArgs, KeysCommand};
+use crate::tune::Tune;
 use crate::{boot, doctor, verify, verify_bucket};
 
 /// Adds the commands to `root`.
@@ -14,6 +15,7 @@ pub fn augment(root: Command, service_keys: &'static [Key]) -> Command {
     let serve = Command::new("serve").about("Run the broker");
     root.subcommand(with_serve_flags(serve, service_keys))
         .subcommand(doctor_command(service_keys))
+        .subcommand(tune_command(service_keys))
         .subcommand(KeysCommand::command())
         .subcommand(
             Command::new("config")
@@ -52,6 +54,9 @@ pub fn run(
             matches.get_flag("json"),
             matches.get_one("command-config").map(PathBuf::as_path),
         ),
+        "tune" => Tune::from_arg_matches(matches)
+            .unwrap_or_else(|error| error.exit())
+            .run(&CommandLine::of(matches, service_keys)),
         "keys" => KeysCommand::of(matches)
             .unwrap_or_else(|error| error.exit())
             .run(),
@@ -87,6 +92,14 @@ fn doctor_command(service_keys: &'static [Key]) -> Command {
             .arg(secure())
             .arg(json)
             .arg(client),
+        service_keys,
+    )
+}
+
+fn tune_command(service_keys: &'static [Key]) -> Command {
+    let about = "Measure the disk and the network, and print the broker and host settings that suit them. Saturates the disk, so stop the broker first";
+    CommandLine::augment(
+        <Tune as clap::Args>::augment_args(Command::new("tune")).about(about),
         service_keys,
     )
 }

@@ -37,6 +37,7 @@ mod restore;
 mod secure;
 mod serve;
 mod shadow_source;
+mod tune;
 mod verify;
 mod verify_bucket;
 

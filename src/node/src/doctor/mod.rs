@@ -16,7 +16,7 @@ mod finding;
 mod kernel;
 mod memory;
 mod report;
-mod system;
+pub(crate) mod system;
 #[cfg(test)]
 mod tests;
 
@@ -167,7 +167,7 @@ impl CheckInputs {
 }
 
 /// Returns `dir` or, if it does not exist yet, its nearest existing ancestor.
-fn nearest_existing_dir(dir: &Path) -> PathBuf {
+pub(crate) fn nearest_existing_dir(dir: &Path) -> PathBuf {
     let absolute = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
     let existing = absolute.ancestors().find(|above| above.is_dir());
     let existing = existing.unwrap_or(Path::new("/"));

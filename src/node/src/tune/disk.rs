@@ -1,0 +1,119 @@
+//! Measures a disk with direct I/O on an unnamed file. It uses plain threads, because the I/O scheduler would limit it.
+
+use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustix::fs::{Mode, OFlags};
+use tailwater_shards::{BLOCK_BYTES, IoResource, PerResource, space_of};
+
+const FILE_BYTES: u64 = 128 << 20;
+
+/// The size of the operations that measure bandwidth.
+const LARGE_BYTES: usize = 256 << 10;
+
+/// Operations in flight.
+const THREADS: usize = 64;
+
+/// The measured speed of a disk.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DiskSpeed {
+    /// Small operations per second, and the bytes per second of large ones.
+    pub(super) writes: PerResource<u64>,
+    pub(super) reads: PerResource<u64>,
+    /// The median time to write and fsync one block.
+    pub(super) durable_write: Duration,
+}
+
+impl DiskSpeed {
+    /// Saturates the disk of `dir` for about `duration`.
+    pub(super) fn measure(dir: &Path, duration: Duration) -> io::Result<Self> {
+        if space_of(dir)?.free_bytes < 2 * FILE_BYTES {
+            return Err(io::Error::other(format!(
+                "less than {} MiB are free",
+                (2 * FILE_BYTES) >> 20
+            )));
+        }
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR)?);
+        // Some devices compress, so the data is random.
+        let random = RandomState::new();
+        let mut data: Vec<u8> = (0..(LARGE_BYTES + BLOCK_BYTES) / 8)
+            .flat_map(|index| random.hash_one(index).to_le_bytes())
+            .collect();
+        for position in (0..FILE_BYTES).step_by(LARGE_BYTES) {
+            file.write_all_at(aligned(&mut data, LARGE_BYTES), position)?;
+        }
+        file.sync_all()?;
+        let durable_write = durable_write(&file, aligned(&mut data, BLOCK_BYTES), duration / 9)?;
+        let rates = |operation: &Operation<'_>| {
+            io::Result::Ok(PerResource {
+                operations: rate(&data, BLOCK_BYTES, duration * 2 / 9, operation)?,
+                bytes: rate(&data, LARGE_BYTES, duration * 2 / 9, operation)? * LARGE_BYTES as u64,
+            })
+        };
+        Ok(Self {
+            writes: rates(&|buf, position| file.write_all_at(buf, position))?,
+            reads: rates(&|buf, position| file.read_exact_at(buf, position))?,
+            durable_write,
+        })
+    }
+
+    /// Returns the provisioned limit of a resource, which shows as reads and writes that are within 2% of each other.
+    /// Hardware reads faster than it writes, so one limit would not describe it.
+    pub(super) fn limit(&self, resource: IoResource) -> Option<u64> {
+        let (writes, reads) = (self.writes[resource], self.reads[resource]);
+        Some(writes.min(reads))
+            .filter(|limit| writes.abs_diff(reads) <= limit / 50 && *limit >= resource.limit_min())
+    }
+}
+
+/// A read or a write of a buffer at a position.
+type Operation<'a> = dyn Fn(&mut [u8], u64) -> io::Result<()> + Sync + 'a;
+
+fn aligned(data: &mut [u8], len: usize) -> &mut [u8] {
+    let offset = data.as_ptr().align_offset(BLOCK_BYTES);
+    &mut data[offset..offset + len]
+}
+
+fn durable_write(file: &File, block: &[u8], duration: Duration) -> io::Result<Duration> {
+    let (mut times, end) = (Vec::new(), Instant::now() + duration);
+    for position in (0..FILE_BYTES).step_by(BLOCK_BYTES) {
+        let began = Instant::now();
+        file.write_all_at(block, position)?;
+        file.sync_data()?;
+        times.push(began.elapsed());
+        if began >= end {
+            break;
+        }
+    }
+    times.sort_unstable();
+    Ok(times[times.len() / 2])
+}
+
+/// Returns how many operations of `len` bytes at random positions complete per second. The first half of the time is
+/// not counted, because it uses up burst credit.
+fn rate(data: &[u8], len: usize, duration: Duration, operation: &Operation<'_>) -> io::Result<u64> {
+    let began = Instant::now();
+    let counted = began + duration / 2..began + duration;
+    let work = || {
+        let (mut data, random, mut count) = (data.to_vec(), RandomState::new(), 0);
+        for index in (0_u64..).take_while(|_| Instant::now() < counted.end) {
+            let position = random.hash_one(index) % FILE_BYTES / len as u64 * len as u64;
+            operation(aligned(&mut data, len), position)?;
+            count += u64::from(counted.contains(&Instant::now()));
+        }
+        Ok(count)
+    };
+    let total: io::Result<u64> = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(work)).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().expect("a measuring thread does not panic"))
+            .sum()
+    });
+    Ok((total? as f64 / (duration / 2).as_secs_f64()) as u64)
+}

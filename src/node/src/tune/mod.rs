@@ -1,0 +1,212 @@
+//! `tailwater tune`: measures the disk and the network, and prints the settings that suit them as TOML, with reasons.
+
+mod disk;
+mod host;
+
+use std::net::ToSocketAddrs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use tailwater_settings::CommandLine;
+use tailwater_shards::{IoResource, shards_for_iops};
+use tailwater_terminal::{counted, to_message};
+
+use crate::boot;
+use crate::doctor::nearest_existing_dir;
+use crate::doctor::system::System;
+use disk::DiskSpeed;
+
+/// The latency of an acknowledgement below which the 25 µs that a sleeping shard needs to wake up matter.
+const POLLING_PAYS_BELOW: Duration = Duration::from_micros(250);
+
+const ROUND_TRIPS: usize = 9;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub(crate) struct Tune {
+    /// Seconds to measure for. Use more on a volume with burst credit, so that it runs out
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    seconds: u64,
+    /// Also apply the host settings until the next reboot, after saving the current ones to this new file. Needs root
+    #[arg(long, value_name = "FILE")]
+    apply_host: Option<PathBuf>,
+    /// Only restore the host settings that --apply-host saved
+    #[arg(long, value_name = "FILE", conflicts_with = "apply_host")]
+    revert_host: Option<PathBuf>,
+}
+
+impl Tune {
+    /// Runs the command. The error is a message for the user.
+    pub(crate) fn run(&self, line: &CommandLine) -> Result<(), String> {
+        let system = System::this();
+        if let Some(saved) = &self.revert_host {
+            eprintln!(
+                "restored {}",
+                counted(host::revert(&system, saved)?, "host setting")
+            );
+            return Ok(());
+        }
+        let settings = boot::settings(line).map_err(to_message)?;
+        let config = boot::server_config(&settings).map_err(to_message)?;
+        let measure = |dir| {
+            let dir = nearest_existing_dir(dir);
+            eprintln!(
+                "saturating the disk of {} for {} s",
+                dir.display(),
+                self.seconds
+            );
+            DiskSpeed::measure(&dir, Duration::from_secs(self.seconds))
+                .map_err(|error| format!("cannot measure the disk of {}: {error}", dir.display()))
+        };
+        let data = measure(&config.data_dir)?;
+        let wal = config
+            .wal_dir
+            .as_deref()
+            .map(measure)
+            .transpose()?
+            .unwrap_or(data);
+        let (mut network, mut slowest) = (String::new(), Duration::ZERO);
+        let voters = config.cluster.iter().flat_map(|cluster| &cluster.voters);
+        for voter in voters.filter(|voter| voter.id != config.node_id) {
+            let measured =
+                round_trip(&voter.address.to_string()).inspect(|time| slowest = slowest.max(*time));
+            network += &match measured {
+                Ok(time) => format!("# A round trip to node {} takes {time:.1?}.\n", voter.id),
+                Err(error) => format!("# Node {} is unreachable: {error}.\n", voter.id),
+            };
+        }
+        let mut cpus = config.cpus.clone();
+        cpus.sort_unstable();
+        cpus.dedup();
+        let (shards, reason) = shards(&wal, cpus.len());
+        println!("{}\n# {reason}\nshards = {shards}\n", limits(&data));
+        println!("{network}{}", poll(wal.durable_write, slowest));
+        let changes = host::plan(&system, &config.cpus[..shards]);
+        print!("{}", host::describe(&changes));
+        if let Some(saved) = &self.apply_host {
+            host::apply(&system, &changes, saved)?;
+            eprintln!(
+                "applied {}; undo with `tailwater tune --revert-host {}`",
+                counted(changes.len(), "host setting"),
+                saved.display()
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Returns the median time of a TCP handshake. A refusal takes as long, so the other node need not be running.
+#[expect(clippy::disallowed_types, reason = "this runs outside the shards")]
+fn round_trip(address: &str) -> std::io::Result<Duration> {
+    let address = address
+        .to_socket_addrs()?
+        .next()
+        .ok_or(std::io::ErrorKind::NotFound)?;
+    let mut times = Vec::new();
+    for _ in 0..ROUND_TRIPS {
+        let began = Instant::now();
+        match std::net::TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
+            Err(error) if error.kind() != std::io::ErrorKind::ConnectionRefused => {
+                return Err(error);
+            }
+            _ => times.push(began.elapsed()),
+        }
+    }
+    times.sort_unstable();
+    Ok(times[ROUND_TRIPS / 2])
+}
+
+fn limits(disk: &DiskSpeed) -> String {
+    let describe = |resource| {
+        let (unit, shift) = match resource {
+            IoResource::Operations => ("IOPS", 0),
+            IoResource::Bytes => ("MiB/s", 20),
+        };
+        let measured = format!(
+            "# The disk writes at {} and reads at {} {unit}",
+            disk.writes[resource] >> shift,
+            disk.reads[resource] >> shift
+        );
+        let setting = match (disk.limit(resource), resource) {
+            (None, _) => {
+                return format!(
+                    "{measured}. That is no fixed limit, so the broker estimates it.\n"
+                );
+            }
+            (Some(limit), IoResource::Operations) => format!("disk-iops = {limit}"),
+            (Some(limit), IoResource::Bytes) => {
+                format!("disk-bandwidth = \"{}MiB\"", limit >> shift)
+            }
+        };
+        format!("{measured}, which indicates a provisioned limit.\n{setting}\n")
+    };
+    IoResource::ALL.map(describe).concat()
+}
+
+fn shards(wal: &DiskSpeed, cpus: usize) -> (usize, String) {
+    let iops = wal.writes.operations;
+    match shards_for_iops(iops) {
+        shards if shards < cpus => (
+            shards,
+            format!(
+                "Each shard writes its own WAL. With all {cpus} CPUs, they would queue for {iops} IOPS."
+            ),
+        ),
+        _ => (
+            cpus,
+            "The disk has enough IOPS for one shard on each CPU.".to_owned(),
+        ),
+    }
+}
+
+fn poll(durable_write: Duration, round_trip: Duration) -> String {
+    let (mode, effect) = match durable_write + round_trip < POLLING_PAYS_BELOW {
+        true => ("adaptive", "are noticeable"),
+        false => ("park", "are not worth its CPU time"),
+    };
+    format!(
+        "# A durable write takes {durable_write:.1?}. The 25µs that busy-polling saves {effect}.\npoll = \"{mode}\"\n"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_shards::PerResource;
+
+    use super::*;
+
+    fn disk(writes: (u64, u64), reads: (u64, u64), durable_write_us: u64) -> DiskSpeed {
+        let rates = |(operations, mib): (u64, u64)| PerResource {
+            operations,
+            bytes: mib << 20,
+        };
+        DiskSpeed {
+            writes: rates(writes),
+            reads: rates(reads),
+            durable_write: Duration::from_micros(durable_write_us),
+        }
+    }
+
+    #[test]
+    fn cloud_volume_gets_limits_and_few_shards() {
+        let volume = disk((3_000, 125), (3_010, 126), 800);
+        let text = limits(&volume);
+        assert!(
+            text.contains("\ndisk-iops = 3000\n")
+                && text.contains("\ndisk-bandwidth = \"125MiB\"\n"),
+            "{text}"
+        );
+        assert_eq!([2, 16].map(|cpus| shards(&volume, cpus).0), [2, 4]);
+        assert!(poll(volume.durable_write, Duration::ZERO).contains("park"));
+    }
+
+    #[test]
+    fn local_ssd_gets_no_limits_and_polls_unless_followers_are_distant() {
+        let ssd = disk((130_000, 600), (270_000, 1_200), 40);
+        assert!(limits(&ssd).lines().all(|line| line.starts_with('#')));
+        assert_eq!(shards(&ssd, 16).0, 16);
+        assert!(poll(ssd.durable_write, Duration::ZERO).contains("adaptive"));
+        assert!(poll(ssd.durable_write, Duration::from_millis(1)).contains("park"));
+    }
+}
