@@ -97,6 +97,14 @@ impl BusyTime {
         cell.store(before.wrapping_add(worked_nanos), Ordering::Relaxed);
     }
 
+    /// Returns the id of the shard's thread while it runs. Simulated shards have none.
+    ///
+    /// # Panics
+    /// If the process has no such shard.
+    pub fn thread_id(&self, shard: ShardId) -> Option<i32> {
+        Some(self.row(shard).thread.load(Ordering::Acquire)).filter(|id| *id != 0)
+    }
+
     /// Returns the shard's busy time since it started.
     ///
     /// # Panics

@@ -9,6 +9,7 @@ use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::Deref;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 
@@ -282,6 +283,16 @@ impl Stream {
     /// its TCP stack).
     pub fn unsent_bytes(&self) -> io::Result<usize> {
         dispatch!(self, stream => stream.descriptor().unsent_bytes())
+    }
+
+    /// Returns the time since the kernel last received data on this connection, accurate to one tick (at most 10 ms).
+    /// Always zero in the simulator.
+    pub fn since_last_receive(&self) -> io::Result<Duration> {
+        match &self.inner {
+            StreamInner::Glommio(stream) => stream.descriptor().since_last_receive(),
+            StreamInner::Native(stream) => stream.descriptor().since_last_receive(),
+            StreamInner::Sim(_) => Ok(Duration::ZERO),
+        }
     }
 
     /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.

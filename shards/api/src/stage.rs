@@ -30,6 +30,8 @@ macro_rules! stages {
 }
 
 stages! {
+    /// Waiting in the socket until the shard read it. Only waits that are long enough to measure are recorded.
+    SocketQueue => "socket_queue",
     /// Receiving the request, from its length prefix to its last byte.
     Read => "read",
     /// Waiting for earlier requests on the same connection.

@@ -4,7 +4,8 @@ use std::ffi::c_int;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::ops::Deref;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{
@@ -72,6 +73,20 @@ impl Descriptor<'_> {
         // SAFETY: the ioctl has no side effects, and the descriptor is a TCP socket.
         let count = unsafe { rustix::ioctl::ioctl(self.0, request) }?;
         Ok(usize::try_from(count).unwrap_or(0))
+    }
+
+    pub(crate) fn since_last_receive(self) -> io::Result<Duration> {
+        // SAFETY: `tcp_info` consists of integers.
+        let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+        let mut len = size_of_val(&info) as libc::socklen_t;
+        let (fd, value) = (self.0.as_raw_fd(), (&raw mut info).cast());
+        // SAFETY: the call writes at most `len` bytes to `info`.
+        match unsafe {
+            libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, value, &raw mut len)
+        } {
+            0 => Ok(Duration::from_millis(info.tcpi_last_data_recv.into())),
+            _ => Err(io::Error::last_os_error()),
+        }
     }
 
     /// Returns whether the peer has closed its side or the connection is broken. Earlier data may still be unread.

@@ -14,6 +14,7 @@ use crate::budget::ErrorBudget;
 use crate::history::History;
 use crate::limits::{METRICS_AGE_MAX, STALLED_SAMPLES_NOT_READY, STALLED_SAMPLES_UNHEALTHY};
 use crate::otlp::OtlpCounters;
+use crate::pressure::{CpuSampler, Pressure};
 use crate::{MetricFamily, NodeDescription, metrics};
 
 /// State shared between the admin thread and the broker's startup and shutdown code.
@@ -65,6 +66,8 @@ pub(crate) struct ServingState {
     pub(crate) metrics: ShardMetrics,
     /// Request latency history.
     pub(crate) history: History,
+    pub(crate) began: Instant,
+    pub(crate) pressure: Pressure,
     /// Per shard, the busy fraction of the last second, in millionths.
     utilization: Box<[AtomicU64]>,
     /// Per shard, the number of consecutive samples in which the shard has polled no task.
@@ -152,6 +155,8 @@ impl BrokerState {
         let _first = self.serving.set(ServingState {
             metrics,
             history: History::default(),
+            began: Instant::now(),
+            pressure: Pressure::default(),
             utilization,
             stalled_samples: (0..shards).map(|_| AtomicU32::new(0)).collect(),
             budget: AtomicU64::new(1.0_f64.to_bits()),
@@ -203,6 +208,7 @@ pub(crate) struct ShardSampler {
     began: Option<Instant>,
     beats: Vec<u64>,
     budget: ErrorBudget,
+    cpus: CpuSampler,
 }
 
 impl ShardSampler {
@@ -226,6 +232,7 @@ impl ShardSampler {
                     Ordering::Relaxed,
                 );
             }
+            self.cpus.sample(serving, at.duration_since(*before));
         }
         self.last = Some((at, worked));
         let began = *self.began.get_or_insert(at);

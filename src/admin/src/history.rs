@@ -15,6 +15,7 @@ use tailwater_wire::ApiKey;
 
 use crate::broker_state::ServingState;
 use crate::limits::{HISTORY_BYTES_MAX, HISTORY_INTERVAL, HISTORY_MAX};
+use crate::pressure::Shortages;
 
 type SeriesKey = (u16, usize);
 
@@ -34,14 +35,17 @@ struct HistoryState {
 #[derive(Debug)]
 struct Interval {
     began: Instant,
+    /// The totals when the interval began.
+    shortages_before: Shortages,
     added: Vec<(SeriesKey, PackedSnapshot)>,
     events: Vec<u64>,
 }
 
 impl Interval {
-    fn new(began: Instant) -> Self {
+    fn new(serving: &ServingState, began: Instant) -> Self {
         Self {
             began,
+            shortages_before: serving.pressure.totals(&serving.metrics),
             added: Vec::new(),
             events: vec![0; EVENTS.len()],
         }
@@ -82,7 +86,7 @@ impl History {
         let Some(last) = kept.intervals.back() else {
             // Requests served before the first sample count toward the first interval.
             kept.last_events = vec![0; EVENTS.len()];
-            return kept.intervals.push_back(Interval::new(now));
+            return kept.intervals.push_back(Interval::new(serving, now));
         };
         if now < last.began + HISTORY_INTERVAL {
             return;
@@ -120,7 +124,7 @@ impl History {
             ends.events = each.map(|(now, then)| now - then).collect();
         }
         kept.last_events = events;
-        kept.intervals.push_back(Interval::new(now));
+        kept.intervals.push_back(Interval::new(serving, now));
         while kept.bytes > HISTORY_BYTES_MAX
             || kept
                 .intervals
@@ -171,9 +175,31 @@ impl History {
         }
         (all.count() > 0).then_some((all, covered))
     }
-}
 
-impl History {
+    /// Returns the shortages in the period that [`Self::since`] covers, or else since startup, and that period's length.
+    pub(crate) fn shortages(
+        &self,
+        serving: &ServingState,
+        last: Option<Duration>,
+    ) -> (Shortages, Duration) {
+        let (kept, mut shortages) = (self.kept(), serving.pressure.totals(&serving.metrics));
+        let first = last.and_then(|last| {
+            let age_max = last.min(HISTORY_MAX) + HISTORY_INTERVAL;
+            kept.intervals
+                .iter()
+                .find(|interval| interval.began.elapsed() < age_max)
+        });
+        for (shortage, before) in first.iter().flat_map(|first| &first.shortages_before) {
+            shortages
+                .entry(*shortage)
+                .and_modify(|total| *total -= *before);
+        }
+        (
+            shortages,
+            first.map_or(serving.began, |first| first.began).elapsed(),
+        )
+    }
+
     /// Returns every interval's histogram for `api`, oldest first.
     pub(crate) fn chart_points(&self, api: ApiKey) -> Vec<ChartPoint> {
         let kept = self.kept();

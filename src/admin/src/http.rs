@@ -31,7 +31,7 @@ use crate::limits::{
     SAMPLE_INTERVAL,
 };
 use crate::rates::RateSubject;
-use crate::{metrics, node, page, rates, slow};
+use crate::{diagnosis, metrics, node, page, pressure, rates, slow};
 
 /// Samples the broker's state, and serves requests if there is a listener, until `stop` is notified.
 pub(crate) async fn serve(
@@ -50,6 +50,7 @@ pub(crate) async fn serve(
     tokio::select! {
         accepted = accepting => accepted?,
         () = sample(&state) => {}
+        () = pressure::watch_pauses(&state) => {}
         () = stop.notified() => {}
     }
     Ok(())
@@ -179,6 +180,7 @@ fn router(state: Arc<BrokerState>) -> Router {
         .route("/readyz", get(readyz))
         .route("/readyz/in-sync", get(readyz_in_sync))
         .route("/v1/latency", get(latency_json))
+        .route("/v1/diagnosis", get(diagnosis_json))
         .route("/v1/slow", get(slow_json))
         .route("/v1/shards", get(shards_json))
         .route("/v1/connections", get(connections_json))
@@ -300,5 +302,24 @@ async fn latency_json(
     match query.and_then(|query| latency::response(serving, &query)) {
         Ok(json) => page::axum_json(&json),
         Err(message) => (StatusCode::BAD_REQUEST, format!("{message}\n")).into_response(),
+    }
+}
+
+async fn diagnosis_json(
+    State(state): State<Arc<BrokerState>>,
+    RawQuery(query): RawQuery,
+) -> Response {
+    let query = latency::LatencyQuery::parse(query.as_deref().unwrap_or_default());
+    let diagnose = move || {
+        let serving = state.serving()?;
+        Some(query.and_then(|query| diagnosis::response(&state, serving, &query)))
+    };
+    match run_blocking(diagnose).await {
+        Some(Some(Ok(json))) => page::axum_json(&json),
+        Some(Some(Err(message))) => {
+            (StatusCode::BAD_REQUEST, format!("{message}\n")).into_response()
+        }
+        Some(None) => (StatusCode::SERVICE_UNAVAILABLE, "starting\n").into_response(),
+        None => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
     }
 }

@@ -20,10 +20,10 @@ const PERCENTILES_DEFAULT: &[f64] = &[50.0, 99.0, 99.9];
 /// The parsed query parameters.
 #[derive(Debug, PartialEq)]
 pub(crate) struct LatencyQuery {
-    apis: Vec<ApiKey>,
-    percentiles: Vec<f64>,
+    pub(crate) apis: Vec<ApiKey>,
+    pub(crate) percentiles: Vec<f64>,
     shard: Option<u16>,
-    last: Option<Duration>,
+    pub(crate) last: Option<Duration>,
 }
 
 /// Returns Kafka's name for an API.
@@ -66,6 +66,31 @@ impl LatencyQuery {
         }
         Ok(requested)
     }
+
+    /// Returns the selected shards. The error is a one-line message.
+    pub(crate) fn shards(&self, serving: &ServingState) -> Result<Vec<ShardId>, String> {
+        match self.shard {
+            None => Ok(serving.shards().collect()),
+            Some(shard) if serving.shards().any(|known| known.0 == shard) => {
+                Ok(vec![ShardId(shard)])
+            }
+            Some(shard) => Err(format!("shard {shard} does not exist")),
+        }
+    }
+
+    /// Returns the histograms of the selected period, and its actual length unless it began at startup.
+    pub(crate) fn snapshot(
+        &self,
+        serving: &ServingState,
+        api: ApiKey,
+        shards: &[ShardId],
+    ) -> Option<(Snapshot, Option<Duration>)> {
+        let Some(last) = self.last else {
+            return Some((snapshot(serving, api, shards)?, None));
+        };
+        let (all, covered) = serving.history.since(serving, api, shards, last)?;
+        Some((all, Some(covered)))
+    }
 }
 
 pub(crate) fn api(name: &str) -> Result<ApiKey, String> {
@@ -90,29 +115,14 @@ fn percentiles(text: &str) -> Result<Vec<f64>, String> {
 
 /// Builds the JSON response. The error is a one-line message.
 pub(crate) fn response(serving: &ServingState, requested: &LatencyQuery) -> Result<Value, String> {
-    let shards: Vec<ShardId> = match requested.shard {
-        None => serving.shards().collect(),
-        Some(shard) => vec![
-            serving
-                .shards()
-                .find(|known| known.0 == shard)
-                .ok_or_else(|| format!("shard {shard} does not exist"))?,
-        ],
-    };
+    let shards = requested.shards(serving)?;
     let mut apis = Vec::new();
     let mut since = None;
     for api in &requested.apis {
-        let all = match requested.last {
-            None => snapshot(serving, *api, &shards),
-            Some(last) => {
-                let found = serving.history.since(serving, *api, &shards, last);
-                since = since.or(found.as_ref().map(|(_, covered)| covered.as_secs()));
-                found.map(|(all, _)| all)
-            }
-        };
-        let Some(all) = all else {
+        let Some((all, covered)) = requested.snapshot(serving, *api, &shards) else {
             continue;
         };
+        since = since.or(covered.map(|covered| covered.as_secs()));
         let at = requested.percentiles.iter();
         let at: Vec<_> = at.filter_map(|percent| row(&all, *percent)).collect();
         apis.push(json!({

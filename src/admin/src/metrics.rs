@@ -13,7 +13,9 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::Registry;
-use tailwater_shards::{Counter, FULL_SHARE, Histogram, ShardId, Snapshot, Stage};
+use tailwater_shards::{
+    Counter, FULL_SHARE, Histogram, IoResource, ResourceUsage, ShardId, Snapshot, Stage,
+};
 use tailwater_wire::ApiKey;
 
 use crate::IS_OPTIMIZED;
@@ -155,6 +157,7 @@ impl Collector for BrokerState {
             return Ok(());
         };
         utilization(out, serving)?;
+        disks(out, serving)?;
         if let Some(exporter) = self.otlp.get() {
             exporter.encode(out)?;
         }
@@ -203,6 +206,38 @@ fn utilization(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::
     let help = "Fraction of the last second that the shard was busy.";
     by_shard(out, serving, name, help, |shard| {
         ConstGauge::new(serving.utilization(shard))
+    })
+}
+
+/// Encodes a metric with one sample per device and resource.
+fn by_disk_resource<M: EncodeMetric + TypedMetric>(
+    out: &mut DescriptorEncoder<'_>,
+    serving: &ServingState,
+    name: &str,
+    help: &str,
+    metric: impl Fn(ResourceUsage) -> M,
+) -> fmt::Result {
+    let mut family = out.encode_descriptor(name, help, None, M::TYPE)?;
+    for (volume, device) in serving.metrics.io_devices.iter() {
+        for resource in IoResource::ALL {
+            let labels = [("volume", volume), ("resource", resource.name())];
+            metric(device.usage(resource)).encode(family.encode_family(&labels)?)?;
+        }
+    }
+    Ok(())
+}
+
+fn disks(out: &mut DescriptorEncoder<'_>, serving: &ServingState) -> fmt::Result {
+    let name = "tailwater_io_rate_limit";
+    let help = "Configured or estimated limit of a volume per second, or 0 if none is known.";
+    by_disk_resource(out, serving, name, help, |usage| {
+        ConstGauge::new(usage.limit.unwrap_or(0) as f64)
+    })?;
+    let name = "tailwater_io_throttled_seconds";
+    let help =
+        "Total time during which I/O waited because the volume was at its limit, in seconds.";
+    by_disk_resource(out, serving, name, help, |usage| {
+        ConstCounter::new(usage.exhausted.as_secs_f64())
     })
 }
 

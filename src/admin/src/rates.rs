@@ -62,11 +62,21 @@ impl RateSubject {
 
 /// Builds the response, or returns `None` during startup. Blocks for one second.
 pub(crate) fn response(state: &BrokerState, of: RateSubject) -> Option<Value> {
+    Some(json!({of.name(): measure(state, of)?}))
+}
+
+/// Returns the objects of [`response`].
+pub(crate) fn measure(state: &BrokerState, of: RateSubject) -> Option<Vec<Value>> {
     let (views, serving) = (state.views()?, state.serving()?);
     let before = of.list(views);
     std::thread::sleep(MEASUREMENT_TIME);
     let now = of.list(views);
-    Some(json!({of.name(): with_rates(of, &before, now, &slow::response(serving)["slowest"])}))
+    Some(with_rates(
+        of,
+        &before,
+        now,
+        &slow::response(serving)["slowest"],
+    ))
 }
 
 fn with_rates(

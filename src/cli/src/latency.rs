@@ -153,6 +153,24 @@ fn name_slowest_follower(node: &Node) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Prints the likely causes of a node's latency, with their remedies.
+fn print_diagnosis(node: &Node, query: &str) {
+    match node.list(&format!("/v1/diagnosis?{query}"), "findings") {
+        Ok(findings) => {
+            for finding in findings {
+                let text = |field: &str| finding[field].as_str().unwrap_or_default();
+                notice!(
+                    "diagnosis: {}\n   remedy: {}",
+                    text("summary"),
+                    text("remedy")
+                );
+            }
+        }
+        // An older broker has no diagnosis.
+        Err(error) => notice!("no diagnosis: {error:#}"),
+    }
+}
+
 /// Describes the request count and the percentile in a `/v1/latency` response.
 fn summary(response: &Value, percentile: &str) -> String {
     let api = &response["apis"][0];
@@ -189,16 +207,16 @@ impl Latency {
     fn stages(&self) -> anyhow::Result<()> {
         let percentile = self.percentile.trim_start_matches('p');
         let api_name = self.api.as_deref().unwrap_or("Produce");
-        let mut path = format!("/v1/latency?api={api_name}&percentile={percentile}");
+        let mut query = format!("api={api_name}&percentile={percentile}");
         if let Some(last) = &self.last {
-            path += &format!("&last={}", seconds(last)?);
+            query += &format!("&last={}", seconds(last)?);
         }
         if let Some(shard) = self.shard {
-            path += &format!("&shard={shard}");
+            query += &format!("&shard={shard}");
         }
         let nodes = self.nodes()?;
         let mut responses = nodes
-            .query(|node| Ok((node, node.api.json(&path)?)))?
+            .query(|node| Ok((node, node.api.json(&format!("/v1/latency?{query}"))?)))?
             .or_warn();
         responses.retain(|(_, response)| response["apis"][0]["requests"].is_u64());
         let is_cluster = nodes.found.len() + nodes.missing.len() > 1;
@@ -224,7 +242,9 @@ impl Latency {
         {
             name_slowest_follower(node)?;
         }
-        print_waterfall(&self.output, &at["stages"])
+        print_waterfall(&self.output, &at["stages"])?;
+        print_diagnosis(node, &query);
+        Ok(())
     }
 
     fn nodes(&self) -> anyhow::Result<Nodes> {

@@ -266,3 +266,6 @@ pub(crate) const SURVIVOR_CONNECTION_AGE_MAX: Duration = Duration::from_secs(5);
 pub const fn cluster_file_descriptors(shards: usize) -> usize {
     PREAMBLES_PENDING_MAX + shards * 2 * PEER_UNAUTHENTICATED_MAX
 }
+
+/// The shortest wait in a socket that the kernel's clock can measure.
+pub(crate) const SOCKET_WAIT_MIN: Duration = Duration::from_millis(20);

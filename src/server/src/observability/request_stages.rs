@@ -11,12 +11,14 @@ use tailwater_shards::{Instant, Stage, StageTimes, now, record_acknowledgement, 
 use tailwater_wire::ApiKey;
 
 /// The timestamps of one request, non-decreasing in field order. Those in `produce` lie between `begun_ns` and
-/// `done_ns`. `cross_shard_ns` is a duration, not a timestamp.
+/// `done_ns`. `socket_wait_ns` and `cross_shard_ns` are durations, not timestamps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stages {
     /// The request's API; `None` only in the default value.
     pub api: Option<ApiKey>,
-    /// When the frame's length prefix arrived.
+    /// The time that the frame waited in the socket before `began_ns`.
+    pub socket_wait_ns: u64,
+    /// When the frame's length prefix was read.
     pub began_ns: u64,
     /// When the frame was complete.
     pub read_ns: u64,
@@ -46,6 +48,10 @@ impl Stages {
             begun_ns: read_ns,
             ..Self::default()
         }
+    }
+
+    pub(crate) fn record_socket_wait(&mut self, wait: Duration) {
+        self.socket_wait_ns = u64::try_from(wait.as_nanos()).unwrap_or(u64::MAX);
     }
 
     pub(crate) fn stamp_decoded(&mut self) {
@@ -100,6 +106,9 @@ impl Stages {
             at: self.began_ns,
             times: StageTimes::default(),
         };
+        if self.socket_wait_ns > 0 {
+            walker.times.add(Stage::SocketQueue, self.socket_wait_ns);
+        }
         walker.until(Stage::Read, self.read_ns);
         walker.until(Stage::Validate, self.decoded_ns);
         walker.until(Stage::RequestQueue, self.begun_ns);
@@ -182,6 +191,7 @@ mod tests {
     fn stages(produce: ProduceTimes) -> Stages {
         Stages {
             api: Some(ApiKey::Produce),
+            socket_wait_ns: 0,
             began_ns: 100,
             read_ns: 105,
             decoded_ns: 110,

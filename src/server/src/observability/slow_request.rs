@@ -29,7 +29,7 @@ impl SlowRequestInfo {
         stages: &Stages,
         subject: impl FnOnce() -> String,
     ) -> Option<Box<Self>> {
-        let took = stages.done_ns.saturating_sub(stages.began_ns);
+        let took = stages.socket_wait_ns + stages.done_ns.saturating_sub(stages.began_ns);
         if !explains && !is_slow(took, Instant::from_nanos(stages.done_ns)) {
             return None;
         }

@@ -58,6 +58,18 @@ pub(crate) struct Percentile {
     pub(crate) stages: Stages,
 }
 
+/// The response of `/v1/diagnosis`.
+#[derive(Deserialize)]
+pub(crate) struct Diagnosis {
+    pub(crate) findings: Vec<Finding>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Finding {
+    pub(crate) summary: String,
+    pub(crate) remedy: String,
+}
+
 /// The response of `/v1/history`.
 #[derive(Deserialize)]
 pub(crate) struct LatencyHistory {

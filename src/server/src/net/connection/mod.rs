@@ -20,10 +20,11 @@ mod transport;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::future::{FutureExt, LocalBoxFuture};
-use tailwater_shards::{Counter, Sleep, count, now, poll_max, sleep_until, wake_after_io};
+use tailwater_shards::{Counter, Instant, Sleep, count, now, poll_max, sleep_until, wake_after_io};
 use tailwater_wire::WireError;
 
 pub(crate) use control::{ConnectionCommand, ConnectionControl};
@@ -36,7 +37,7 @@ pub(crate) use send::SendError;
 use send::Unsent;
 pub(crate) use transport::Transport;
 
-use crate::constants::{DISCONNECT_CHECK_INTERVAL, ROUNDS_PER_POLL_MAX};
+use crate::constants::{DISCONNECT_CHECK_INTERVAL, ROUNDS_PER_POLL_MAX, SOCKET_WAIT_MIN};
 use crate::memory::request_memory::RequestMemory;
 
 /// The request processing behind a connection.
@@ -125,6 +126,8 @@ pub(crate) async fn serve<S: Service>(
         control: &control,
         frames,
         next: None,
+        next_socket_wait: Duration::ZERO,
+        last_response: Instant::from_nanos(0),
         ordered: Ordered::Idle,
         in_flight: InFlight::default(),
         pipelined_responses: BytesMut::new(),
@@ -143,6 +146,9 @@ struct Connection<'a, S: Service> {
     frames: FrameReader<Rc<Transport>>,
     /// The frame read ahead.
     next: Option<Frame>,
+    /// How long that frame waited in the socket.
+    next_socket_wait: Duration,
+    last_response: Instant,
     ordered: Ordered<'a, S::Request>,
     in_flight: InFlight<S::Request>,
     /// The buffer for pipelined responses that are sent together. Empty between polls.
@@ -228,11 +234,33 @@ impl<S: Service> Connection<'_, S> {
         match self.frames.poll_next(cx) {
             Poll::Pending => self.may_read = false,
             Poll::Ready(Ok(Some(frame))) => {
+                self.next_socket_wait = self.socket_wait(&frame);
                 self.next = Some(frame);
                 self.control.set_has_next_request(true);
             }
             Poll::Ready(Ok(None)) => self.end_input(CloseReason::ByPeer),
             Poll::Ready(Err(error)) => self.end_input(error.into()),
+        }
+    }
+
+    /// Returns how long a frame that was just read had waited for the shard, at least. That takes a system call, which only
+    /// a connection that has been idle for a while needs.
+    #[inline]
+    fn socket_wait(&self, frame: &Frame) -> Duration {
+        let idle = frame.began - self.last_response;
+        if idle < SOCKET_WAIT_MIN
+            || !self.in_flight.is_empty()
+            || !matches!(self.ordered, Ordered::Idle)
+        {
+            return Duration::ZERO;
+        }
+        let wait = self
+            .transport
+            .since_last_receive()
+            .saturating_sub(frame.began.elapsed());
+        match wait >= SOCKET_WAIT_MIN {
+            true => wait.min(idle),
+            false => Duration::ZERO,
         }
     }
 
@@ -297,6 +325,7 @@ impl<S: Service> Connection<'_, S> {
                 return self.end_input(error);
             }
         };
+        pending.stages.record_socket_wait(self.next_socket_wait);
         let (overlaps, at_once) = (pending.overlaps(), self.in_flight.admits(&pending));
         // Skip the decode timestamp for a produce that starts immediately: its decoding and validation are timed as one
         // stage.
@@ -356,6 +385,7 @@ impl<S: Service> Connection<'_, S> {
                 self.unsent = None;
             }
             let (at, mut closes) = (now(), false);
+            self.last_response = at;
             while let Some(mut pending) = self.in_flight.pop_sent() {
                 self.control.responded(self.transport.given(), at);
                 pending.replied(at);

@@ -7,6 +7,7 @@ use std::cell::Cell;
 use std::io;
 use std::ops::Deref;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tailwater_shards::Stream;
 
@@ -101,6 +102,11 @@ impl Transport {
             return false;
         }
         self.unsent() > LAG_BYTES
+    }
+
+    /// See [`Stream::since_last_receive`]. Zero if the socket has failed.
+    pub(crate) fn since_last_receive(&self) -> Duration {
+        self.stream.since_last_receive().unwrap_or_default()
     }
 
     /// Returns the total bytes written to the socket.

@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use tailwater_terminal::UNOPTIMIZED;
 
 use crate::admin_api::{
-    ApiLatency, Latencies, LatencyHistory, Shards, SlowRequest, SlowRequests, Stages,
+    ApiLatency, Diagnosis, Latencies, LatencyHistory, Shards, SlowRequest, SlowRequests, Stages,
 };
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
@@ -31,7 +31,11 @@ const GROUPINGS: [(&str, &str); 4] = [
 ];
 
 /// The stages in processing order, with what a request does in each.
-const STAGES: [(&str, &str); 12] = [
+const STAGES: [(&str, &str); 13] = [
+    (
+        "socket_queue",
+        "Waiting in the socket for the shard to read it",
+    ),
     ("read", "Receiving the request from the network"),
     (
         "request_queue",
@@ -110,6 +114,12 @@ async fn broker_page(cx: &Context) -> Result<Page> {
         .await?;
     let slow: SlowRequests = admin.json("/v1/slow").await?;
     let shards: Shards = admin.json("/v1/shards").await?;
+    let query = Location::new("/v1/diagnosis")
+        .with("api", api)
+        .with("percentile", PERCENTILES[percentile].0)
+        .with("last", period.seconds);
+    // An older broker has no diagnosis.
+    let diagnosis: Option<Diagnosis> = admin.json(&query.to_string()).await.ok();
 
     let chosen = latencies.apis.iter().find(|latency| latency.api == api);
     let at = |index: usize| chosen?.percentiles.get(index);
@@ -136,6 +146,7 @@ async fn broker_page(cx: &Context) -> Result<Page> {
             header { h2 { "Where " (api) " requests spend their time" } (segmented(location, "percentile", &PERCENTILES, PERCENTILES[percentile].0)) }
             (at(percentile).map_or_else(|| empty(&format!("There were no {api} requests in this period.")), |at| waterfall(&at.stages)))
         }
+        @if let Some(diagnosis) = diagnosis.filter(|it| !it.findings.is_empty()) { (card("Diagnosis", "", &findings(&diagnosis))) }
         (card("Latency over time", "select a column of the last two minutes to list its slowest requests", &heat_map::render(&history.intervals, period, location)))
         (slow_requests(slow.slowest, api, location))
         (card("All APIs", "", &all_apis(&latencies.apis, location)))
@@ -160,6 +171,15 @@ async fn broker_page(cx: &Context) -> Result<Page> {
         }
         (period.selector(location))
     }))
+}
+
+fn findings(diagnosis: &Diagnosis) -> Markup {
+    html! {
+        div.scroll { table {
+            thead { tr { th { "Finding" } th { "Remedy" } } }
+            tbody { @for it in &diagnosis.findings { tr { td { (prose(&it.summary)) } td { (prose(&it.remedy)) } } } }
+        } }
+    }
 }
 
 fn longest_stage(stages: &Stages) -> &str {

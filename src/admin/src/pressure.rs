@@ -1,0 +1,130 @@
+//! Measures for how long each resource was short, as evidence for a [diagnosis](crate::diagnosis). The shards do no work
+//! for this.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use procfs::{FromRead, process::Schedstat};
+use tailwater_shards::{IoResource, ShardId, ShardMetrics};
+
+use crate::broker_state::{BrokerState, ServingState};
+use crate::limits::SAMPLE_INTERVAL;
+
+/// The fraction of the time from which a shard that runs or is ready to run counts as overloaded.
+const OVERLOADED_FROM: f64 = 0.85;
+
+/// The fraction of the time from which a shard that waits for its CPU counts as preempted.
+const PREEMPTED_FROM: f64 = 0.1;
+
+/// The shortest pause that is reported, and the interval between checks while a shard is in use.
+pub(crate) const PAUSE_MIN: Duration = Duration::from_millis(100);
+
+/// The utilization from which a shard is in use.
+const IN_USE_FROM: f64 = 0.01;
+
+/// A condition that delays requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Shortage {
+    /// The whole process did not run.
+    Paused,
+    /// The named device was at its limit.
+    Disk(&'static str, IoResource),
+    Overloaded(ShardId),
+    Preempted(ShardId),
+}
+
+/// How long each shortage lasted.
+pub(crate) type Shortages = BTreeMap<Shortage, Duration>;
+
+/// The shortages of CPU time since startup.
+#[derive(Debug, Default)]
+pub(crate) struct Pressure(Mutex<Shortages>);
+
+impl Pressure {
+    fn add(&self, shortage: Shortage, duration: Duration) {
+        let mut totals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *totals.entry(shortage).or_default() += duration;
+    }
+
+    /// Returns all shortages since startup.
+    pub(crate) fn totals(&self, metrics: &ShardMetrics) -> Shortages {
+        let mut totals = self
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        for (name, device) in metrics.io_devices.iter() {
+            totals.extend(
+                IoResource::ALL.map(|of| (Shortage::Disk(name, of), device.usage(of).exhausted)),
+            );
+        }
+        totals
+    }
+}
+
+/// Returns the total time that a thread of this process was ready to run but had no CPU.
+fn run_queue_time(thread: i32) -> Option<Duration> {
+    let stat = Schedstat::from_file(format!("/proc/self/task/{thread}/schedstat")).ok()?;
+    Some(Duration::from_nanos(stat.run_delay))
+}
+
+/// The shards' times in the kernel's run queue at the previous sample.
+#[derive(Debug, Default)]
+pub(crate) struct CpuSampler(BTreeMap<ShardId, Duration>);
+
+impl CpuSampler {
+    /// Records which shards were short of CPU time in the `interval` that their utilization describes.
+    pub(crate) fn sample(&mut self, serving: &ServingState, interval: Duration) {
+        for shard in serving.shards() {
+            let thread = serving.metrics.busy_time.thread_id(shard);
+            let total = thread.and_then(run_queue_time).unwrap_or_default();
+            let waited = total.saturating_sub(self.0.insert(shard, total).unwrap_or(total));
+            let (busy, waited) = (
+                serving.utilization(shard),
+                waited.div_duration_f64(interval),
+            );
+            if busy + waited >= OVERLOADED_FROM && busy > waited {
+                serving.pressure.add(Shortage::Overloaded(shard), interval);
+            }
+            if waited >= PREEMPTED_FROM {
+                serving.pressure.add(Shortage::Preempted(shard), interval);
+            }
+        }
+    }
+}
+
+/// Detects pauses of the process from timers that fire late although this thread was neither running nor waiting for a
+/// CPU. Never returns.
+pub(crate) async fn watch_pauses(state: &BrokerState) {
+    let accounted = || {
+        let stat = Schedstat::from_file("/proc/thread-self/schedstat").ok()?;
+        Some(Duration::from_nanos(stat.run_delay + stat.sum_exec_runtime))
+    };
+    loop {
+        let is_in_use = state.serving().is_some_and(|serving| {
+            serving
+                .shards()
+                .any(|shard| serving.utilization(shard) >= IN_USE_FROM)
+        });
+        let interval = if is_in_use {
+            PAUSE_MIN
+        } else {
+            SAMPLE_INTERVAL
+        };
+        let (before, began) = (accounted(), Instant::now());
+        tokio::time::sleep(interval).await;
+        let late = began.elapsed().saturating_sub(interval);
+        if late >= PAUSE_MIN
+            && let Some(serving) = state.serving()
+        {
+            let explained = accounted()
+                .zip(before)
+                .map(|(now, then)| now.saturating_sub(then));
+            let paused = late.saturating_sub(explained.unwrap_or_default());
+            if paused >= PAUSE_MIN {
+                serving.pressure.add(Shortage::Paused, paused);
+            }
+        }
+    }
+}
