@@ -44,15 +44,17 @@ pub(crate) async fn run(shadow: Arc<Shadow>, broker: Broker) {
             shared_state.sync_report.load().as_ref().as_ref(),
             &metadata_sync.sync_report,
         );
+        let has_failed = metadata_sync.sync_report.problem.is_some();
         shared_state.image.store(Some(broker.image()));
         shared_state
             .sync_report
             .store(Some(metadata_sync.sync_report));
         let due = now() + refresh;
         sleep(pause.min(refresh)).await;
-        // Back off exponentially while fetchers keep reporting stale metadata.
+        // Back off exponentially while fetchers keep reporting stale metadata. During an outage they back off too, and
+        // would rarely report within a short pause.
         let routes_were_stale = shared_state.routes_are_stale.load(Ordering::Relaxed);
-        pause = if routes_were_stale {
+        pause = if has_failed || routes_were_stale {
             (pause * 2).min(refresh)
         } else {
             TICK
