@@ -135,6 +135,8 @@ pub(crate) struct BrokerShard {
     /// The memory budget shared by this shard's coordinators.
     pub(crate) coordinator_memory: Rc<CoordinatorMemory>,
     pub(crate) workspace: RefCell<Workspace>,
+    /// The workspaces that a validation may keep across yields.
+    pub(crate) yielding_workspaces: [futures_util::lock::Mutex<Workspace>; 2],
     /// Serializes appends while the WAL is full; held by the append at the head of the queue.
     pub(crate) append_gate: Semaphore,
     /// Used on shard 0, which sees every metadata change first.
@@ -196,6 +198,7 @@ impl Broker {
             coordinator_memory: CoordinatorMemory::new(storage.clone()),
             storage,
             workspace: RefCell::new(Workspace::new()),
+            yielding_workspaces: Default::default(),
             append_gate: Semaphore::new(1),
             clamp_warning: ClampWarning::default(),
             changes: Semaphore::new(CHANGES_MAX),

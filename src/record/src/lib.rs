@@ -53,5 +53,7 @@ pub use retain::{BatchFilter, FilteredBatch, emptied};
 pub use rewrite::{Rewritten, rewrite};
 pub use stream::RecordStream;
 pub use time::{TimestampedOffset, first_at_or_after, max_timestamp};
-pub use validate::{Rewrite, Validated, ValidationMode, ValidationRules, validate};
+pub use validate::{
+    Rewrite, Validated, ValidationMode, ValidationRules, validate, validate_in_steps,
+};
 pub use workspace::Workspace;

@@ -90,6 +90,9 @@ pub struct Validated {
     pub rewrite: Rewrite,
 }
 
+/// The fewest decompressed bytes between two pauses of [`validate_in_steps`].
+const STEP_BYTES_MIN: u64 = 32 << 10;
+
 /// Validates `bytes`, one partition's records from a produce request. `now_ms` is the current time in Unix ms.
 ///
 /// CPU time is limited by the input size and [`Limits::decompressed_bytes_max`], and memory by the workspace.
@@ -107,10 +110,62 @@ pub fn validate(
     let timestamps = TimestampRange::new(rules, now_ms);
     let found = match rules.walk {
         ValidationMode::Records => {
-            walk(bytes, &header, record_count, rules, &timestamps, workspace)?
+            let mut walk = RecordWalk::new(bytes, &header, rules, &timestamps, workspace)?;
+            for index in 0..record_count {
+                walk.check(index)?;
+            }
+            walk.finish(record_count)?
         }
         ValidationMode::HeaderOnly => check_header_timestamps(&header, &timestamps)?,
     };
+    Ok(conclude(header, record_count, found, rules, now_ms))
+}
+
+/// Like [`validate`], but awaits `pause` after each record for which it had to decompress another chunk, usually of
+/// 64 KiB, so that a large batch does not block other tasks.
+///
+/// # Errors
+/// As [`validate`].
+pub async fn validate_in_steps<F: Future<Output = ()>>(
+    bytes: &[u8],
+    rules: &ValidationRules,
+    now_ms: i64,
+    workspace: &mut Workspace,
+    pause: impl Fn() -> F,
+) -> Result<Validated, RecordError> {
+    if rules.walk == ValidationMode::HeaderOnly {
+        return validate(bytes, rules, now_ms, workspace);
+    }
+    let header = check_frame(bytes, rules)?;
+    let record_count = check_header(&header)?;
+    let timestamps = TimestampRange::new(rules, now_ms);
+    let mut walk = RecordWalk::new(bytes, &header, rules, &timestamps, workspace)?;
+    let mut paused_at = 0;
+    for index in 0..record_count {
+        walk.check(index)?;
+        if walk.bytes.produced() >= paused_at + STEP_BYTES_MIN {
+            paused_at = walk.bytes.produced();
+            pause().await;
+        }
+    }
+    Ok(conclude(
+        header,
+        record_count,
+        walk.finish(record_count)?,
+        rules,
+        now_ms,
+    ))
+}
+
+/// Decides how a valid batch must be rewritten.
+#[inline]
+fn conclude(
+    header: BatchHeader,
+    record_count: u32,
+    found: MaxTimestamp,
+    rules: &ValidationRules,
+    now_ms: i64,
+) -> Validated {
     let (max_timestamp, offset_delta_of_max_timestamp) = match rules.timestamp_type {
         TimestampType::CreateTime => found,
         TimestampType::LogAppendTime => (now_ms, Some(0)),
@@ -125,13 +180,13 @@ pub fn validate(
         (false, true) => Rewrite::Header,
         (false, false) => Rewrite::None,
     };
-    Ok(Validated {
+    Validated {
         header,
         record_count,
         max_timestamp,
         offset_delta_of_max_timestamp,
         rewrite,
-    })
+    }
 }
 
 /// Checks that `bytes` is exactly one v2 batch within the size limit and with a valid checksum. The checks run in
@@ -237,27 +292,54 @@ impl TimestampRange {
 /// The largest timestamp and the index of the first record that has it.
 type MaxTimestamp = (i64, Option<u32>);
 
-/// Validates every record and returns the max timestamp.
-fn walk(
-    batch: &[u8],
-    header: &BatchHeader,
-    record_count: u32,
-    rules: &ValidationRules,
-    timestamps: &TimestampRange,
-    workspace: &mut Workspace,
-) -> Result<MaxTimestamp, RecordError> {
-    let batch_type = header.attributes.timestamp_type();
-    let mut bytes = Decompressor::new(
-        header.codec(),
-        payload(batch, header)?,
-        Origin::Producer,
-        &rules.limits,
-        workspace,
-    )?;
-    let mut problems = RecordProblems::default();
-    let mut max = (NO_TIMESTAMP, None);
-    for index in 0..record_count {
-        let record = scan_record(&mut bytes, index)?;
+/// The validation of a batch's records, one at a time.
+struct RecordWalk<'a> {
+    bytes: Decompressor<'a>,
+    header: &'a BatchHeader,
+    rules: &'a ValidationRules,
+    timestamps: &'a TimestampRange,
+    problems: RecordProblems,
+    max: MaxTimestamp,
+}
+
+impl<'a> RecordWalk<'a> {
+    #[inline]
+    fn new(
+        batch: &'a [u8],
+        header: &'a BatchHeader,
+        rules: &'a ValidationRules,
+        timestamps: &'a TimestampRange,
+        workspace: &'a mut Workspace,
+    ) -> Result<Self, RecordError> {
+        let payload = payload(batch, header)?;
+        Ok(Self {
+            bytes: Decompressor::new(
+                header.codec(),
+                payload,
+                Origin::Producer,
+                &rules.limits,
+                workspace,
+            )?,
+            header,
+            rules,
+            timestamps,
+            problems: RecordProblems::default(),
+            max: (NO_TIMESTAMP, None),
+        })
+    }
+
+    /// Validates the next record, which must have this index.
+    #[inline]
+    fn check(&mut self, index: u32) -> Result<(), RecordError> {
+        let Self {
+            bytes,
+            header,
+            rules,
+            timestamps,
+            problems,
+            max,
+        } = self;
+        let record = scan_record(bytes, index)?;
         if i64::from(record.offset_delta) != i64::from(index) {
             return Err(RecordError::OffsetDelta {
                 index,
@@ -274,7 +356,7 @@ fn walk(
         let problem = if rules.key_required && !record.has_key {
             Some(ProblemKind::KeyMissing)
         } else {
-            timestamps.problem(batch_type, timestamp)
+            timestamps.problem(header.attributes.timestamp_type(), timestamp)
         };
         if let Some(kind) = problem {
             problems.push(RecordProblem {
@@ -283,14 +365,20 @@ fn walk(
             });
         }
         if timestamp > max.0 {
-            max = (timestamp, Some(index));
+            *max = (timestamp, Some(index));
         }
+        Ok(())
     }
-    expect_end(&mut bytes, record_count)?;
-    if problems.is_empty() {
-        Ok(max)
-    } else {
-        Err(RecordError::Records(problems))
+
+    /// Returns the max timestamp, once all records have been checked.
+    #[inline]
+    fn finish(mut self, record_count: u32) -> Result<MaxTimestamp, RecordError> {
+        expect_end(&mut self.bytes, record_count)?;
+        if self.problems.is_empty() {
+            Ok(self.max)
+        } else {
+            Err(RecordError::Records(self.problems))
+        }
     }
 }
 

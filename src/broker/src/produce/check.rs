@@ -7,8 +7,10 @@ use tailwater_metadata::Topic;
 use tailwater_metadata::config::{Compression, TopicConfig};
 use tailwater_record::{
     BatchHeader, Codec, Compression as RecordCompression, ErrorKind, Limits, RecordError, Rewrite,
-    TimestampType, ValidationMode, ValidationRules, Workspace, rewrite, validate,
+    TimestampType, Validated, ValidationMode, ValidationRules, Workspace, rewrite, validate,
+    validate_in_steps,
 };
+use tailwater_shards::yield_now;
 
 /// A validated batch, ready to append.
 #[derive(Debug)]
@@ -65,8 +67,41 @@ pub(crate) fn check(
         ..rules(&topic.config, zstd_allowed)
     };
 
-    let reject = |error: &RecordError| rejection(error, topic, partition, &rules);
-    let validated = validate(&batch, &rules, now_ms, workspace).map_err(|error| reject(&error))?;
+    validate(&batch, &rules, now_ms, workspace)
+        .and_then(|validated| finish(batch, &validated, topic, &rules, now_ms, workspace))
+        .map_err(|error| rejection(&error, topic, partition, &rules))
+}
+
+/// Like [`check`], but yields while it decompresses.
+pub(crate) async fn check_in_steps(
+    batch: Bytes,
+    topic: &Topic,
+    partition: i32,
+    zstd_allowed: bool,
+    now_ms: i64,
+    limits: Limits,
+    workspace: &mut Workspace,
+) -> Result<ValidatedBatch, CheckFailure> {
+    let rules = ValidationRules {
+        limits,
+        ..rules(&topic.config, zstd_allowed)
+    };
+    let validated = validate_in_steps(&batch, &rules, now_ms, workspace, yield_now).await;
+    validated
+        .and_then(|validated| finish(batch, &validated, topic, &rules, now_ms, workspace))
+        .map_err(|error| rejection(&error, topic, partition, &rules))
+}
+
+/// Rewrites a valid batch if that is required.
+#[inline]
+fn finish(
+    batch: Bytes,
+    validated: &Validated,
+    topic: &Topic,
+    rules: &ValidationRules,
+    now_ms: i64,
+    workspace: &mut Workspace,
+) -> Result<ValidatedBatch, RecordError> {
     let log_append_time_ms = if topic.config.log_append_time {
         now_ms
     } else {
@@ -79,8 +114,7 @@ pub(crate) fn check(
             log_append_time_ms,
         });
     }
-    let rewritten =
-        rewrite(&batch, &validated, &rules, workspace).map_err(|error| reject(&error))?;
+    let rewritten = rewrite(&batch, validated, rules, workspace)?;
     Ok(ValidatedBatch {
         batch: rewritten.batch,
         header: rewritten.header,

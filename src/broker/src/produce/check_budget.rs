@@ -1,7 +1,8 @@
 //! Limits the time and memory that validating the batches of one Produce request takes on a shard.
 //!
 //! A few kilobytes can decompress to 128 MiB, and a request can hold thousands of batches. Validation therefore
-//! runs in slices with a yield in between, and a batch that exceeds a whole slice goes to a worker thread.
+//! runs in slices with a yield in between, and a batch that exceeds a whole slice goes to a worker thread. A large
+//! compressed batch also yields within its slice.
 
 use std::time::Duration;
 
@@ -105,6 +106,16 @@ impl CheckBudget {
         let per_record = rejection.record_errors.iter().map(|(_, message)| message);
         let messages = per_record.chain([&rejection.message]).flatten();
         self.grown_bytes += 3 * messages.map(String::len).sum::<usize>();
+    }
+}
+
+/// Returns whether decompressing a batch is likely to take more than about 100 µs.
+#[inline]
+pub(super) fn is_slow_to_decompress(batch: &[u8]) -> bool {
+    match BatchHeader::peek_codec(batch).unwrap_or(Codec::None) {
+        Codec::None => false,
+        Codec::Gzip | Codec::Zstd => batch.len() > 8 << 10,
+        Codec::Snappy | Codec::Lz4 => batch.len() > 32 << 10,
     }
 }
 

@@ -1,8 +1,8 @@
 //! The connection shard's side of a produce: validates batches, sends them to their owners and collects the results.
 
 use super::append::{ShardAppend, has_room};
-use super::check::{CheckFailure, ValidatedBatch, check, rejection_before_acks};
-use super::check_budget::{Attempt, CheckBudget};
+use super::check::{CheckFailure, ValidatedBatch, check, check_in_steps, rejection_before_acks};
+use super::check_budget::{Attempt, CheckBudget, is_slow_to_decompress};
 use super::delayed_produce::DelayedProduce;
 use super::part::{PendingBatch, ProducePartition};
 use super::schema_check::{ScannedBatch, check_and_scan, check_registered};
@@ -13,6 +13,7 @@ use crate::routing::{ByShard, Routing, items_of, topic_with_partition};
 use crate::{BrokerError, Parts};
 use bytes::Bytes;
 use futures_util::future::{FutureExt, LocalBoxFuture};
+use futures_util::lock::Mutex;
 use std::future::{poll_fn, ready};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -46,6 +47,7 @@ pub struct Produce {
 }
 
 /// A batch that has not been validated yet.
+#[derive(Clone)]
 struct UncheckedBatch {
     topic: TopicTarget,
     partition: i32,
@@ -105,7 +107,10 @@ impl Produce {
             partition,
             records,
         };
-        if !self.deferred.is_empty() || !self.try_check(&batch, Attempt::Usual) {
+        if !self.deferred.is_empty()
+            || is_slow_to_decompress(&batch.records)
+            || !self.try_check(&batch, Attempt::Usual)
+        {
             self.deferred.push(batch);
         }
     }
@@ -230,7 +235,9 @@ impl Produce {
         let started = now();
         let schema_wait = self.broker.schema_ids.begin_wait();
         'batches: for batch in std::mem::take(&mut self.deferred) {
-            if self.try_check(&batch, Attempt::Usual) {
+            if self.try_check_in_steps(&batch, started).await
+                || self.try_check(&batch, Attempt::Usual)
+            {
                 continue;
             }
             if let Some(topic) = self.topic_with_schema_validation(&batch) {
@@ -253,6 +260,56 @@ impl Produce {
             }
             self.check_on_worker_thread(batch).await;
         }
+    }
+
+    /// Validates a large compressed batch with yields, and adds its partition to the produce. Returns false, and adds
+    /// nothing, for another batch or if all workspaces for that are in use. A queue for them would bypass the fair
+    /// scheduling of connections.
+    async fn try_check_in_steps(&mut self, batch: &UncheckedBatch, started: Instant) -> bool {
+        if !is_slow_to_decompress(&batch.records) {
+            return false;
+        }
+        yield_now().await;
+        self.budget.next_slice(now() - started);
+        let (broker, image) = (Rc::clone(&self.broker), self.broker.image());
+        let topic = self
+            .writable_topic(&image, batch)
+            .ok()
+            .filter(|topic| topic.config.schema_validation.is_none());
+        let Some((topic, mut workspace)) =
+            topic.zip(broker.yielding_workspaces.iter().find_map(Mutex::try_lock))
+        else {
+            return false;
+        };
+        let Some(limits) = self
+            .budget
+            .reserve(&batch.records, &topic.config, Attempt::WholeSlice)
+        else {
+            return false;
+        };
+        let (records, zstd_allowed) = (batch.records.clone(), self.params.zstd_allowed);
+        let checked = check_in_steps(
+            records,
+            topic,
+            batch.partition,
+            zstd_allowed,
+            self.now_ms,
+            limits,
+            &mut workspace,
+        )
+        .await;
+        drop(workspace);
+        match checked {
+            Err(failure) if failure.exceeds_limit => {
+                self.check_on_worker_thread(batch.clone()).await
+            }
+            checked => self.add_checked(
+                TopicPartition::new(topic.id, batch.partition),
+                batch.records.len(),
+                checked,
+            ),
+        }
+        true
     }
 
     fn topic_with_schema_validation(&self, batch: &UncheckedBatch) -> Option<Arc<Topic>> {

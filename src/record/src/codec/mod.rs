@@ -318,6 +318,11 @@ impl<'a> Decompressor<'a> {
             .expect("the chunk has the length that the decoder reported")
     }
 
+    /// Returns how many bytes have been decompressed so far.
+    pub(crate) fn produced(&self) -> u64 {
+        self.produced
+    }
+
     /// Marks the first `bytes` bytes returned by [`Decompressor::fill`] as consumed.
     ///
     /// # Panics

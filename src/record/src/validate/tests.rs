@@ -504,3 +504,40 @@ fn rejects_batch_too_large_after_recompression() {
         "recompression should stop soon after the limit"
     );
 }
+
+#[test]
+fn stepwise_validation_pauses_per_chunk_and_has_the_same_result() {
+    use std::task::{Context, Poll, Waker};
+
+    for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
+        let builder = BatchBuilder::new().compression(Compression::of(codec));
+        let valid = (0..1_024)
+            .fold(builder, |builder, _| builder.record(value(&[7; 1_024])))
+            .build()
+            .to_vec();
+        let miscounted = with_header(&valid, |header| {
+            (header.record_count, header.last_offset_delta) = (1_023, 1_022)
+        });
+        for (bytes, is_valid) in [(valid, true), (miscounted, false)] {
+            let (pauses, rules, mut workspace) = (
+                std::cell::Cell::new(0),
+                ValidationRules::default(),
+                Workspace::new(),
+            );
+            let pause = || async { pauses.set(pauses.get() + 1) };
+            let polled = std::pin::pin!(validate_in_steps(
+                &bytes,
+                &rules,
+                NOW,
+                &mut workspace,
+                pause
+            ))
+            .poll(&mut Context::from_waker(Waker::noop()));
+            assert_eq!(
+                (polled, check(&bytes).is_ok()),
+                (Poll::Ready(check(&bytes)), is_valid)
+            );
+            assert!((16..=33).contains(&pauses.get()), "{codec:?}: {pauses:?}");
+        }
+    }
+}
