@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tailwater_shards::sim::{
     CutKind, CutMoment, EIO, ENOSPC, Matching, Process, ProcessExit, Simulation, StepKind,
+    VolumeLimits,
 };
 use tailwater_shards::{Counters, ShardId, counters};
 
@@ -77,9 +78,19 @@ struct Runner {
     counters: Vec<Counters>,
 }
 
+/// Puts one history in eight on a volume that it saturates.
+pub(crate) fn volume_limits(seed: u64) -> Option<VolumeLimits> {
+    (seed % 8 == 7).then_some(VolumeLimits {
+        iops: 1_000,
+        bytes_per_s: 8 << 20,
+        latency: Duration::from_micros(200),
+    })
+}
+
 pub(crate) fn run(history: &History, options: &Options) -> Result<Stats, Violation> {
     keep_panics();
     let mut sim = Simulation::new(history.seed);
+    sim.faults().volume_limits(volume_limits(history.seed));
     let mut model = Model::new(sim.durable_view(), sim.wall_clock_ms());
     let features = options.features;
     model.is_encrypted = features.is_encrypted;

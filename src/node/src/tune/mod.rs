@@ -68,12 +68,15 @@ impl Tune {
             .unwrap_or(data);
         let (mut network, mut slowest) = (String::new(), Duration::ZERO);
         let voters = config.cluster.iter().flat_map(|cluster| &cluster.voters);
-        for voter in voters.filter(|voter| voter.id != config.node_id) {
+        for voter in voters.filter(|voter| voter.node_id != config.node_id) {
             let measured =
                 round_trip(&voter.address.to_string()).inspect(|time| slowest = slowest.max(*time));
             network += &match measured {
-                Ok(time) => format!("# A round trip to node {} takes {time:.1?}.\n", voter.id),
-                Err(error) => format!("# Node {} is unreachable: {error}.\n", voter.id),
+                Ok(time) => format!(
+                    "# A round trip to node {} takes {time:.1?}.\n",
+                    voter.node_id
+                ),
+                Err(error) => format!("# Node {} is unreachable: {error}.\n", voter.node_id),
             };
         }
         let mut cpus = config.cpus.clone();

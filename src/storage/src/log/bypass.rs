@@ -59,16 +59,16 @@ impl Log {
     /// log's producers keep enough in flight to fill a round.
     #[inline]
     pub(super) fn is_part_of_run(&self, shared: &StorageShard, batch: &QueuedBatch) -> bool {
-        let in_flight = usize_of(self.inner.flush.pending_bytes()) + batch.body.len();
+        let in_flight = || self.inner.flush.pending_bytes() + batch.body.len();
         let continues_run = || {
             self.inner
                 .bypass
                 .get()
                 .is_some_and(|queue| queue.has_run.get())
         };
-        (in_flight >= shared.bypass.run_bytes_min || continues_run())
-            && !batch.is_cached
+        !batch.is_cached
             && is_wal_bandwidth_scarce()
+            && (continues_run() || in_flight() >= shared.bypass.run_bytes_min)
     }
 
     /// Queues a batch for the bypass.
@@ -126,7 +126,7 @@ impl Log {
     ) -> WalSeq {
         let end = entry.span().map(|span| span.end);
         let bytes = match &entry {
-            PendingEntry::Batch { body, .. } => body.len() as u64,
+            PendingEntry::Batch { body, .. } => body.len(),
             _ => 0,
         };
         let wal_seq = shared.wal.push(entry, cached);

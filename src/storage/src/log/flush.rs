@@ -29,10 +29,8 @@ pub(crate) struct FlushRange {
 /// offset, and both
 /// their end offsets and their WAL sequence numbers are strictly increasing.
 pub(super) struct FlushState {
-    /// End offset and WAL sequence number of the appends that are not yet durable, one pair per WAL batch.
-    pending: RefCell<VecDeque<(i64, WalSeq)>>,
-    /// The size of the record batches among them that are written to the WAL.
-    pending_bytes: Cell<u64>,
+    /// End offset, WAL sequence number and record bytes of the appends that are not yet durable, one item per WAL batch.
+    pending: RefCell<VecDeque<(i64, WalSeq, usize)>>,
     /// Write-cached bytes appended since an fsync was last requested or completed.
     cached_bytes: Cell<u64>,
     unflushed_bytes: Cell<u64>,
@@ -43,7 +41,6 @@ impl FlushState {
     pub(super) fn new(unflushed_bytes: u64) -> Self {
         Self {
             pending: RefCell::default(),
-            pending_bytes: Cell::new(0),
             cached_bytes: Cell::new(0),
             unflushed_bytes: Cell::new(unflushed_bytes),
         }
@@ -60,13 +57,13 @@ impl FlushState {
     pub(super) fn wal_seq_of(&self, offset: i64) -> Option<WalSeq> {
         let pending = self.pending.borrow();
         // Fast path: callers usually look up the most recently appended record.
-        if let Some((end, wal_seq)) = pending.back()
+        if let Some((end, wal_seq, _)) = pending.back()
             && *end == offset + 1
         {
             return Some(*wal_seq);
         }
-        let index = pending.partition_point(|(end, _)| *end <= offset);
-        pending.get(index).map(|(_, wal_seq)| *wal_seq)
+        let index = pending.partition_point(|(end, ..)| *end <= offset);
+        pending.get(index).map(|(_, wal_seq, _)| *wal_seq)
     }
 
     /// Counts a write-cached append of `len` bytes. Returns how long it may wait for an fsync: `flush.ms`, or zero once
@@ -82,20 +79,18 @@ impl FlushState {
         Duration::from_millis(config.flush_ms)
     }
 
-    /// Returns the size of the record batches that are queued for the WAL and not yet durable.
-    #[inline]
-    pub(super) fn pending_bytes(&self) -> u64 {
-        self.pending_bytes.get()
+    /// Returns the size of the record batches that go through the WAL and are not yet durable.
+    pub(super) fn pending_bytes(&self) -> usize {
+        self.pending.borrow().iter().map(|(.., bytes)| bytes).sum()
     }
 
     /// Records that an append that ends at offset `end` is queued for the WAL batch `wal_seq`.
     #[inline]
-    pub(super) fn add_pending(&self, end: i64, bytes: u64, wal_seq: WalSeq) {
-        self.pending_bytes.update(|before| before + bytes);
+    pub(super) fn add_pending(&self, end: i64, bytes: usize, wal_seq: WalSeq) {
         let mut pending = self.pending.borrow_mut();
         match pending.back_mut() {
-            Some((last_end, last)) if *last == wal_seq => *last_end = end,
-            _ => pending.push_back((end, wal_seq)),
+            Some(last) if last.1 == wal_seq => *last = (end, wal_seq, last.2 + bytes),
+            _ => pending.push_back((end, wal_seq, bytes)),
         }
     }
 
@@ -105,12 +100,10 @@ impl FlushState {
         self.cached_bytes.set(0);
         self.unflushed_bytes.update(|before| before + bytes);
         let mut pending = self.pending.borrow_mut();
-        while pending.pop_front_if(|(_, seq)| *seq <= wal_seq).is_some() {}
-        self.pending_bytes
-            .update(|before| match pending.is_empty() {
-                true => 0,
-                false => before.saturating_sub(bytes),
-            });
+        while pending
+            .pop_front_if(|(_, seq, _)| *seq <= wal_seq)
+            .is_some()
+        {}
         if pending.is_empty() && pending.capacity() > 8 {
             pending.shrink_to(0);
         }
@@ -130,11 +123,11 @@ impl FlushState {
             "pending appends must be in offset and WAL order"
         );
         assert!(
-            pending.front().is_none_or(|(end, _)| *end > durable),
+            pending.front().is_none_or(|(end, ..)| *end > durable),
             "a durable append must not be pending"
         );
         assert_eq!(
-            pending.back().map_or(durable, |(end, _)| *end),
+            pending.back().map_or(durable, |(end, ..)| *end),
             in_wal,
             "every append that is not durable must be pending"
         );

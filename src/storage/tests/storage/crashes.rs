@@ -29,6 +29,10 @@ fn vary(world: &mut World, seed: u64) -> bool {
 fn crash_repeatedly(seed: u64, kinds: &[CutKind], starts: u32) {
     let mut world = World::new(seed);
     let jumps = vary(&mut world, seed);
+    if seed % 5 == 4 {
+        // The workload saturates this volume, so WAL writes wait and runs of small batches bypass the WAL.
+        world.config.disk_limits.bytes = Some(4 << 20);
+    }
     let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut next = |n: u64| {
         random ^= random << 13;

@@ -13,6 +13,7 @@
 mod bit_rot;
 mod bypass;
 mod checks;
+mod cloud_volume;
 mod cluster_node;
 mod compaction;
 mod compaction_edges;

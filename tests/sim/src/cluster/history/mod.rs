@@ -95,6 +95,10 @@ impl Run {
             .with("replica.lag.time.max.ms", rng.pick(&["1000", "30000"]));
         let mut cluster = SimCluster::new(seed, spec);
         for node in cluster.node_ids() {
+            cluster
+                .machine(node)
+                .faults()
+                .volume_limits(crate::runner::volume_limits(seed));
             cluster.config_mut(node).staging_dir = rng.one_in(3).then(|| "staging".into());
             cluster.config_mut(node).encryption = features.is_encrypted.then(master_keys);
         }

@@ -1,0 +1,128 @@
+//! Storage on a volume with limited IOPS and bandwidth.
+
+use std::path::Path;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use tailwater_shards::sim::{Simulation, VolumeLimits};
+use tailwater_shards::{IoClass, dir, io_stats, now, sleep};
+use tailwater_storage::{LogConfig, StorageConfig};
+
+use crate::checks::read_all;
+use crate::cluster_node::assert_verifies;
+use crate::harness::DATA;
+use crate::single_shard::{Started, fill, solo};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A small volume, which keeps the simulated data small.
+const VOLUME: VolumeLimits = VolumeLimits {
+    bytes_per_s: 24 << 20,
+    ..VolumeLimits::GP3
+};
+
+fn config() -> StorageConfig {
+    StorageConfig {
+        disk_reserve_bytes: 0,
+        wal_bytes: 32 << 20,
+        wal_first_file_bytes: 2 << 20,
+        ..StorageConfig::new(DATA)
+    }
+}
+
+fn on_volume(seed: u64) -> Simulation {
+    let sim = Simulation::new(seed);
+    sim.faults().volume_limits(Some(VOLUME));
+    sim
+}
+
+/// Runs `clients` producers with one batch in flight each, and returns the latencies in ascending order.
+async fn produce(
+    started: &Started,
+    partition: i32,
+    clients: usize,
+    bytes: usize,
+    duration: Duration,
+) -> Vec<Duration> {
+    let (log, end) = (started.log(partition), now() + duration);
+    let client = async |_| {
+        let mut latencies = Vec::new();
+        while now() < end {
+            let began = now();
+            fill(started, &log, 1, bytes).await;
+            latencies.push(began.elapsed());
+        }
+        latencies
+    };
+    let mut latencies = join_all((0..clients).map(client)).await.concat();
+    latencies.sort();
+    latencies
+}
+
+#[test]
+fn small_batches_are_written_once_while_bandwidth_is_scarce() {
+    let mut sim = on_volume(1);
+    let end = solo(&mut sim, &config(), |started| async move {
+        produce(&started, 0, 16, 16_000, 3 * SECOND).await;
+        let batches = produce(&started, 0, 16, 16_000, SECOND).await.len() as u64;
+        assert!(
+            batches * 16_000 > VOLUME.bytes_per_s * 7 / 10,
+            "{batches} batches"
+        );
+        sleep(2 * SECOND).await;
+        let before = io_stats().class(IoClass::Bypass);
+        fill(&started, &started.log(0), 16, 16_000).await;
+        assert_eq!(
+            io_stats().class(IoClass::Bypass),
+            before,
+            "the WAL is faster on an idle volume"
+        );
+        started.log(0).durable_offset()
+    });
+    sim.power_cut();
+    assert_verifies(&mut sim);
+    solo(&mut sim, &config(), move |started| async move {
+        assert_eq!(started.log(0).durable_offset(), end);
+    });
+}
+
+#[test]
+fn small_appends_overtake_the_pieces_of_huge_batches() {
+    let (mut sim, mut config) = (on_volume(2), config());
+    (config.disk_limits.bytes, config.wal_bytes) = (Some(VOLUME.bytes_per_s), 128 << 20);
+    let written = solo(&mut sim, &config, |started| async move {
+        sleep(2 * SECOND).await;
+        let (small, _) = join(
+            produce(&started, 0, 1, 100, SECOND),
+            produce(&started, 1, 1, 3 << 20, SECOND),
+        )
+        .await;
+        // Written at once, each batch would occupy the volume for 125 ms.
+        assert!(small.last() < Some(&(SECOND / 25)), "{:?}", small.last());
+        read_all(&started.log(1)).await
+    });
+    sim.power_cut();
+    solo(&mut sim, &config, |started| async move {
+        assert_eq!(read_all(&started.log(1)).await, written);
+    });
+}
+
+#[test]
+fn space_of_many_deleted_segments_is_freed() {
+    solo(&mut Simulation::new(3), &config(), |started| async move {
+        let free = async || dir::free_bytes(Path::new(DATA)).await.unwrap().0;
+        let log = started.log_with(
+            0,
+            LogConfig {
+                segment_bytes: 1 << 20,
+                ..LogConfig::default()
+            },
+        );
+        fill(&started, &log, 41, 1_000_000).await;
+        sleep(SECOND).await;
+        let before = free().await;
+        drop(log.advance_log_start(40).unwrap());
+        sleep(2 * SECOND).await;
+        assert!(free().await - before >= 39_000_000);
+    });
+}

@@ -1,0 +1,121 @@
+"""`tailwater latency` names planted causes, and `tailwater tune` writes settings that the broker accepts.
+
+A busy machine adds true causes of its own, so these tests only wait for the planted one to appear.
+"""
+import contextlib
+import json
+import subprocess
+import time
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from system.harness.cluster import StableCluster, Standalone
+from system.harness.process import CHILD
+
+UNBATCHED = {"batch.num.messages": 1, "linger.ms": 0, "enable.idempotence": False}
+
+
+@pytest.fixture
+def broker(deploy):
+    """A new broker that is not started yet."""
+    with deploy("diagnosis", Standalone) as broker:
+        yield broker
+
+
+def findings(node):
+    with urlopen(f"http://{node.admin}/v1/diagnosis?api=Produce&percentile=99&last=10") as response:
+        return {finding["cause"]: finding["summary"] for finding in json.load(response)["findings"]}
+
+
+def wait_for(broker, cause):
+    return broker.wait(f"the diagnosis includes {cause}", lambda: findings(broker.node).get(cause))
+
+
+@contextlib.contextmanager
+def running(*words, **options):
+    with subprocess.Popen([*CHILD, *map(str, words)], **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@contextlib.contextmanager
+def flood(broker, record_bytes):
+    """Sends one record per request to the partition `flooded-0`, as fast as possible."""
+    settings = [f"-X{key}={value}" for key, value in {**UNBATCHED, "client.id": "flood", "queue.buffering.max.messages": 500}.items()]
+    with running("yes", "x" * record_bytes, stdout=subprocess.PIPE) as lines:
+        with running("kcat", "-P", "-b", broker.bootstrap, "-t", broker.topic(name="flooded"), *settings, stdin=lines.stdout):
+            yield
+
+
+@pytest.mark.parametrize(("cause", "limit", "record_bytes"), [("iops", "100", 10), ("bandwidth", "4MiB", 20_000)])
+def test_capped_disk(broker, cause, limit, record_bytes):
+    broker.start(f"--disk-{cause}", limit)
+    with flood(broker, record_bytes):
+        assert f"set by --disk-{cause}" in wait_for(broker, f"disk_{cause}")
+    assert broker.node.metric("io_throttled_seconds_total") > 0
+
+
+@pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
+def test_pause(broker, engine):
+    broker.node.engine = engine
+    broker.start()
+    topic, producer = broker.topic(), broker.producer(UNBATCHED)
+
+    def attempt():
+        with broker.node.paused():
+            time.sleep(0.1)
+            producer.produce(topic, "x")
+            time.sleep(1)
+        assert producer.flush(120) == 0
+        return any(row["stage"] == "socket_queue" and row["stage_us"] > 500_000 for row in broker.cli.rows("latency", "Produce", "--slow"))
+
+    broker.wait("a request has waited in its socket", attempt)
+    broker.cli.run("latency", says=r"diagnosis: a request waited .* in its socket.*\n +remedy: .*SIGSTOP")
+
+
+def test_busy_process_on_the_cpu_of_a_shard(broker):
+    broker.start()
+    [shard] = [task for task in Path(f"/proc/{broker.node.process.pid}/task").iterdir() if (task / "comm").read_text() == "shard-0\n"][:1]
+    cpu = (shard / "status").read_text().split("Cpus_allowed_list:")[1].split()[0]
+    with flood(broker, 10), running("taskset", "-c", cpu, "sh", "-c", "while :; do :; done"):
+        assert "shard 0" in wait_for(broker, "shard_preempted")
+
+
+@pytest.mark.slow
+def test_hot_partition_and_noisy_client(broker):
+    """Needs an idle CPU for the shard."""
+    broker.configure({"compression.type": "gzip"})
+    broker.start()
+    with flood(broker, 50_000):
+        assert "flooded-0" in wait_for(broker, "hot_partition")
+        assert "`flood`" in wait_for(broker, "noisy_client")
+
+
+@pytest.mark.slow
+def test_slow_follower(deploy):
+    with deploy("slow-follower", StableCluster) as cluster:
+        cluster.start()
+        cluster.create_topic("replicated", 1, 3)
+        leader, producer = cluster.leader("replicated", 0), cluster.producer(UNBATCHED)
+        follower = cluster.others(leader)[0]
+
+        def attempt():
+            with follower.paused():
+                producer.produce("replicated", "x")
+                time.sleep(0.1)
+            assert producer.flush(120) == 0
+            return f"broker {follower.id}" in findings(leader).get("slow_follower", "")
+
+        cluster.wait("the diagnosis names the follower", attempt)
+
+
+@pytest.mark.slow
+def test_broker_starts_with_the_settings_of_tune(broker):
+    file = broker.work / "tuned.toml"
+    file.write_bytes(broker.cli.run("tune", "--seconds", 1, "--data-dir", broker.node.data))
+    assert "\nshards = " in file.read_text() and not broker.node.data.exists()
+    broker.start("--config", file)
