@@ -233,17 +233,11 @@ impl IoDevice {
                 let flags = self.completions.iter().map(|of| &of.is_throttled[resource]);
                 flags.fold(false, |any, flag| flag.swap(false, Relaxed) | any)
             }),
-            is_saturated: is_busy && 10 * queued >= 9 * samples,
+            mean_latency: Duration::from_nanos(latency_nanos / samples.max(1)),
+            is_saturated: is_busy && 100 * queued >= 97 * samples,
         };
-        if let Some(resource) = estimation.estimator.observe(&window) {
-            tracing::debug!(
-                resource = resource.name(),
-                per_second = window.rates[resource],
-                "estimated a disk limit"
-            );
-            let queue_nanos = (latency_nanos / samples).min(WINDOW_NANOS);
-            self.budgets[resource].pause(now.cast_signed(), queue_nanos.cast_signed());
-        }
+        estimation.estimator.observe(&window);
+        tracing::trace!(?window, samples, queued, limits = ?IoLimits::from_fn(|of| estimation.estimator.rate(of)), "measured the disk");
         self.apply(&estimation.estimator);
         for resource in IoResource::ALL {
             let limit = estimation.estimator.limit(resource);

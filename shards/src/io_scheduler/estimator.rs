@@ -3,17 +3,30 @@
 //! A device at its limit has a standing queue, so nearly every operation is slow, and it completes them at a constant
 //! rate. That rate is the estimate. Like a TCP sender, the estimator then keeps testing it:
 //!
-//! - If the queue remains at a lower rate, the device is merely slow, and the estimate is dropped.
+//! - It first drains the queue at a lower rate. If that fails, the device is merely slow, and the estimate is dropped.
 //! - While operations wait for the limit, it is occasionally raised until the queue returns. Each confirmation makes
 //!   these probes rarer, because they cost tail latency.
+
+use std::time::Duration;
 
 use super::cost::{IoLimits, IoResource, PerResource};
 
 /// The fraction of a limit that is used. The rest lets the device regain its burst credit.
 const UTILIZATION: f64 = 0.96;
 
-/// The relative difference up to which two measured rates agree.
-const TOLERANCE: f64 = 0.1;
+/// The relative difference up to which a window confirms a known limit.
+const TOLERANCE: f64 = 0.04;
+
+/// A new limit needs consecutive saturated windows whose rates differ by at most this much for each after the first. A
+/// shard that is short of CPU time also sees slow operations, but not at so constant a rate.
+const SPREAD_PER_WINDOW: f64 = 0.015;
+
+/// The most windows that are compared, and the fewest that lower a known limit.
+const RUN_WINDOWS_MAX: usize = 10;
+const LOWERING_WINDOWS_MIN: usize = 5;
+
+/// The fraction of its highest rate from which the other resource may be the one that keeps a queue from draining.
+const SUSPECT_FROM: f64 = 0.8;
 
 /// A small cloud volume's limits. Until more is known, their ratio decides which resource has run out.
 const TYPICAL: PerResource<f64> = PerResource {
@@ -23,14 +36,18 @@ const TYPICAL: PerResource<f64> = PerResource {
 
 /// The range of the number of windows between two probes, and between two attempts to limit a slow device.
 const BACKOFF_WINDOWS_MIN: u32 = 10;
-const BACKOFF_WINDOWS_MAX: u32 = 600;
+const BACKOFF_WINDOWS_MAX: u32 = 300;
 
 /// The first relative increase of a probe, and the factor by which each further one is larger.
 const PROBE_STEP: f64 = 0.02;
 const PROBE_ACCELERATION: f64 = 1.4;
 
-/// The number of consecutive saturated windows after which limits have evidently not helped.
-const REFUTING_WINDOWS: u32 = 10;
+/// The fraction of a new limit that is used until the device's queue is gone.
+const DRAIN_UTILIZATION: f64 = 0.7;
+
+/// Draining has failed after this many windows in which the latency fell by less than [`DRAIN_PROGRESS_MIN`].
+const DRAIN_ATTEMPTS: u32 = 4;
+const DRAIN_PROGRESS_MIN: Duration = Duration::from_millis(10);
 
 /// What happened during about 100 ms.
 #[derive(Clone, Copy, Debug)]
@@ -41,6 +58,7 @@ pub(super) struct Window {
     pub(super) is_throttled: PerResource<bool>,
     /// Whether the device had a standing queue.
     pub(super) is_saturated: bool,
+    pub(super) mean_latency: Duration,
 }
 
 /// The estimated limit of one resource.
@@ -56,6 +74,14 @@ struct Estimate {
     windows_left: u32,
 }
 
+/// The phase after a limit was measured.
+#[derive(Clone, Copy, Debug)]
+struct Drain {
+    resource: IoResource,
+    mean_latency: Duration,
+    attempts_left: u32,
+}
+
 /// The state of the estimation for one device.
 #[derive(Debug, Default)]
 pub(super) struct Estimator {
@@ -64,10 +90,10 @@ pub(super) struct Estimator {
     estimates: PerResource<Option<Estimate>>,
     /// The highest rates seen.
     peaks: PerResource<f64>,
-    /// The rates of the previous window, if it was saturated and led to no estimate.
-    previous: Option<PerResource<f64>>,
-    saturated_windows: u32,
-    /// The resource that was limited in vain last time.
+    /// The rates of the latest consecutive saturated windows, newest first.
+    run: Vec<PerResource<f64>>,
+    drain: Option<Drain>,
+    /// The resource whose limit did not drain the queue last time.
     refuted: Option<IoResource>,
     /// The windows to ignore after limits did not help, and how many of them are left.
     backoff_windows: u32,
@@ -83,7 +109,13 @@ impl Estimator {
     /// Returns the rate per second at which to use the resource.
     pub(super) fn rate(&self, resource: IoResource) -> Option<u64> {
         let limit = self.bounded(resource, |estimate| estimate.limit)?;
-        Some((limit as f64 * UTILIZATION) as u64)
+        let is_draining = self.drain.is_some_and(|drain| drain.resource == resource);
+        let utilization = if is_draining {
+            DRAIN_UTILIZATION
+        } else {
+            UTILIZATION
+        };
+        Some((limit as f64 * utilization) as u64)
     }
 
     fn bounded(&self, resource: IoResource, value: impl Fn(Estimate) -> f64) -> Option<u64> {
@@ -91,69 +123,96 @@ impl Estimator {
         estimated.into_iter().chain(self.configured[resource]).min()
     }
 
-    /// Updates the estimates. Returns the resource whose limit this window has measured, if any.
-    pub(super) fn observe(&mut self, window: &Window) -> Option<IoResource> {
+    /// Updates the estimates.
+    pub(super) fn observe(&mut self, window: &Window) {
         self.peaks = PerResource::from_fn(|of| self.peaks[of].max(window.rates[of]));
-        let previous = self.previous.take();
-        if self.ignored_windows_left > 0 {
-            self.ignored_windows_left -= 1;
-            return None;
-        }
-        if !window.is_saturated {
-            self.saturated_windows = 0;
-            IoResource::ALL
+        let previous = std::mem::take(&mut self.run);
+        self.ignored_windows_left = self.ignored_windows_left.saturating_sub(1);
+        match (self.drain.take(), window.is_saturated) {
+            (Some(drain), true) => self.continue_drain(drain, window),
+            (Some(_), false) => (self.refuted, self.backoff_windows) = (None, 0),
+            (None, true) if self.ignored_windows_left == 0 => self.measure(window, previous),
+            (None, _) => IoResource::ALL
                 .into_iter()
-                .for_each(|resource| self.probe(resource, window));
-            return None;
+                .for_each(|resource| self.probe(resource, window)),
         }
-        self.saturated_windows += 1;
+    }
+
+    /// Sets a limit if a saturated window agrees with the known limit, or with the `run` of windows before it.
+    fn measure(&mut self, window: &Window, mut run: Vec<PerResource<f64>>) {
         let resource = self.scarcest(window.rates);
-        if self.saturated_windows >= REFUTING_WINDOWS {
-            self.refute(resource);
-            return None;
-        }
-        let rate = window.rates[resource];
-        let agrees = |other: PerResource<f64>| (other[resource] - rate).abs() <= TOLERANCE * rate;
-        let confirmed = self.estimates[resource]
-            .filter(|estimate| estimate.windows_left == 0 && agrees(estimate.saturated_at));
-        if rate < resource.limit_min() as f64
-            || (confirmed.is_none() && !previous.is_some_and(agrees))
-        {
-            self.previous = Some(window.rates);
-            return None;
-        }
-        if confirmed.is_some() {
-            self.refuted = None;
-        }
-        let hold_windows = back_off(confirmed.map_or(0, |estimate| estimate.hold_windows));
+        let (rate, known) = (window.rates[resource], self.estimates[resource]);
+        run.truncate(RUN_WINDOWS_MAX - 1);
+        run.insert(0, window.rates);
+        let measured = match known.map(|known| (known.saturated_at[resource], known.hold_windows)) {
+            Some((limit, held)) if (rate - limit).abs() <= TOLERANCE * limit => {
+                Some(((3.0 * limit + rate) / 4.0, held))
+            }
+            Some((limit, _)) if rate < limit => {
+                steady_rate(&run, resource, LOWERING_WINDOWS_MIN).zip(Some(0))
+            }
+            _ => steady_rate(&run, resource, 2).zip(Some(0)),
+        };
+        let Some((limit, held)) =
+            measured.filter(|(limit, _)| *limit >= resource.limit_min() as f64)
+        else {
+            self.run = run;
+            return;
+        };
+        let (hold_windows, mut saturated_at) = (back_off(held), window.rates);
+        saturated_at[resource] = limit;
         self.estimates[resource] = Some(Estimate {
-            saturated_at: window.rates,
-            limit: rate,
+            saturated_at,
+            limit,
             probe_step: PROBE_STEP,
             hold_windows,
             windows_left: hold_windows,
         });
-        Some(resource)
+        self.drain = Some(Drain {
+            resource,
+            mean_latency: window.mean_latency,
+            attempts_left: DRAIN_ATTEMPTS,
+        });
+    }
+
+    /// Returns the rates as fractions of the most that the device is known to allow.
+    fn utilization(&self, rates: PerResource<f64>) -> PerResource<f64> {
+        PerResource::from_fn(|of| match self.estimates[of] {
+            Some(estimate) => rates[of] / estimate.saturated_at[of],
+            None => rates[of] / self.peaks[of].max(TYPICAL[of]),
+        })
     }
 
     /// Returns the resource that is most likely to have run out at these rates.
     fn scarcest(&self, rates: PerResource<f64>) -> IoResource {
-        let used = PerResource::from_fn(|of| match self.estimates[of] {
-            Some(estimate) => rates[of] / estimate.saturated_at[of],
-            None => rates[of] / self.peaks[of].max(TYPICAL[of]),
-        });
+        let used = self.utilization(rates);
         match self.refuted {
-            Some(refuted) => refuted.other(),
-            None if used.operations >= used.bytes => IoResource::Operations,
-            None => IoResource::Bytes,
+            Some(refuted) if used[refuted.other()] > used[refuted] / 2.0 => refuted.other(),
+            _ if used.operations >= used.bytes => IoResource::Operations,
+            _ => IoResource::Bytes,
         }
     }
 
-    fn refute(&mut self, resource: IoResource) {
-        self.estimates = PerResource::default();
-        // After both resources have been tried, start again with the likelier one.
-        self.refuted = self.refuted.is_none().then_some(resource);
-        self.saturated_windows = 0;
+    fn continue_drain(&mut self, mut drain: Drain, window: &Window) {
+        let used = self.utilization(window.rates);
+        if self.refuted.is_none()
+            && used[drain.resource.other()] >= SUSPECT_FROM
+            && used[drain.resource] < SUSPECT_FROM
+        {
+            // Both resources are short, so keep this limit and measure the other.
+            self.refuted = Some(drain.resource);
+            return;
+        }
+        if window.mean_latency + DRAIN_PROGRESS_MIN > drain.mean_latency {
+            drain.attempts_left -= 1;
+        }
+        if drain.attempts_left > 0 {
+            drain.mean_latency = window.mean_latency;
+            self.drain = Some(drain);
+            return;
+        }
+        self.estimates[drain.resource] = None;
+        self.refuted = Some(drain.resource);
         self.backoff_windows = back_off(self.backoff_windows);
         self.ignored_windows_left = self.backoff_windows;
     }
@@ -179,6 +238,16 @@ impl Estimator {
             self.estimates[resource] = None;
         }
     }
+}
+
+/// Returns the mean rate of the first windows of `run`, at least `windows_min`, if they agree.
+fn steady_rate(run: &[PerResource<f64>], resource: IoResource, windows_min: usize) -> Option<f64> {
+    (windows_min..=run.len()).rev().find_map(|count| {
+        let rates = || run[..count].iter().map(|rates| rates[resource]);
+        let mean = rates().sum::<f64>() / count as f64;
+        let spread = rates().fold(0.0, f64::max) - rates().fold(f64::MAX, f64::min);
+        (spread <= mean * SPREAD_PER_WINDOW * (count - 1) as f64).then_some(mean)
+    })
 }
 
 fn back_off(windows: u32) -> u32 {

@@ -98,13 +98,6 @@ impl RateBudget {
     pub(super) fn cancel(&self, reservation: Reservation) {
         self.others_free_at.fetch_sub(reservation.length, Relaxed);
     }
-
-    /// Grants no new reservation for `length`, so that a queue in the device drains.
-    pub(super) fn pause(&self, now: i64, length: i64) {
-        self.wal_free_at.fetch_max(now + length, Relaxed);
-        self.others_free_at
-            .fetch_max(self.others_clock(now) + length, Relaxed);
-    }
 }
 
 /// Appends an interval to a virtual queue, and returns its start.

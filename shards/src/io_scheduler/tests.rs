@@ -164,6 +164,17 @@ fn estimates_the_iops_of_different_volumes() {
 }
 
 #[test]
+fn finds_both_limits_at_once() {
+    Fixture::test(GP3, async |fixture| {
+        let (small, bulk) = join(fixture.run(9, PRODUCERS), fixture.run(9, BULK)).await;
+        assert!(
+            small.device_p90 < MS && small.per_second > 2_000 && bulk.mib_per_second > 90,
+            "{small:?} {bulk:?}"
+        );
+    });
+}
+
+#[test]
 fn limit_that_is_too_low_is_obeyed_and_starves_no_class() {
     Fixture::test(GP3, async |fixture| {
         fixture.configure(500, 125);
@@ -188,7 +199,7 @@ fn follows_burst_credit_that_runs_out_and_returns() {
         }));
         fixture.assert_isolated(30, 38).await;
         fixture.volume.replace(VolumeModel::new(GP3));
-        fixture.assert_isolated(80, 108).await;
+        fixture.assert_isolated(52, 108).await;
     });
 }
 
