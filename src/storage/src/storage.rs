@@ -424,6 +424,19 @@ impl Storage {
         !self.shared.wal.is_pending_full() || self.shared.is_full()
     }
 
+    /// Returns whether appends of `bytes` in total to `partitions` may proceed without [capacity](Self::has_capacity):
+    /// they are small, and it is other logs' large appends that have used it up.
+    pub fn may_overtake_bypass(
+        &self,
+        bytes: usize,
+        mut partitions: impl Iterator<Item = TopicPartition>,
+    ) -> bool {
+        let (shared, logs) = (&self.shared, self.shared.logs.borrow());
+        bytes < shared.bypass.run_bytes_min
+            && shared.wal.is_idle_beside_bypass(bytes)
+            && !partitions.any(|tp| logs.get(&tp).is_some_and(Log::is_bypassing_wal))
+    }
+
     /// Keeps the following appends in one WAL batch, so that they share one write and one fsync. That batch may grow to
     /// four times [`StorageConfig::wal_batch_bytes_max`]. The appends are not atomic.
     pub fn group_appends(&self) -> AppendGroup {

@@ -118,5 +118,5 @@ impl From<PartitionError> for Box<ProduceRejection> {
 /// The produce result of one partition.
 pub type PartOutcome = Result<Produced, Box<ProduceRejection>>;
 
-pub(crate) use append::ShardAppend;
+pub(crate) use append::{QueuedAppends, ShardAppend};
 pub use submit::Produce;

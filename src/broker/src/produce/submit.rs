@@ -1,6 +1,6 @@
 //! The connection shard's side of a produce: validates batches, sends them to their owners and collects the results.
 
-use super::append::{ShardAppend, has_room};
+use super::append::ShardAppend;
 use super::check::{CheckFailure, ValidatedBatch, check, check_in_steps, rejection_before_acks};
 use super::check_budget::{Attempt, CheckBudget, is_slow_to_decompress};
 use super::delayed_produce::DelayedProduce;
@@ -122,7 +122,8 @@ impl Produce {
         let is_plain = |part: &PendingBatch| {
             part.owner == broker.shard && part.transactional_producer().is_none()
         };
-        let at_once = self.deferred.is_empty() && self.all.open().all(is_plain) && has_room(broker);
+        let at_once =
+            self.deferred.is_empty() && self.all.open().all(is_plain) && self.all.has_room(broker);
         if at_once {
             self.append_here(self.now_ms);
         }
@@ -151,7 +152,7 @@ impl Produce {
             .await;
         }
         if self.all.open().any(|part| part.owner == broker.shard) {
-            match has_room(&broker) {
+            match self.all.has_room(&broker) {
                 true => self.append_here(wall_clock_ms()),
                 false => self.queue_here(&broker),
             }

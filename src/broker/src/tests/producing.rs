@@ -475,3 +475,28 @@ fn long_produce_timeout_fires_on_time() {
         assert_eq!((machine.sim.now() - begun).as_millis() / 100, 75);
     }
 }
+
+#[test]
+fn small_append_overtakes_only_the_large_appends_of_other_partitions() {
+    let mut machine = SimMachine::new(1, 1);
+    machine.create("t", 3, &[]);
+    machine
+        .sim
+        .faults()
+        .slow(Matching::kind(IoKind::Write).on(".log"), 1, SECOND / 2);
+    let large = "x".repeat(100_000);
+    let mut produce = |partition, value: &str| {
+        let call = machine.begin_produce(0, "t", -1, vec![(partition, batch(&[value]))]);
+        machine.sim.run_for(SECOND / 25);
+        call
+    };
+    // The first two use up the capacity for pending appends.
+    let blocked = [(0, &*large), (0, &large), (1, &large), (1, "second")]
+        .map(|(partition, value)| produce(partition, value));
+    assert!(produce(2, "unrelated").is_done());
+    assert!(blocked.iter().all(|call| !call.is_done()));
+    for call in blocked {
+        machine.finish(call);
+    }
+    assert_eq!(machine.values("t", 1, 1), ["second"]);
+}

@@ -68,6 +68,7 @@ impl Log {
         };
         !batch.is_cached
             && is_wal_bandwidth_scarce()
+            && !shared.wal.is_pending_full()
             && (continues_run() || in_flight() >= shared.bypass.run_bytes_min)
     }
 

@@ -57,6 +57,9 @@ use crate::config::StorageConfig;
 use crate::error::StorageError;
 use crate::ids::Generation;
 
+/// Small appends may exceed the limit on pending bytes by this fraction of it, while large ones use it up.
+const OVERTAKING_DIVISOR: usize = 32;
+
 /// Sequence number of a WAL batch, used to wait for an append. Within a shard, sequence numbers follow append order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct WalSeq(pub(crate) u64);
@@ -383,6 +386,14 @@ impl Wal {
     /// Returns whether the write queue is at its limit.
     pub(crate) fn is_pending_full(&self) -> bool {
         self.pending_bytes() >= self.limits.pending_bytes_max
+    }
+
+    /// Returns whether appends are bypassing the WAL while its own queue stays nearly empty with `bytes` more.
+    pub(crate) fn is_idle_beside_bypass(&self, bytes: usize) -> bool {
+        let bypassing = self.bypassing_bytes.get();
+        bypassing > 0
+            && self.pending_bytes() - bypassing + bytes
+                <= self.limits.pending_bytes_max / OVERTAKING_DIVISOR
     }
 
     /// Counts bytes that bypass the WAL against the limit on pending bytes.
