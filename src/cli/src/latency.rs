@@ -159,11 +159,8 @@ fn print_diagnosis(node: &Node, query: &str) {
         Ok(findings) => {
             for finding in findings {
                 let text = |field: &str| finding[field].as_str().unwrap_or_default();
-                notice!(
-                    "diagnosis: {}\n   remedy: {}",
-                    text("summary"),
-                    text("remedy")
-                );
+                notice!("diagnosis: {}", text("summary"));
+                notice!("remedy: {}", text("remedy"));
             }
         }
         // An older broker has no diagnosis.

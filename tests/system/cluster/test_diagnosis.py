@@ -74,7 +74,7 @@ def test_pause(broker, engine):
         return any(row["stage"] == "socket_queue" and row["stage_us"] > 500_000 for row in broker.cli.rows("latency", "Produce", "--slow"))
 
     broker.wait("a request has waited in its socket", attempt)
-    broker.cli.run("latency", says=r"diagnosis: a request waited .* in its socket.*\n +remedy: .*SIGSTOP")
+    broker.cli.run("latency", says=r"diagnosis: a request waited .* in its socket.*\nremedy: .*SIGSTOP")
 
 
 def test_busy_process_on_the_cpu_of_a_shard(broker):

@@ -19,6 +19,10 @@ use crate::wal::file::{read_unaligned, usize_of};
 use crate::wal::write_queue::{Mark, PendingEntry};
 use crate::wal::{WalSeq, WalWait};
 
+/// The most batches that may be needed to start a run. A producer of smaller ones wants low latency, and has that much
+/// in flight only after a stall.
+const RUN_BATCHES_MAX: usize = 8;
+
 impl Log {
     /// Announces that batches of `bytes` in total are about to be appended in quick succession, as from a follower's
     /// fetch. If that is a large amount, they bypass the WAL together even if each one is small.
@@ -66,7 +70,8 @@ impl Log {
                 .get()
                 .is_some_and(|queue| queue.has_run.get())
         };
-        !batch.is_cached
+        batch.body.len() * RUN_BATCHES_MAX >= shared.bypass.run_bytes_min
+            && !batch.is_cached
             && is_wal_bandwidth_scarce()
             && !shared.wal.is_pending_full()
             && (continues_run() || in_flight() >= shared.bypass.run_bytes_min)

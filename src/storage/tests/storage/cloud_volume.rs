@@ -69,6 +69,13 @@ fn small_batches_are_written_once_while_bandwidth_is_scarce() {
             batches * 16_000 > VOLUME.bytes_per_s * 7 / 10,
             "{batches} batches"
         );
+        let before = io_stats().class(IoClass::Bypass);
+        fill(&started, &started.log(1), 100, 1_000).await;
+        assert_eq!(
+            io_stats().class(IoClass::Bypass),
+            before,
+            "a burst of unbatched records is no run"
+        );
         sleep(2 * SECOND).await;
         let before = io_stats().class(IoClass::Bypass);
         fill(&started, &started.log(0), 16, 16_000).await;
