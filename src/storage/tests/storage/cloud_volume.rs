@@ -128,7 +128,7 @@ fn space_of_many_deleted_segments_is_freed() {
         fill(&started, &log, 41, 1_000_000).await;
         sleep(SECOND).await;
         let before = free().await;
-        drop(log.advance_log_start(40).unwrap());
+        log.advance_log_start(40).unwrap();
         sleep(2 * SECOND).await;
         assert!(free().await - before >= 39_000_000);
     });
