@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use tailwater_shards::sync::Semaphore;
 use tailwater_shards::{File, OpenOptions, dir, shard_local, spawn};
 
 use crate::encryption::remove_topic_directory;
@@ -16,10 +17,21 @@ const SMALL_FILE_BYTES: u64 = 256 << 10;
 const UNLINKED_FILES_MAX: usize = 16;
 
 /// A shard's deletions in progress.
-#[derive(Default)]
 struct Deletions {
     unlinked_files: Cell<usize>,
     needs_space: Cell<bool>,
+    /// Held while a file of a deleted directory is open, so that thousands of partitions need only one descriptor.
+    turn: Semaphore,
+}
+
+impl Default for Deletions {
+    fn default() -> Self {
+        Self {
+            unlinked_files: Cell::new(0),
+            needs_space: Cell::new(false),
+            turn: Semaphore::new(1),
+        }
+    }
 }
 
 /// Sets whether the disk is so full that the shard frees space without pauses.
@@ -47,6 +59,18 @@ async fn free_blocks(file: File, is_urgent: bool) {
             .await,
     );
     file.close().await;
+}
+
+/// Empties a large file after those that were queued before it. A small one does not wait.
+async fn empty_if_large(path: &Path) {
+    let Some(file) = open_large(path).await else {
+        return;
+    };
+    file.close().await;
+    let _turn = shard_local::<Deletions>().turn.acquire(1).await;
+    if let Some(file) = open_large(path).await {
+        free_blocks(file, false).await;
+    }
 }
 
 /// Unlinks a file, and frees its blocks in the background. If the process ends first, the file system frees them.
@@ -77,8 +101,8 @@ pub(crate) async fn remove_directories(paths: Vec<PathBuf>) {
                 let child = next.join(&entry.name);
                 if entry.is_dir {
                     pending.push(child);
-                } else if let Some(file) = open_large(&child).await {
-                    free_blocks(file, false).await;
+                } else {
+                    empty_if_large(&child).await;
                 }
             }
         }

@@ -432,7 +432,7 @@ impl Storage {
         mut partitions: impl Iterator<Item = TopicPartition>,
     ) -> bool {
         let (shared, logs) = (&self.shared, self.shared.logs.borrow());
-        bytes < shared.bypass.run_bytes_min
+        bytes < shared.bypass.bytes_min
             && shared.wal.is_idle_beside_bypass(bytes)
             && !partitions.any(|tp| logs.get(&tp).is_some_and(Log::is_bypassing_wal))
     }
