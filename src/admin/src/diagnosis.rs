@@ -27,8 +27,8 @@ const DISK_STAGES: &[Stage] = &[
     Stage::WalFsync,
 ];
 
-/// The stages in which a request can wait for the disk indirectly.
-const INDIRECT_DISK_STAGES: &[Stage] = &[Stage::RequestQueue, Stage::Handle];
+/// The stages in which a request can wait for the disk indirectly, mostly behind earlier ones on its connection.
+const INDIRECT_DISK_STAGES: &[Stage] = &[Stage::RequestQueue, Stage::Wakeup, Stage::Handle];
 
 /// One cause of latency.
 struct Finding {
@@ -105,8 +105,7 @@ impl Evidence {
     }
 
     fn diagnose(&self, state: &BrokerState, serving: &ServingState) -> Vec<Finding> {
-        let mut findings = Vec::from_iter(self.pause());
-        findings.extend(self.follower());
+        let mut findings = Vec::from_iter(self.follower());
         findings.extend(self.disk_limits(serving));
         if let Some((shard, duration)) = self.worst_shard(serving, Shortage::Overloaded) {
             findings.push(Finding::new(
@@ -123,9 +122,13 @@ impl Evidence {
                 "give each shard a CPU that nothing else uses (--cpus), and remove any container CPU limit",
             ));
         }
-        if findings.is_empty() {
+        // A pause explains only the requests that are slow enough to have met it.
+        let pause = self.pause();
+        let may_be_paused = pause.is_some() && Duration::from_nanos(self.at.below_ns) > PAUSE_MIN;
+        if findings.is_empty() && !may_be_paused {
             findings.push(self.longest_stages());
         }
+        findings.extend(pause);
         findings
     }
 
