@@ -85,7 +85,7 @@ impl Tune {
         let (shards, reason) = shards(&wal, cpus.len());
         println!("{}\n# {reason}\nshards = {shards}\n", limits(&data));
         println!("{network}{}", poll(wal.durable_write, slowest));
-        let changes = host::plan(&system, &config.cpus[..shards]);
+        let changes = host::plan(&system, &config.cpus);
         print!("{}", host::describe(&changes));
         if let Some(saved) = &self.apply_host {
             host::apply(&system, &changes, saved)?;
