@@ -283,6 +283,8 @@ fn interrupt_restores(is_encrypted: bool) {
     };
     for nth in (1 + seed % 3..).step_by(3) {
         tiered.wipe(BROKER);
+        // A backup of the killed broker may still be in flight, and a restore rejects a concurrent writer.
+        tiered.run_for(crate::fixture::ms(10));
         let kind = [CutKind::Kill, CutKind::PowerCut][((seed + nth) % 2) as usize];
         tiered
             .machine(BROKER)
