@@ -29,7 +29,7 @@ pub(crate) const RECOVERY_LEVEL: i16 = 3;
 pub const LEADER_EPOCH_GAP: i32 = 10_000;
 
 /// The same for producer IDs.
-pub(crate) const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
+pub const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
 
 /// Returns the lowest and highest level of each feature that this build supports, by name (KIP-584). The consumer group
 /// protocol (KIP-848) and implicit partition registration in transactions (KIP-890) cannot be disabled.

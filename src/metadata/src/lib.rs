@@ -66,11 +66,11 @@ mod topic_admin;
 mod topic_name;
 mod topic_ref;
 
-pub use cluster::LEADER_EPOCH_GAP;
 pub use cluster::{
     BrokerIdentity, BrokerRegistration, ClusterImage, Endpoint, KAFKA_METADATA_VERSION,
     METADATA_FORMAT_FEATURE, supported_features,
 };
+pub use cluster::{LEADER_EPOCH_GAP, PRODUCER_ID_GAP};
 pub use controller::{
     AlteredCredentials, Controller, ControllerConfig, Decision, PRODUCER_ID_BLOCK,
     PRODUCER_IDS_PER_GENERATION, QuotaAlteration, REMOTE_DELETIONS_MAX, SecurityError,

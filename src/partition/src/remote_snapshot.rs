@@ -35,26 +35,6 @@ pub struct RemoteSnapshot {
     is_discarded: bool,
 }
 
-/// Keeps new compaction passes from starting on a log until it is dropped.
-///
-/// A later pass could remove a record in favour of one beyond the snapshot's end, or a tombstone whose key has already
-/// been copied. A pass that is running does neither: it stays below the last stable offset at its start, and removes
-/// only tombstones whose older records an earlier pass has removed.
-struct CompactionPause(Log);
-
-impl CompactionPause {
-    fn new(log: &Log) -> Self {
-        log.set_compaction_paused(true);
-        Self(log.clone())
-    }
-}
-
-impl Drop for CompactionPause {
-    fn drop(&mut self) {
-        self.0.set_compaction_paused(false);
-    }
-}
-
 impl RemoteSnapshot {
     /// Fences the earlier writers of a partition that this broker leads.
     ///
@@ -161,7 +141,10 @@ impl RemoteSnapshot {
     /// Uploads what the snapshot lacks, and returns the edit that adds it.
     async fn upload(&self) -> Result<Option<ManifestEdit>, TieringError> {
         let (log, manifest) = (self.partition.log(), self.writer.manifest());
-        let _pause = CompactionPause::new(log);
+        // A later pass could remove a record in favour of one beyond the snapshot's end, or a tombstone whose key has
+        // already been copied. A pass that is running does neither: it stays below the last stable offset at its start, and
+        // removes only tombstones whose older records an earlier pass has removed.
+        let _pause = log.pause_compaction();
         let (log_start, old_end) = (log.log_start(), manifest.end_offset());
         let end = self
             .partition

@@ -63,8 +63,9 @@ pub use encryption::{check_keys, rotate_keys};
 pub use error::{Corrupt, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};
 pub use log::{
-    AbortedTransaction, Appended, BatchSummary, Durability, LocalRetention, Log, LogObserver,
-    Prefetch, Read, RecoveredProducers, RemoteSummary, ScanStep, TimestampHit, UploadBacklog,
+    AbortedTransaction, Appended, BatchSummary, CompactionPause, Durability, LocalRetention, Log,
+    LogObserver, Prefetch, Read, RecoveredProducers, RemoteSummary, ScanStep, TimestampHit,
+    UploadBacklog,
 };
 pub use offsets::{DurableOffset, LogEndOffset, WrittenOffset};
 pub use recovery::{

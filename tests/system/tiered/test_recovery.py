@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from system.harness.cluster import AUTHORIZER
+from system.harness.cluster import AUTHORIZER, Node
 from system.harness.stores import http
 from system.tiered.records import FIRST_TIMESTAMP_MS, CompactedTopic, Sequence
 from system.tiered.tiered_cluster import EARLIEST_LOCAL, LATEST
@@ -188,6 +188,30 @@ def test_disk_snapshots(deployment):
             assert deployment.objects() == objects
     table.check()
     deployment.wait_until_offloaded("events")
+    deployment.verify()
+
+
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+@pytest.mark.parametrize("is_cluster", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_current_copy_leaves_the_bucket_to_the_running_original(deployment, is_cluster):
+    # The original has three intervals to reject the copy.
+    flags = deployment.remote_flags = [flag.replace("=200ms", "=2s") for flag in deployment.remote_flags]
+    nodes = deployment.start(*flags).running() if is_cluster else [deployment.start_standalone()]
+    deployment.create_tiered("events", 1)
+    events = Sequence(deployment.bootstrap, "events", [0])
+    events.write(1)
+    deployment.wait_until_offloaded("events")
+    copies = [Node(deployment, node.id, flags, host=node.id + 3) for node in nodes]
+    for node, copy in zip(nodes, copies):
+        with node.paused():
+            shutil.copytree(node.data, copy.data)
+    for copy in copies:
+        copy.start(*(["--voters", ",".join(each.voter for each in copies)] if is_cluster else []))
+    deployment.wait("the copy has noticed", lambda: any("another copy of this cluster" in copy.log.read_text() for copy in copies))
+    deployment.command("topics", "delete", "events", "--yes", at=copies[0])
+    events.write(1)
+    deployment.wait_until_offloaded("events")
+    events.check()
     deployment.verify()
 
 

@@ -4,10 +4,13 @@
 //! - `log_manager` schedules the uploads and the retention of tiered partitions.
 //! - `backup` copies the cluster metadata, and `snapshot` the compacted partitions.
 //! - `startup_check` compares a standalone broker's logs with the bucket before anything is written there.
+//! - `claim` and `compaction_hold` protect the bucket from a copy of the cluster's disks.
 //! - `topic_deletion` removes the objects of deleted topics.
 //! - `read_only` follows another cluster's bucket, instead of all of the above.
 
 pub(crate) mod backup;
+mod claim;
+mod compaction_hold;
 mod log_manager;
 pub(crate) mod read_only;
 mod snapshot;
@@ -23,6 +26,7 @@ use tailwater_metadata::config::BucketConflict;
 use tailwater_metadata::{ClusterImage, PRODUCER_IDS_PER_GENERATION};
 use tailwater_partition::{Partition, TieringError};
 use tailwater_shards::{Counter, ShardId, count, sleep, spawn};
+use tailwater_storage::TopicPartition;
 use tailwater_tiered::{Bucket, RemoteConfig};
 
 use crate::Broker;
@@ -40,6 +44,7 @@ pub(crate) struct RemoteStorage {
     /// The [generation](BrokerShard::bucket_generation) in which this node found that another cluster owns the bucket.
     halted_in: Cell<Option<u64>>,
     pending_snapshots: RefCell<snapshot::PendingSnapshots>,
+    compaction_holds: RefCell<Vec<compaction_hold::CompactionHold>>,
 }
 
 impl RemoteStorage {
@@ -49,6 +54,7 @@ impl RemoteStorage {
             bucket: OnceCell::new(),
             halted_in: Cell::new(None),
             pending_snapshots: RefCell::default(),
+            compaction_holds: RefCell::default(),
         }
     }
 }
@@ -72,6 +78,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>) {
         backup::start(broker, interval);
     }
     snapshot::start(broker, config);
+    compaction_hold::start(broker, interval);
     topic_deletion::start(broker, interval);
 }
 
@@ -169,17 +176,20 @@ impl BrokerShard {
         {
             return partition.set_remote_conflicted(true);
         }
-        if self.record_bucket_conflict(partition, leader_epoch).await {
+        if self
+            .record_bucket_conflict(partition.tp(), leader_epoch)
+            .await
+        {
             count(Counter::RemoteManifestMismatches);
             tracing::error!(partition = %partition.name(), %error, "another copy of this cluster has written to the bucket; see `tailwater cluster bucket --help`");
         }
     }
 
     /// Returns whether the controller has recorded the conflict that the leader in `leader_epoch` has found.
-    async fn record_bucket_conflict(&self, partition: &Partition, leader_epoch: i32) -> bool {
+    async fn record_bucket_conflict(&self, tp: TopicPartition, leader_epoch: i32) -> bool {
         let request = ReportBucketConflictRequest {
-            topic_id: partition.tp().topic,
-            partition: partition.tp().partition,
+            topic_id: tp.topic,
+            partition: tp.partition,
             leader_epoch,
         };
         Box::pin(self.send_to_controller(request)).await == Ok(true)
@@ -197,7 +207,7 @@ impl BrokerShard {
         }
         if !self.is_cluster_node {
             // The next startup may not find the conflict again, for example if the topic has been deleted.
-            self.record_bucket_conflict(partition, partition.leader_epoch())
+            self.record_bucket_conflict(partition.tp(), partition.leader_epoch())
                 .await;
         }
     }

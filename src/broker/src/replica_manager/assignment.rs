@@ -267,6 +267,7 @@ impl BrokerShard {
         let log = opened.map_err(|_| PartitionError::ShuttingDown)?;
         let partition = Partition::open(log, Arc::clone(topic), role, wall_clock_ms())?;
         self.finish_disabling_tiering(&partition);
+        self.hold_compaction(&partition);
         self.partitions.borrow_mut().insert(Rc::clone(&partition));
         Ok(partition)
     }

@@ -102,7 +102,7 @@ impl BrokerShard {
     }
 
     /// Returns this process's broker epoch, or -1 before its first metadata.
-    fn broker_epoch(&self) -> i64 {
+    pub(crate) fn broker_epoch(&self) -> i64 {
         let image = self.image.borrow();
         let registration = image.cluster().and_then(|of| of.broker(self.broker_id()));
         registration.map_or(-1, |registration| registration.epoch)

@@ -47,7 +47,7 @@ impl ResolveConflict {
                 "adopt",
                 [
                     TAKE_OVER,
-                    "replace the tiered and compacted partitions that are behind the bucket by its records; topics, their retention, ACLs and committed offsets stay as they are",
+                    "replace the tiered and compacted partitions that are behind the bucket by its records, which deletes whatever they accepted while it was unreachable; topics, their retention, ACLs and committed offsets stay as they are",
                 ],
             ),
             Resolution::Overwrite => (

@@ -4,6 +4,7 @@
 //! the same epochs. Every startup begins a new one, so an epoch is shared or forked as a whole, and one batch tells which.
 
 use tailwater_record::BatchHeader;
+use tailwater_storage::CompactionPause;
 use tailwater_tiered::{Bucket, Manifest, RemoteError, SegmentReader};
 
 use super::TieringError;
@@ -12,6 +13,24 @@ use super::reconcile::common_end;
 use crate::Partition;
 
 impl Partition {
+    /// Keeps compaction from removing the batches that would show a fork, while the result lives.
+    pub fn pause_compaction(&self) -> CompactionPause {
+        self.log().pause_compaction()
+    }
+
+    /// Returns whether the log and the bucket have different records in one leader epoch.
+    ///
+    /// # Errors
+    /// Fails if a request or a local read does.
+    pub async fn is_forked(&self, bucket: &Bucket) -> Result<bool, TieringError> {
+        let Some(manifest) = bucket.load_manifest(self.tp()).await? else {
+            return Ok(false);
+        };
+        self.check_available()?;
+        let end = self.log_end();
+        Ok(self.unforked_end(bucket, &manifest, end).await? < end)
+    }
+
     /// Returns the start of the first forked epoch below offset `upto`, or else `upto`. Sends no request for an epoch of
     /// which the recorded manifest has records.
     pub(crate) async fn unforked_end(

@@ -61,8 +61,8 @@ pub(super) struct CleanerState {
     swept: Cell<bool>,
     /// Whether compaction skips this log because a segment is corrupt.
     uncleanable: Cell<bool>,
-    /// Whether no new compaction pass may start.
-    pub(super) is_paused: Cell<bool>,
+    /// The number of guards that keep compaction passes from starting.
+    pub(super) pauses: Cell<u32>,
     /// Base offset of the last segment for which a warning was logged that a future timestamp blocks retention.
     future_warning_segment: Cell<i64>,
 }
@@ -75,7 +75,7 @@ impl CleanerState {
             may_have_orphans: Cell::new(false),
             swept: Cell::new(false),
             uncleanable: Cell::new(false),
-            is_paused: Cell::new(false),
+            pauses: Cell::new(0),
             future_warning_segment: Cell::new(-1),
         }
     }

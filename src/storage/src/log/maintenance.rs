@@ -20,6 +20,16 @@ use crate::storage::StorageShard;
 use crate::wal::file::WalFile;
 
 /// Segment flush and relocation.
+/// The guard of [`Log::pause_compaction`].
+#[must_use]
+pub struct CompactionPause(Log);
+
+impl Drop for CompactionPause {
+    fn drop(&mut self) {
+        self.0.inner.cleaner.pauses.update(|pauses| pauses - 1);
+    }
+}
+
 impl Log {
     /// Returns the bytes that are durable in the WAL but not yet flushed to a segment.
     pub(crate) fn unflushed(&self) -> u64 {
@@ -222,7 +232,7 @@ impl Log {
         let cleaner = &self.inner.cleaner;
         if !self.inner.health.is_available()
             || cleaner.is_uncleanable()
-            || cleaner.is_paused.get()
+            || cleaner.pauses.get() > 0
             || self.has_remote_only_records()
         {
             return None;
@@ -230,9 +240,10 @@ impl Log {
         self.inner.config.borrow().compact.clone()
     }
 
-    /// Stops or resumes the start of compaction passes. A pass that is running continues.
-    pub fn set_compaction_paused(&self, is_paused: bool) {
-        self.inner.cleaner.is_paused.set(is_paused);
+    /// Keeps compaction passes from starting while the result lives. A pass that is running continues.
+    pub fn pause_compaction(&self) -> CompactionPause {
+        self.inner.cleaner.pauses.update(|pauses| pauses + 1);
+        CompactionPause(self.clone())
     }
 
     /// Returns the first dirty offset, at which the next offset map starts.

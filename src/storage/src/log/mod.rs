@@ -94,6 +94,7 @@ use crate::wal::file::WalFile;
 pub(crate) use crate::wal::listener::WalExtent;
 use crate::wal::listener::WalListener;
 use crate::wal::write_queue::Mark;
+pub use maintenance::CompactionPause;
 
 /// A partition's log. Clones are handles to the same log.
 #[derive(Clone)]

@@ -28,6 +28,7 @@ use uuid::Uuid;
 
 use self::format::{BackupContents, Provenance, manifest_kind};
 pub use self::format::{BackupError, MetadataBackup, choose_cluster};
+use super::claim;
 use crate::broker::BrokerShard;
 
 /// The most task intervals for which a node leaves the next backup to nodes with lower IDs.
@@ -78,6 +79,7 @@ pub(crate) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
         checked_version: None,
         next_refresh: now(),
         is_fenced: false,
+        claimed_in: None,
     };
     spawn("metadata backup", Box::pin(task.run())).detach();
 }
@@ -95,6 +97,8 @@ struct BackupTask {
     next_refresh: Instant,
     /// Whether the newest backup is that of a restored or copied cluster. It stays set for the generation.
     is_fenced: bool,
+    /// The generation in which this node has claimed the bucket.
+    claimed_in: Option<u64>,
 }
 
 impl BackupTask {
@@ -300,6 +304,11 @@ impl BackupTask {
             && version > self.broker.image().version()
         {
             return Err(BackupError::AheadOfNode(version));
+        }
+        let generation = self.broker.bucket_generation();
+        if !self.is_fenced && self.claimed_in != Some(generation) {
+            self.is_fenced = !Box::pin(claim::acquire(&self.broker, bucket)).await?;
+            self.claimed_in = Some(generation);
         }
         if !is_known || self.is_fenced {
             self.set_latest(latest.filter(|_| !self.is_fenced)).await;

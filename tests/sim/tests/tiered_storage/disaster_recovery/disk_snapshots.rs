@@ -187,12 +187,12 @@ fn standalone_copy_rejects_writes_until_it_is_detached() {
 
 /// Lets a standalone broker and a copy of its disk `write` in the same leader epoch, the copy twice and during an outage.
 /// Returns the copy as the only node of a cluster, after checking that it has left the bucket alone.
-fn fork(write: fn(&mut Tiered)) -> Tiered {
+fn fork(table_configs: &[(&str, &str)], write: fn(&mut Tiered)) -> Tiered {
     let mut tiered = Tiered::new(ClusterSpec::new(1), false);
     let mut cluster = tiered.config_mut(BROKER).cluster.take().unwrap();
     let mut tiered = tiered.started();
     tiered.create(&[]);
-    tiered.create_topic(TABLE, &[&[BROKER]], &COMPACTED[..1]);
+    tiered.create_topic(TABLE, &[&[BROKER]], table_configs);
     tiered.run_for(ms(1000));
     let old = tiered.snapshot_all();
     tiered.restart(BROKER);
@@ -222,7 +222,7 @@ fn fork(write: fn(&mut Tiered)) -> Tiered {
 
 #[test]
 fn copy_that_wrote_past_the_bucket_in_the_same_epoch_keeps_its_own_records() {
-    let mut tiered = fork(|tiered| tiered.write_segments(1));
+    let mut tiered = fork(&COMPACTED[..1], |tiered| tiered.write_segments(1));
     check_rejects_writes(&mut tiered);
     resolve(&mut tiered, "overwrite");
     tiered.write_segments(1);
@@ -232,7 +232,7 @@ fn copy_that_wrote_past_the_bucket_in_the_same_epoch_keeps_its_own_records() {
 
 #[test]
 fn copy_that_wrote_past_a_snapshot_in_the_same_epoch_does_not_extend_it() {
-    let mut tiered = fork(|tiered| {
+    let mut tiered = fork(&COMPACTED[..1], |tiered| {
         let value = tiered.elapsed().as_micros().to_string();
         tiered.produce(TABLE, 0, &value);
     });
@@ -245,6 +245,16 @@ fn copy_that_wrote_past_a_snapshot_in_the_same_epoch_does_not_extend_it() {
     assert_logged("replacing a snapshot");
     lose_disks_and_restore(&mut tiered);
     assert_eq!(values(&mut tiered), written);
+}
+
+#[test]
+fn compaction_does_not_hide_a_fork() {
+    fork(&COMPACTED, |tiered| {
+        for _ in 0..3 {
+            put(tiered, "key", Some("value"));
+            tiered.run_for(ms(16_000));
+        }
+    });
 }
 
 #[test]

@@ -1,0 +1,86 @@
+//! Keeps compaction off the logs that a node starts with until they have been compared with their snapshots.
+//!
+//! A copy of the disks that starts during an outage of the bucket reuses the original's offsets and leader epochs. Only
+//! its batches show that, so they must still exist when the bucket is back.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use tailwater_metadata::config::BucketConflict;
+use tailwater_partition::{Partition, TieringError};
+use tailwater_shards::{sleep, spawn};
+use tailwater_storage::CompactionPause;
+use tailwater_tiered::RemoteError;
+
+use crate::broker::BrokerShard;
+
+/// The most manifests that a shard reads at a time.
+const CONCURRENT_READS: usize = 8;
+
+/// A replica that has not been found to agree with its snapshot.
+pub(super) struct CompactionHold {
+    partition: Rc<Partition>,
+    _pause: CompactionPause,
+}
+
+impl BrokerShard {
+    /// Holds the compaction of a newly opened partition, unless this node has already claimed the bucket.
+    pub(crate) fn hold_compaction(&self, partition: &Rc<Partition>) {
+        if let Some(remote) = self
+            .remote
+            .as_ref()
+            .filter(|remote| !remote.config.is_read_only)
+            && partition.topic().config.compact
+            && self.backup.borrow().is_none()
+        {
+            remote.compaction_holds.borrow_mut().push(CompactionHold {
+                partition: Rc::clone(partition),
+                _pause: partition.pause_compaction(),
+            });
+        }
+    }
+}
+
+/// Starts the task that releases this shard's holds.
+pub(super) fn start(broker: &Rc<BrokerShard>, interval: Duration) {
+    let broker = Rc::clone(broker);
+    let task = async move {
+        while !broker.is_stopping() {
+            sleep(interval).await;
+            Box::pin(release_unforked(&broker)).await;
+        }
+    };
+    spawn("compaction holds", task).detach();
+}
+
+async fn release_unforked(broker: &BrokerShard) {
+    let (Some(remote), Some(bucket)) = (&broker.remote, broker.bucket()) else {
+        return;
+    };
+    let is_unavailable = Cell::new(false);
+    let check = async |hold: CompactionHold| {
+        let open = broker.partitions.borrow().find(hold.partition.tp());
+        if !open.is_ok_and(|open| Rc::ptr_eq(&open, &hold.partition))
+            || broker.settings().bucket_conflict == BucketConflict::Detached
+        {
+            return;
+        }
+        if !is_unavailable.get() {
+            match hold.partition.is_forked(&bucket).await {
+                // A damaged manifest must not stop compaction for good.
+                Ok(false)
+                | Err(TieringError::Remote(
+                    RemoteError::Missing { .. } | RemoteError::Corrupt { .. },
+                )) => return,
+                Err(TieringError::Remote(_)) => is_unavailable.set(true),
+                Ok(true) | Err(_) => {}
+            }
+        }
+        remote.compaction_holds.borrow_mut().push(hold);
+    };
+    stream::iter(remote.compaction_holds.take())
+        .for_each_concurrent(CONCURRENT_READS, &check)
+        .await;
+}
