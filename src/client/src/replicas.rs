@@ -20,6 +20,7 @@ use crate::retry::retry;
 use crate::{Client, Error, Position, RemoteStatus, Runtime, Topic};
 
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
+const KAFKA_STORAGE_ERROR: i16 = 56;
 const PREFERRED_LEADER_NOT_AVAILABLE: i16 = 80;
 const ELECTION_NOT_NEEDED: i16 = 84;
 const NO_REASSIGNMENT_IN_PROGRESS: i16 = 85;
@@ -240,8 +241,8 @@ impl<R: Runtime> Client<R> {
         Ok(replicas)
     }
 
-    /// Returns the log end offsets of a broker's replicas, whether they lead or follow. Omits the partitions for which
-    /// it returns an error. Does not retry.
+    /// Returns the log end offsets of a broker's replicas, whether they lead or follow. A damaged replica has `None`,
+    /// and one with any other error is omitted. Does not retry.
     ///
     /// # Errors
     /// Fails if the broker does not respond.
@@ -249,7 +250,7 @@ impl<R: Runtime> Client<R> {
         &mut self,
         broker: i32,
         partitions: &[Position],
-    ) -> Result<BTreeMap<Position, i64>, Error> {
+    ) -> Result<BTreeMap<Position, Option<i64>>, Error> {
         const LATEST: i64 = -1;
         let mut ends = BTreeMap::new();
         for partitions in partitions.chunks(REQUEST_PARTITIONS_MAX) {
@@ -267,8 +268,14 @@ impl<R: Runtime> Client<R> {
             let response = self.request_node(broker, 7, |_| request.clone()).await?;
             for topic in response.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
-                let found = topic.partitions.iter().filter(|it| it.error_code == 0);
-                ends.extend(found.map(|it| ((Arc::clone(&name), it.partition_index), it.offset)));
+                for partition in topic.partitions {
+                    let end = match partition.error_code {
+                        0 => Some(partition.offset),
+                        KAFKA_STORAGE_ERROR => None,
+                        _ => continue,
+                    };
+                    ends.insert((Arc::clone(&name), partition.partition_index), end);
+                }
             }
         }
         Ok(ends)

@@ -96,7 +96,7 @@ impl Partition {
     /// Like [`Self::list_offset`], but in any role, and the latest offset is the log end offset.
     ///
     /// # Errors
-    /// Fails if the partition is unavailable, `current_leader_epoch` differs from its epoch, or a read fails.
+    /// Fails if the partition is unavailable or damaged, `current_leader_epoch` differs from its epoch, or a read fails.
     pub async fn list_replica_offset(
         &self,
         spec: OffsetSpec,
@@ -104,6 +104,9 @@ impl Partition {
     ) -> Result<OffsetFound, PartitionError> {
         self.check_readable()?;
         self.check_epoch(current_leader_epoch)?;
+        if let Some(damage) = self.log().damage() {
+            return Err(PartitionError::Storage(damage.to_string()));
+        }
         let end = match spec {
             OffsetSpec::Latest => self.log_end(),
             _ => self.high_watermark().0,

@@ -96,6 +96,22 @@ def test_replace_node_on_another_host(cluster):
     finish(cluster, workload)
 
 
+@pytest.mark.parametrize("replicas", [1, 3])
+def test_status_names_a_damaged_last_replica(cluster, replicas):
+    cluster.start().command("topics", "create", "only", "-p", 1, "--replication-factor", replicas)
+    cluster.command("produce", "only", stdin="x" * 500_000)
+    survivor = cluster.leader("only", 0)
+    for node in cluster.running():
+        if replicas > 1 and node is not survivor:
+            node.kill()
+    survivor.stop()
+    max(survivor.data.glob("*-*/*/*.log"), key=lambda path: path.stat().st_size).unlink()
+    if replicas > 1:
+        cluster.cli.run("cluster", "recover", "--data-dir", survivor.data, "--skip-verify", "--yes")
+    survivor.start_and_wait()
+    cluster.wait("the status shows the damage", lambda: "damaged" in cluster.command("cluster", "status", at=survivor))
+
+
 def test_copy_beside_the_original(cluster):
     originals, flags = cluster.start().running(), ["--voters", "1@h4:9093,2@h5:9093,3@h6:9093"]
     workload = Workload(cluster, producers_only=True)

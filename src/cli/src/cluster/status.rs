@@ -47,7 +47,10 @@ const SUMMARY: [Column; 7] = [
         "under_min_isr",
         "number of partitions that have a leader, and fewer in-sync replicas than min.insync.replicas",
     ),
-    Column("offline", "number of partitions without a leader"),
+    Column(
+        "offline",
+        "number of partitions without a leader, or whose leader's replica is damaged",
+    ),
 ];
 
 const BROKERS: [Column; 8] = [
@@ -70,7 +73,10 @@ const BROKERS: [Column; 8] = [
 const UNHEALTHY: [Column; 8] = [
     Column("topic", "topic name"),
     Column("partition", "partition number"),
-    Column("state", "offline, under-min-isr or under-replicated"),
+    Column(
+        "state",
+        "damaged, offline, under-min-isr or under-replicated",
+    ),
     Column("leader", "leader's broker ID"),
     Column("replicas", "broker IDs of the replicas"),
     Column("isr", "broker IDs of the in-sync replicas"),
@@ -96,6 +102,8 @@ const REASSIGNMENTS: [Column; 6] = [
 /// A partition's problem, worst first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Problem {
+    /// The leader's replica is damaged, or there is no leader and any replica is.
+    Damaged,
     Offline,
     UnderMinIsr,
     UnderReplicated,
@@ -104,6 +112,7 @@ enum Problem {
 impl Problem {
     fn name(self) -> &'static str {
         match self {
+            Problem::Damaged => "damaged",
             Problem::Offline => "offline",
             Problem::UnderMinIsr => "under-min-isr",
             Problem::UnderReplicated => "under-replicated",
@@ -115,7 +124,8 @@ impl Problem {
 struct Probe {
     state: &'static str,
     bucket_warning: Option<&'static str>,
-    end_offsets: BTreeMap<Position, i64>,
+    /// `None` for a damaged replica.
+    end_offsets: BTreeMap<Position, Option<i64>>,
 }
 
 /// Everything that `status` has found out.
@@ -199,7 +209,7 @@ fn is_incomplete(partition: &Partition) -> bool {
     partition.isr.len() < partition.replicas.len()
 }
 
-/// Asks a broker for its state, and for the end offsets of its replicas of incomplete partitions.
+/// Asks a broker for its state, and for the end offsets of the replicas that it leads or whose partitions are incomplete.
 fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
     let mut config = config.clone();
     config.bootstrap = vec![snapshot.cluster.brokers[&id].addr.clone()];
@@ -222,7 +232,8 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
             .is_some_and(|it| it == value)
     };
     let hosted = snapshot.partitions();
-    let hosted = hosted.filter(|(_, it)| is_incomplete(it) && it.replicas.contains(&id));
+    let hosted = hosted
+        .filter(|(_, it)| it.leader == Some(id) || is_incomplete(it) && it.replicas.contains(&id));
     let names: Vec<Position> = hosted.map(|(name, _)| name).collect();
     Probe {
         state: match (has(MAINTENANCE, "true"), has(CORDONED, "*")) {
@@ -233,7 +244,11 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
         bucket_warning: configs
             .as_ref()
             .and_then(|it| bucket::warning(it.get(bucket::CONFLICT)?)),
-        end_offsets: block_on(client.replica_end_offsets(id, &names)).unwrap_or_default(),
+        end_offsets: or_warn(
+            block_on(client.replica_end_offsets(id, &names)),
+            &format!("the state of the replicas on broker {id} is unknown"),
+        )
+        .unwrap_or_default(),
     }
 }
 
@@ -285,12 +300,18 @@ impl Report {
             }
             _ => "the controller is unknown",
         };
-        Ok(Self {
+        let report = Self {
             quorum: or_warn(quorum, problem),
             snapshot,
             probes,
             min_isr,
-        })
+        };
+        if let Some((Problem::Damaged, ..)) = report.problems().first() {
+            notice!(
+                "warning: a partition is damaged and has no intact replica in sync; its broker's log names the file, and \"Damaged partitions\" in docs/cluster.md says what to do"
+            );
+        }
+        Ok(report)
     }
 
     fn problem(&self, name: &Position, partition: &Partition) -> Option<Problem> {
@@ -303,7 +324,17 @@ impl Report {
             .count();
         let factor = partition.replicas.len().saturating_sub(adding);
         let min_isr: Option<usize> = self.min_isr.get(&*name.0).and_then(|it| it.parse().ok());
+        let is_damaged = |id| {
+            self.probes
+                .get(id)
+                .is_some_and(|probe| probe.end_offsets.get(name) == Some(&None))
+        };
+        let is_lost = partition
+            .leader
+            .as_ref()
+            .map_or_else(|| partition.replicas.iter().any(is_damaged), is_damaged);
         match partition.isr.len() {
+            _ if is_lost => Some(Problem::Damaged),
             _ if partition.leader.is_none() => Some(Problem::Offline),
             in_sync if in_sync >= factor => None,
             in_sync if in_sync < min_isr.unwrap_or(1) => Some(Problem::UnderMinIsr),
@@ -322,7 +353,7 @@ impl Report {
 
     /// Returns how far each of `replicas` is behind the leader.
     fn lags(&self, name: &Position, leader: Option<i32>, replicas: &[i32]) -> Vec<Option<i64>> {
-        let end = |id| self.probes.get(&id)?.end_offsets.get(name).copied();
+        let end = |id| *self.probes.get(&id)?.end_offsets.get(name)?;
         let lag = |id: &i32| Some(end(leader?)?.saturating_sub(end(*id)?).max(0));
         replicas.iter().map(lag).collect()
     }
@@ -337,7 +368,7 @@ impl Report {
             json!(self.snapshot.partitions().count()),
             json!(count(Problem::UnderReplicated) + count(Problem::UnderMinIsr)),
             json!(count(Problem::UnderMinIsr)),
-            json!(count(Problem::Offline)),
+            json!(count(Problem::Offline) + count(Problem::Damaged)),
         ]
     }
 

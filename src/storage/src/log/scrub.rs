@@ -40,6 +40,8 @@ pub(crate) struct Suspects {
     /// The offsets to read in each log. If they are empty, only the existence of its files is checked.
     logs: RefCell<BTreeMap<TopicPartition, Range<i64>>>,
     added: Notify,
+    /// The logs whose damage is confirmed, and that stay online because no other replica is in sync.
+    damaged: RefCell<BTreeMap<TopicPartition, Corrupt>>,
 }
 
 /// Scrubs the shard's logs and checks its suspects, until it shuts down.
@@ -58,6 +60,7 @@ async fn check_suspects(shared: &StorageShard) {
             suspects.added.notified().await;
         }
         let mut earlier = std::mem::take(&mut failed_checks);
+        let mut damaged = BTreeMap::new();
         for (tp, offsets) in suspects.logs.take() {
             let Some(log) = shared.logs.borrow().get(&tp).cloned() else {
                 continue;
@@ -74,9 +77,13 @@ async fn check_suspects(shared: &StorageShard) {
                 count(Counter::CorruptPartitions);
                 tracing::error!(partition = %tp, %damage, "log is damaged and has no other in-sync replica; restore the file, or delete the records up to its end");
             }
+            if failures >= FAILED_CHECKS_MIN {
+                damaged.insert(tp, damage);
+            }
             failed_checks.insert(tp, failures);
             log.suspect(offsets);
         }
+        suspects.damaged.replace(damaged);
         sleep(CHECK_INTERVAL).await;
     }
 }
@@ -143,6 +150,18 @@ impl Log {
             }
             shared.suspects.added.notify_one();
         }
+    }
+
+    /// Returns the damage that makes some records of this log unreadable, although it is online.
+    #[must_use]
+    pub fn damage(&self) -> Option<Corrupt> {
+        self.shared()
+            .ok()?
+            .suspects
+            .damaged
+            .borrow()
+            .get(&self.inner.tp)
+            .cloned()
     }
 
     /// Returns whether the log is online, and another replica could replace it.
