@@ -137,9 +137,7 @@ pub(crate) struct BrokerShard {
     pub(crate) workspace: RefCell<Workspace>,
     /// The workspaces that a validation may keep across yields.
     pub(crate) yielding_workspaces: [futures_util::lock::Mutex<Workspace>; 2],
-    /// Serializes appends while the WAL is full; held by the append at the head of the queue.
-    pub(crate) append_gate: Semaphore,
-    pub(crate) queued_appends: crate::produce::QueuedAppends,
+    pub(crate) append_queue: crate::produce::AppendQueue,
     /// Used on shard 0, which sees every metadata change first.
     pub(crate) clamp_warning: ClampWarning,
     /// Limits the metadata changes in flight to the controller.
@@ -200,8 +198,7 @@ impl Broker {
             storage,
             workspace: RefCell::new(Workspace::new()),
             yielding_workspaces: Default::default(),
-            append_gate: Semaphore::new(1),
-            queued_appends: Default::default(),
+            append_queue: Default::default(),
             clamp_warning: ClampWarning::default(),
             changes: Semaphore::new(CHANGES_MAX),
             disk_requests: Semaphore::new(DISK_REQUESTS_MAX),

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use futures_util::future::{Either, select};
 use tailwater_metadata::{MetadataError, MetadataImage, Topic};
 use tailwater_shards::{Counter, count_many, now};
+use tailwater_storage::TopicPartition;
 
 use super::delayed_fetch::{build_response, read_until_complete};
 use super::read::ReadResults;
@@ -200,8 +201,11 @@ impl Broker {
 
     /// Waits until the WAL accepts a follower's append. Followers do not queue behind produce requests, because other
     /// brokers' acknowledgements wait for them.
-    pub async fn wait_for_wal_capacity(&self) {
-        self.inner.storage.wait_for_capacity().await;
+    pub async fn wait_for_wal_capacity(&self, tp: TopicPartition, bytes: usize) {
+        let storage = &self.inner.storage;
+        if !storage.has_capacity() && !storage.may_overtake_bypass(bytes, [tp].into_iter()) {
+            storage.wait_for_capacity().await;
+        }
     }
 
     /// Returns whether appends are rejected because the disk is nearly full.

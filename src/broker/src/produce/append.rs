@@ -6,15 +6,12 @@ use super::{ProduceRejection, ProduceTimes, Produced};
 use crate::broker::BrokerShard;
 use crate::metrics::Traffic;
 use crate::{BrokerError, Parts};
-use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::Duration;
 use tailwater_partition::{Acks, AppendParams, AppendedBatch, Partition, PartitionError};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Counter, Instant, ShardId, count, now, timeout, wall_clock_ms};
-use tailwater_storage::TopicPartition;
 
 /// The partitions of a Produce request: all of them, or those that one shard owns. The same value carries the batches
 /// to their owning shard and the results back.
@@ -26,57 +23,24 @@ pub(crate) struct ShardAppend {
     pub(super) times: ProduceTimes,
 }
 
-/// The number of appends that are queued for WAL space, for each partition that has any.
-#[derive(Default)]
-pub(crate) struct QueuedAppends(RefCell<BTreeMap<TopicPartition, usize>>);
-
-/// Counts an append in [`QueuedAppends`] until it is dropped.
-struct QueuedGuard<'a>(&'a QueuedAppends, &'a ShardAppend);
-
-impl QueuedAppends {
-    fn add<'a>(&'a self, append: &'a ShardAppend) -> QueuedGuard<'a> {
-        for part in append.open() {
-            *self.0.borrow_mut().entry(part.tp).or_default() += 1;
-        }
-        QueuedGuard(self, append)
-    }
-}
-
-impl Drop for QueuedGuard<'_> {
-    fn drop(&mut self) {
-        let Self(QueuedAppends(counts), append) = self;
-        let mut counts = counts.borrow_mut();
-        for part in append.open() {
-            if let Some(count @ 2..) = counts.remove(&part.tp) {
-                counts.insert(part.tp, count - 1);
-            }
-        }
-    }
-}
-
 impl ShardAppend {
     /// Returns whether this shard's partitions can be appended now: the WAL has space and no earlier append is queued for
     /// it, or this append may overtake those.
     #[inline]
     pub(super) fn has_room(&self, broker: &BrokerShard) -> bool {
-        (broker.append_gate.available() > 0 && broker.storage.has_capacity())
+        (broker.append_queue.is_empty() && broker.storage.has_capacity())
             || self.may_overtake(broker)
     }
 
-    /// Returns whether this is a small append that would only wait for other partitions' large ones. A transactional append
-    /// keeps its order with the coordinator's records and markers.
+    /// Returns whether this is a small append that would only wait for other partitions' large ones.
     #[cold]
     fn may_overtake(&self, broker: &BrokerShard) -> bool {
         let parts = || self.open().filter(|part| part.owner == broker.shard);
-        let bytes = parts()
-            .flat_map(|part| &part.batch)
-            .map(|valid| valid.batch.len())
-            .sum();
-        let queued = broker.queued_appends.0.borrow();
+        let bytes = parts().map(PendingBatch::bytes).sum();
         broker
             .storage
             .may_overtake_bypass(bytes, parts().map(|part| part.tp))
-            && parts().all(|part| part.transaction.is_none() && !queued.contains_key(&part.tp))
+            && parts().all(|part| !broker.append_queue.contains(part.tp))
     }
 
     pub(super) fn new(acks: Acks, timeout: Duration) -> Self {
@@ -142,17 +106,16 @@ impl ShardAppend {
     /// Appends on the owning shard and waits until `acks` is satisfied. The first poll of the future fixes the order
     /// relative to other appends.
     ///
-    /// While the WAL is full, appends queue in order, each for at most its request's timeout.
+    /// While the WAL is full, appends queue, each for at most its request's timeout.
     pub(crate) async fn append(mut self: Box<Self>, broker: Rc<BrokerShard>) -> Box<Self> {
         self.times.taken_ns = now().as_nanos();
-        let mut turn = None;
         if !self.has_room(&broker) {
             count(Counter::BackpressureWalSpace);
-            let queued = timeout(self.timeout, async {
-                let _queued = broker.queued_appends.add(&self);
-                turn = Some(broker.append_gate.acquire(1).await);
-                broker.storage.wait_for_capacity().await;
-            });
+            let bytes = self.open().map(PendingBatch::bytes).sum();
+            let place = broker
+                .append_queue
+                .push(self.open().map(|part| part.tp), bytes);
+            let queued = timeout(self.timeout, place.admitted(&broker.storage));
             if Box::pin(queued).await.is_err() {
                 self.give_up(&broker);
                 return self;
@@ -160,7 +123,6 @@ impl ShardAppend {
         }
         let mut delayed = DelayedProduce::default();
         self.append_now(&broker, &mut delayed, wall_clock_ms());
-        drop(turn);
         poll_fn(|cx| delayed.poll(&mut self.parts, &mut self.times, cx)).await;
         self
     }

@@ -1,6 +1,7 @@
 //! Produce handling: validates batches, sends them to their owning shards, and waits for `acks`.
 
 mod append;
+mod append_queue;
 mod check;
 mod check_budget;
 mod delayed_produce;
@@ -118,5 +119,6 @@ impl From<PartitionError> for Box<ProduceRejection> {
 /// The produce result of one partition.
 pub type PartOutcome = Result<Produced, Box<ProduceRejection>>;
 
-pub(crate) use append::{QueuedAppends, ShardAppend};
+pub(crate) use append::ShardAppend;
+pub(crate) use append_queue::AppendQueue;
 pub use submit::Produce;

@@ -38,6 +38,10 @@ impl ProducePartition {
 }
 
 impl PendingBatch {
+    pub(super) fn bytes(&self) -> usize {
+        self.batch.as_ref().map_or(0, |valid| valid.batch.len())
+    }
+
     /// Returns the producer ID and epoch if the batch is transactional.
     pub(super) fn transactional_producer(&self) -> Option<(i64, i16)> {
         let header = &self.batch.as_ref().ok()?.header;

@@ -107,8 +107,11 @@ impl ShadowPartition {
         remaining_bytes: usize,
     ) -> Result<(), BrokerError> {
         let broker = &self.broker.inner;
-        let _turn = broker.append_gate.acquire(1).await;
-        broker.storage.wait_for_capacity().await;
+        broker
+            .append_queue
+            .push([self.partition.tp()], batch.len())
+            .admitted(&broker.storage)
+            .await;
         let expiration_ms = broker.image.borrow().settings().producer_id_expiration_ms;
         self.partition.expect_appends(remaining_bytes);
         Ok(self

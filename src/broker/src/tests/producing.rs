@@ -443,7 +443,7 @@ fn unpolled_queued_produce_does_not_block_others() {
         let request = || produce_request(topic, -1, vec![(0, batch(&[&"x".repeat(100_000)]))]);
         // Leave produces unpolled, like a connection whose client does not read responses.
         let mut unpolled = Vec::new();
-        while broker.inner.append_gate.available() > 0 {
+        while broker.inner.append_queue.is_empty() {
             unpolled.push(request().submit(&broker).await);
         }
         (request().send(&broker).await.remove(0), unpolled.len())
@@ -499,4 +499,27 @@ fn small_append_overtakes_only_the_large_appends_of_other_partitions() {
         machine.finish(call);
     }
     assert_eq!(machine.values("t", 1, 1), ["second"]);
+}
+
+#[test]
+fn large_appends_do_not_wait_for_the_backlog_of_another_partition() {
+    let mut machine = SimMachine::new(1, 1);
+    machine.create("t", 2, &[]);
+    machine.sim.faults().slow(
+        Matching::kind(IoKind::Write).on(".log"),
+        u64::MAX,
+        SECOND / 50,
+    );
+    let large = "x".repeat(100_000);
+    let mut produce = |partition| {
+        let call = machine.begin_produce(0, "t", -1, vec![(partition, batch(&[&large]))]);
+        machine.sim.run_for(SECOND / 1000);
+        call
+    };
+    let backlog = [0; 30].map(&mut produce);
+    for call in [1; 2].map(produce) {
+        machine.finish(call);
+    }
+    let done = backlog.iter().filter(|call| call.is_done()).count();
+    assert!(done < 15, "{done} appends came first");
 }

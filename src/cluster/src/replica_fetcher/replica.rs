@@ -129,7 +129,9 @@ impl Replica {
                 Box::pin(self.truncate(truncation)).await?;
                 self.leader.set(Some(leader));
             }
-            broker.wait_for_wal_capacity().await;
+            broker
+                .wait_for_wal_capacity(self.partition.tp(), records.len() - range.start)
+                .await;
             self.check_current()?;
             self.partition.expect_appends(records.len() - range.start);
             self.partition

@@ -1,0 +1,124 @@
+//! The order in which appends get storage capacity while there is too little for all.
+//!
+//! This is self-clocked fair queueing (Golestani, 1994) with one flow per partition, so a producer that saturates the disk
+//! queues behind its own batches. An append's tag is above those of all queued appends of its partitions, which keeps
+//! their order. Request memory bounds the queue.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use tailwater_shards::sync::Notify;
+use tailwater_storage::{Storage, TopicPartition};
+
+use crate::Parts;
+
+/// A virtual finish time in bytes, and the arrival number.
+type Tag = (u64, u64);
+
+/// A shard's appends that wait for capacity.
+#[derive(Default)]
+pub(crate) struct AppendQueue {
+    /// Each is notified when it becomes the first.
+    waiters: RefCell<BTreeMap<Tag, Rc<Notify>>>,
+    flows: RefCell<BTreeMap<TopicPartition, Flow>>,
+    /// The finish time of the last append that was admitted.
+    clock: Cell<u64>,
+    arrivals: Cell<u64>,
+}
+
+/// The queued appends of one partition.
+#[derive(Default)]
+struct Flow {
+    count: usize,
+    finish: u64,
+}
+
+/// An append's place in the queue, which it leaves when this is dropped.
+pub(crate) struct QueuedAppend<'a> {
+    queue: &'a AppendQueue,
+    tag: Tag,
+    partitions: Parts<TopicPartition>,
+    became_first: Rc<Notify>,
+}
+
+impl AppendQueue {
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiters.borrow().is_empty()
+    }
+
+    pub(super) fn contains(&self, tp: TopicPartition) -> bool {
+        self.flows.borrow().contains_key(&tp)
+    }
+
+    /// Queues an append of `bytes` in total.
+    pub(crate) fn push(
+        &self,
+        partitions: impl IntoIterator<Item = TopicPartition>,
+        bytes: usize,
+    ) -> QueuedAppend<'_> {
+        let (partitions, mut flows) = (Parts::from_iter(partitions), self.flows.borrow_mut());
+        let earlier = partitions
+            .iter()
+            .filter_map(|tp| Some(flows.get(tp)?.finish));
+        let finish = earlier.fold(self.clock.get(), u64::max) + bytes as u64;
+        for tp in &partitions {
+            let flow = flows.entry(*tp).or_default();
+            *flow = Flow {
+                count: flow.count + 1,
+                finish,
+            };
+        }
+        self.arrivals.update(|count| count + 1);
+        let (tag, became_first) = ((finish, self.arrivals.get()), Rc::new(Notify::new()));
+        self.waiters
+            .borrow_mut()
+            .insert(tag, Rc::clone(&became_first));
+        QueuedAppend {
+            queue: self,
+            tag,
+            partitions,
+            became_first,
+        }
+    }
+}
+
+impl QueuedAppend<'_> {
+    fn is_first(&self) -> bool {
+        self.queue.waiters.borrow().keys().next() == Some(&self.tag)
+    }
+
+    /// Waits until this append is the first and `storage` has capacity. The caller must append before its next await.
+    pub(crate) async fn admitted(self, storage: &Storage) {
+        loop {
+            while !self.is_first() {
+                self.became_first.notified().await;
+            }
+            storage.wait_for_capacity().await;
+            if self.is_first() {
+                return self.queue.clock.set(self.tag.0);
+            }
+        }
+    }
+}
+
+impl Drop for QueuedAppend<'_> {
+    fn drop(&mut self) {
+        let (mut waiters, mut flows) = (
+            self.queue.waiters.borrow_mut(),
+            self.queue.flows.borrow_mut(),
+        );
+        for tp in &self.partitions {
+            let flow = flows.get_mut(tp).expect("a queued append has its flows");
+            flow.count -= 1;
+            if flow.count == 0 {
+                flows.remove(tp);
+            }
+        }
+        waiters.remove(&self.tag);
+        if let Some(first) = waiters.values().next() {
+            first.notify_one();
+        }
+    }
+}
