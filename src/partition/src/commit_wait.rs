@@ -88,6 +88,19 @@ impl CommitWait {
             .is_pending()
     }
 
+    /// Looks up the WAL batch to wait for, so that its [timings](Self::wal_batch_times) are known even if it is durable
+    /// before the first poll.
+    #[inline]
+    pub fn find_wal_batch(&mut self) {
+        let (log, level) = (
+            self.partition.log(),
+            self.acks.local_level(self.partition.write_caching()),
+        );
+        if let Some(level) = level.filter(|level| level.end_offset(log) < self.end_offset) {
+            self.log_wait = Some((level, level.wait(log, self.end_offset)));
+        }
+    }
+
     /// Returns the timings of the WAL batch that was awaited, or `None` if the log already had the records.
     #[inline]
     pub fn wal_batch_times(&self) -> Option<WalBatchTimes> {
@@ -110,6 +123,10 @@ impl CommitWait {
         let log = self.partition.log();
         let level = self.acks.local_level(self.partition.write_caching());
         let Some(level) = level.filter(|level| level.end_offset(log) < self.end_offset) else {
+            if let Some((_, wait)) = &mut self.log_wait {
+                // The wait for a batch that bypassed the WAL learns of its WAL batch only in a poll.
+                _ = Pin::new(wait).poll(&mut Context::from_waker(Waker::noop()));
+            }
             return Poll::Ready(Ok(()));
         };
         let wait = match &mut self.log_wait {

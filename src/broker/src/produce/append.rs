@@ -179,6 +179,8 @@ impl ShardAppend {
         }
         if start_now {
             delayed.start();
+        } else {
+            delayed.find_wal_batch();
         }
         self.times.appended_ns = now().as_nanos();
         self.times.done_ns = self.times.appended_ns;

@@ -45,6 +45,14 @@ impl DelayedProduce {
         }
     }
 
+    /// Calls [`CommitWait::find_wal_batch`] for the last append.
+    #[inline]
+    pub(super) fn find_wal_batch(&mut self) {
+        if let Some((_, wait)) = self.waits.last_mut() {
+            wait.find_wal_batch();
+        }
+    }
+
     /// Completes when every wait has ended. The result in `parts` of each partition that failed becomes its error.
     pub(super) fn poll(
         &mut self,

@@ -523,3 +523,21 @@ fn large_appends_do_not_wait_for_the_backlog_of_another_partition() {
     let done = backlog.iter().filter(|call| call.is_done()).count();
     assert!(done < 15, "{done} appends came first");
 }
+
+#[test]
+fn produce_that_is_polled_late_knows_its_wal_times() {
+    let mut machine = SimMachine::new(15, 1);
+    machine.create("t", 1, &[]);
+    for bytes in [10, 100_000] {
+        let times = machine.on(0, move |broker| async move {
+            let topic = broker.image().resolve_name("t");
+            let mut produce = produce_request(topic, -1, vec![(0, batch(&[&"x".repeat(bytes)]))])
+                .submit(&broker)
+                .await;
+            tailwater_shards::sleep(SECOND / 2).await;
+            std::future::poll_fn(|cx| produce.poll(cx)).await;
+            produce.times()
+        });
+        assert!(times.wal_batch.durable_ns > times.appended_ns, "{times:?}");
+    }
+}
