@@ -25,6 +25,9 @@ pub(crate) const TIERED_STORAGE_LEVEL: i16 = 2;
 /// The level that introduces [log resets](crate::LogReset), bucket conflicts and recovered quorums.
 pub(crate) const RECOVERY_LEVEL: i16 = 3;
 
+/// The level from which followers may pipeline their fetches.
+const PIPELINED_FETCH_LEVEL: i16 = 4;
+
 /// The distance by which a recovery raises leader epochs above any that another copy of the cluster may have used.
 pub const LEADER_EPOCH_GAP: i32 = 10_000;
 
@@ -36,7 +39,7 @@ pub const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
 pub fn supported_features() -> BTreeMap<String, (i16, i16)> {
     let features = [
         ("group.version", (1, 1)),
-        (METADATA_FORMAT_FEATURE, (1, RECOVERY_LEVEL)),
+        (METADATA_FORMAT_FEATURE, (1, PIPELINED_FETCH_LEVEL)),
         ("transaction.version", (2, 2)),
     ];
     features
@@ -158,6 +161,11 @@ impl ClusterImage {
     /// Returns whether the metadata format can record [log resets](crate::LogReset) and bucket conflicts.
     pub fn has_recovery_format(&self) -> bool {
         self.features.get(METADATA_FORMAT_FEATURE) >= Some(&RECOVERY_LEVEL)
+    }
+
+    /// Returns whether all leaders serve pipelined fetches.
+    pub fn has_pipelined_fetches(&self) -> bool {
+        self.features.get(METADATA_FORMAT_FEATURE) >= Some(&PIPELINED_FETCH_LEVEL)
     }
 
     /// Returns a broker's registration.

@@ -12,7 +12,7 @@ use crate::{
 /// The leader's side.
 impl Partition {
     /// Checks a follower's fetch, and determines what it may read: records above the high watermark too.
-    /// `acknowledgement` is recorded only if the follower's log is a prefix of this one.
+    /// `acknowledgement` is recorded only if the follower's log is a prefix of this one. Records below `sent_end` are skipped.
     ///
     /// # Errors
     /// Fails if the partition is unavailable or not led here, if the fetch does not name the current leader epoch, if
@@ -22,6 +22,7 @@ impl Partition {
         follower_id: i32,
         position: FetchPosition,
         acknowledgement: Option<FollowerFetch>,
+        sent_end: Option<i64>,
     ) -> Result<FetchStart, PartitionError> {
         self.check_available()?;
         let (got, current) = (position.current_leader_epoch, self.leader_epoch());
@@ -47,7 +48,8 @@ impl Partition {
             return Ok(FetchStart::Diverging(end));
         }
         let upto = self.log().readable_offset();
-        Ok(self.fetch_start(position.offset, upto, Isolation::ReadUncommitted))
+        let from = position.offset.max(sent_end.unwrap_or(0));
+        Ok(self.fetch_start(from, upto, Isolation::ReadUncommitted))
     }
 
     /// Returns whether a follower's log is empty at `offset`, and the records below it are known to have been deleted

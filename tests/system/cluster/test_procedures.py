@@ -139,5 +139,5 @@ def test_upgrade(cluster):
         node.binary = BINARY
         faults.inject(cluster, workload, faults.stopped, "for its upgrade, a node", node)
         faults.inject(cluster, workload, faults.killed, "the controller", cluster.controller())
-    cluster.tool("FeatureCommand", "upgrade", "--feature", "tailwater.metadata.version=3")
+    cluster.tool("FeatureCommand", "upgrade", "--feature", "tailwater.metadata.version=4")
     finish(cluster, workload)

@@ -258,6 +258,7 @@ pub(super) fn build_response(
         slot.sent_log_start = outcome.log_start_offset;
         if outcome.bytes > 0 {
             served.push(slot_index);
+            slot.sent_end = Some(outcome.next_offset);
             if params.replica.is_none() {
                 let offsets = outcome
                     .next_offset

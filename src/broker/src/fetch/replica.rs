@@ -66,6 +66,8 @@ pub(super) struct ReplicaParams {
     pub(super) exceeds_throttle: bool,
     /// Whether a new high watermark alone completes the fetch, because consumers read from followers.
     pub(super) wakes_on_high_watermark: bool,
+    /// Whether reads continue after the records that the session has returned.
+    pub(super) is_pipelined: bool,
 }
 
 impl ReplicaParams {
@@ -150,25 +152,35 @@ impl Broker {
 
     /// Handles the fetch of a follower that the caller has authenticated, and returns the response with the memory
     /// reserved for its records. The fetch stops waiting when `interrupt` completes. Dropping the future ends the session.
+    /// A pipelined fetch does not repeat the records that its session has returned.
     pub async fn fetch_as_replica(
         &self,
         session: &ReplicaSession,
         replica: ReplicaId,
         mut request: FetchRequest,
+        is_pipelined: bool,
         interrupt: impl Future<Output = ()>,
     ) -> (FetchOutcome, Option<ResponseReservation>) {
         let (broker, image) = (&self.inner, self.image());
         let opened = async {
             let memory = memory_of(broker, &image, replica)?;
             broker.note_peer_contact(replica.broker_id);
-            let state = open(broker, &image, session.0.take(), replica, &mut request).await?;
+            let state = open(
+                broker,
+                &image,
+                session.0.take(),
+                replica,
+                &mut request,
+                is_pipelined,
+            )
+            .await?;
             Ok::<_, BrokerError>((memory, state))
         };
         let (memory, mut state) = match opened.await {
             Ok(opened) => opened,
             Err(error) => return (error.into(), None),
         };
-        let params = params_of(broker, &image, &state, &request).await;
+        let params = params_of(broker, &image, &state, &request, is_pipelined).await;
         drop(image);
         let is_catching_up = || state.is_catching_up;
         let (results, reservation) = {
@@ -248,6 +260,7 @@ async fn open(
     before: Option<Box<SessionState>>,
     replica: ReplicaId,
     request: &mut FetchRequest,
+    is_pipelined: bool,
 ) -> Result<Box<SessionState>, BrokerError> {
     let (id, got) = (request.session_id, request.session_epoch);
     let mut state = if got == INITIAL_EPOCH || got == FINAL_EPOCH {
@@ -276,7 +289,7 @@ async fn open(
     }
     let partitions = state.partitions.get_mut();
     for requested in std::mem::take(&mut request.partitions) {
-        partitions.put_acknowledgement(requested);
+        partitions.put_acknowledgement(requested, is_pipelined);
     }
     let forgotten = request.forgotten.iter();
     let watched = forgotten.filter_map(|(topic, partition)| partitions.forget(topic, *partition));
@@ -297,6 +310,7 @@ async fn params_of(
     image: &MetadataImage,
     state: &SessionState,
     request: &FetchRequest,
+    is_pipelined: bool,
 ) -> FetchParams {
     let throttle_wait = match state.exceeds_throttle {
         true => throttle::charge(broker, ThrottleSide::Leader, 0).await,
@@ -320,6 +334,7 @@ async fn params_of(
         rack: None,
         replica: Some(ReplicaParams {
             id: state.replica,
+            is_pipelined,
             exceeds_throttle: throttle_wait.is_some(),
             wakes_on_high_watermark: image.settings().replica_fetch.is_rack_aware,
         }),

@@ -177,7 +177,7 @@ impl Node {
         let session = Rc::clone(&self.session);
         self.machine.begin(0, async move |broker| {
             broker
-                .fetch_as_replica(&session, FOLLOWER, request, pending())
+                .fetch_as_replica(&session, FOLLOWER, request, false, pending())
                 .await
                 .0
         })
@@ -255,7 +255,7 @@ fn new_log_start_or_an_interruption_completes_a_parked_fetch() {
     };
     let interrupted = node.machine.begin(0, async move |broker| {
         broker
-            .fetch_as_replica(&session, FOLLOWER, request, sleep(SHORT / 2))
+            .fetch_as_replica(&session, FOLLOWER, request, false, sleep(SHORT / 2))
             .await
             .0
     });
@@ -299,7 +299,7 @@ fn rejected_or_diverging_fetch_acknowledges_nothing() {
     };
     let outcome = node.machine.on(0, async move |broker| {
         broker
-            .fetch_as_replica(&ReplicaSession::default(), stale, request, pending())
+            .fetch_as_replica(&ReplicaSession::default(), stale, request, false, pending())
             .await
             .0
     });

@@ -1,9 +1,9 @@
 //! A fetcher's connection to its leader.
 
-use std::pin::pin;
+use std::collections::VecDeque;
+use std::future::pending;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use tailwater_client::Runtime;
 use tailwater_client::kafka_protocol::messages::{ApiVersionsRequest, FetchRequest, FetchResponse};
 use tailwater_client_shards::OnShard;
@@ -34,8 +34,16 @@ pub(super) struct ResponseLimits {
     pub(super) is_in_sync: bool,
 }
 
-/// A connection to one incarnation of a leader.
-pub(super) struct LeaderConnection(Box<PeerConnection>);
+/// A connection to one incarnation of a leader. After an error or a cancelled call, it must not be used again.
+pub(super) struct LeaderConnection {
+    connection: Box<PeerConnection>,
+    /// The leader's broker epoch when the connection was opened.
+    pub(super) broker_epoch: i64,
+    /// The fetches in flight, oldest first.
+    sent: VecDeque<(FetchRequest, ResponseLimits)>,
+    /// Whether another request follows them.
+    is_interrupted: bool,
+}
 
 impl LeaderConnection {
     /// Connects to the leader's current registration.
@@ -46,38 +54,66 @@ impl LeaderConnection {
             .cluster()
             .and_then(|of| of.broker(id.leader_id))
             .cloned();
-        let connecting = (shared.connect)(leader.ok_or(FetchError::Stale)?, id.leader_shard);
-        Ok(Self(Box::new(connecting.await?)))
+        let leader = leader.ok_or(FetchError::Stale)?;
+        Ok(Self {
+            broker_epoch: leader.epoch,
+            connection: Box::new((shared.connect)(leader, id.leader_shard).await?),
+            sent: VecDeque::new(),
+            is_interrupted: false,
+        })
     }
 
-    /// Sends a fetch and returns its response with the `memory` that it holds. If `interrupt` completes first,
-    /// sends a second request, which makes the leader respond to the fetch at once.
-    ///
-    /// # Errors
-    /// After an error, or if the future is dropped, the connection must not be used again.
-    pub(super) async fn fetch(
+    /// Returns whether no fetch is in flight.
+    pub(super) fn is_idle(&self) -> bool {
+        self.sent.is_empty()
+    }
+
+    /// Sends a fetch, which makes the leader respond to earlier ones at once.
+    pub(super) async fn send(
         &mut self,
-        request: &FetchRequest,
+        request: FetchRequest,
         limits: ResponseLimits,
-        memory: &FetcherMemory,
-        interrupt: impl Future<Output = ()>,
-    ) -> Result<(FetchResponse, Option<Permit>), FetchError> {
-        let connection = &mut *self.0;
-        let wait = Duration::from_millis(request.max_wait_ms.unsigned_abs().into());
-        connection.reauthenticate_if_due(OnShard.now()).await?;
-        connection.send(FETCH_VERSION, request, wait).await?;
-        let is_interrupted = {
-            let response = pin!(connection.wait_for_response(wait + RESPONSE_DELAY_MAX));
-            match select(response, pin!(interrupt)).await {
-                Either::Left((arrived, _)) => arrived.map(|()| false)?,
-                Either::Right(_) => true,
-            }
-        };
-        if is_interrupted {
-            connection
+    ) -> Result<(), FetchError> {
+        assert!(
+            !self.is_interrupted,
+            "an interruption is the last request in flight"
+        );
+        self.connection.reauthenticate_if_due(OnShard.now()).await?;
+        self.connection
+            .send(FETCH_VERSION, &request, wait_of(&request))
+            .await?;
+        self.sent.push_back((request, limits));
+        Ok(())
+    }
+
+    /// Makes the leader respond to the fetches in flight at once.
+    pub(super) async fn interrupt(&mut self) -> Result<(), FetchError> {
+        if !self.is_idle() && !std::mem::replace(&mut self.is_interrupted, true) {
+            self.connection
                 .send(0, &ApiVersionsRequest::default(), Duration::ZERO)
                 .await?;
         }
+        Ok(())
+    }
+
+    /// Waits until a response begins to arrive, or forever if no fetch is in flight. This call alone may be cancelled.
+    pub(super) async fn wait_for_response(&mut self) -> Result<(), FetchError> {
+        let Some((request, _)) = self.sent.front() else {
+            return pending().await;
+        };
+        Ok(self
+            .connection
+            .wait_for_response(wait_of(request) + RESPONSE_DELAY_MAX)
+            .await?)
+    }
+
+    /// Returns the oldest fetch, its response, and the `memory` that the response holds.
+    pub(super) async fn receive(
+        &mut self,
+        memory: &FetcherMemory,
+    ) -> Result<(FetchRequest, FetchResponse, Option<Permit>), FetchError> {
+        let connection = &mut *self.connection;
+        let (request, limits) = self.sent.pop_front().expect("a fetch is in flight");
         let bytes = connection.next_response_bytes(RESPONSE_DELAY_MAX).await?;
         let limit = limits.record_bytes_max + limits.overhead_bytes;
         if bytes > limit {
@@ -92,9 +128,13 @@ impl LeaderConnection {
         connection.set_response_limit(limit);
         let response = connection.receive::<FetchRequest>().await?;
         connection.set_response_limit(OTHER_RESPONSE_BYTES_MAX);
-        if is_interrupted {
+        if self.sent.is_empty() && std::mem::take(&mut self.is_interrupted) {
             connection.receive::<ApiVersionsRequest>().await?;
         }
-        Ok((response, permit))
+        Ok((request, response, permit))
     }
+}
+
+fn wait_of(request: &FetchRequest) -> Duration {
+    Duration::from_millis(request.max_wait_ms.unsigned_abs().into())
 }

@@ -1,13 +1,16 @@
 //! The loop between one shard and one leader. Each round waits until the last appends are stored, fetches, and appends.
+//! Under load, a round goes on with pipelined fetches until anything but an append happens.
 
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, FutureExt, select};
 use tailwater_broker::fetch::{ReplicaId, ThrottleSide};
 use tailwater_client::kafka_protocol::messages::fetch_response::PartitionData;
+use tailwater_metadata::ClusterImage;
 use tailwater_partition::Truncation;
+use tailwater_record::batches;
 use tailwater_shards::sync::Permit;
 use tailwater_shards::{Instant, now, sleep, spawn, timeout};
 use tailwater_wire::fetch::RECORD_BYTES_MAX;
@@ -16,11 +19,12 @@ use super::Shared;
 use super::assignment::Assignment;
 use super::connection::{LeaderConnection, ResponseLimits};
 use super::error::{Backoff, FetchError};
+use super::pipeline::{self, Pipeline, Positions};
 use super::replica::{Replica, ReplicaState};
-use super::response::{Action, action_for};
-use super::session::{FetchSession, Position, RequestParams};
+use super::response::{Action, action_for, pipelined_action_for};
+use super::session::{FetchSession, Position, RequestParams, is_pipelined};
 
-/// The limit on connecting, sending a fetch and receiving its response, in addition to the fetch's maximum wait.
+/// The limit on each of connecting, sending a fetch and receiving a response that has begun to arrive.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often a replica that waits for the leader repeats its position.
@@ -39,13 +43,19 @@ const BATCH_LIMIT_BYTES_MIN: usize = 160 << 20;
 /// The response for one partition, with the position at which it was requested.
 type Fetched = (Rc<Replica>, Position, PartitionData);
 
+/// What a fetcher waits for during a round.
+enum RoundEvent {
+    Response,
+    Stored(Result<Positions, FetchError>),
+    NewReplicas,
+}
+
 /// The state of one fetcher's task.
 pub(super) struct Fetcher {
     shared: Rc<Shared>,
     assignment: Rc<Assignment>,
     session: FetchSession<Rc<Replica>>,
-    /// The connection, and the broker epoch of the leader when it was opened.
-    connection: Option<(LeaderConnection, i64)>,
+    connection: Option<LeaderConnection>,
     /// The memory of the last response beyond this fetcher's share, until its records are stored.
     response_memory: Option<Permit>,
     backoff: Backoff,
@@ -88,12 +98,8 @@ impl Fetcher {
                 .await;
                 continue;
             }
-            match self.fetch().await {
-                Ok(fetched) => {
-                    self.backoff.reset();
-                    self.apply(fetched).await;
-                }
-                Err(error) => self.back_off(&error).await,
+            if let Err(error) = self.run_round().await {
+                self.back_off(&error).await;
             }
         }
     }
@@ -187,44 +193,199 @@ impl Fetcher {
         }
     }
 
-    /// Sends one fetch. Gives up at once if the assignment becomes empty or the leader registers again.
-    async fn fetch(&mut self) -> Result<Vec<Fetched>, FetchError> {
+    /// Sends an ordinary fetch and any pipelined ones, and applies their responses.
+    async fn run_round(&mut self) -> Result<(), FetchError> {
         let (params, limits) = self.request_params().ok_or(FetchError::Stale)?;
-        let (shared, assignment) = (&*self.shared, &*self.assignment);
-        let leader_id = assignment.id.leader_id;
-        let leader_epoch = || Some(shared.broker.image().cluster()?.broker(leader_id)?.epoch);
-        let broker_epoch = leader_epoch().ok_or(FetchError::Stale)?;
-        let open = self
+        let epoch = self.leader_broker_epoch().ok_or(FetchError::Stale)?;
+        let mut connection = match self
             .connection
             .take()
-            .filter(|(_, epoch)| *epoch == broker_epoch);
-        if open.is_none() {
-            self.session.reset();
-        }
+            .filter(|open| open.broker_epoch == epoch)
+        {
+            Some(connection) => connection,
+            None => {
+                self.session.reset();
+                self.exchange(
+                    epoch,
+                    LeaderConnection::open(&self.shared, self.assignment.id),
+                )
+                .await?
+            }
+        };
         let request = self.session.request(params);
-        let exchange = async {
-            let mut connection = match open {
-                Some((connection, _)) => connection,
-                None => LeaderConnection::open(shared, assignment.id).await?,
+        self.exchange(epoch, connection.send(request, limits))
+            .await?;
+        let mut pipeline = Pipeline::default();
+        // The next round acknowledges a single response just as early.
+        while !connection.is_idle() || !pipeline.is_draining && pipeline.unstored() > 1 {
+            let fetches_again = match self.next_event(&mut connection, &mut pipeline).await? {
+                RoundEvent::Response => {
+                    self.handle_response(&mut connection, &mut pipeline).await?
+                }
+                RoundEvent::Stored(stored) => {
+                    pipeline.is_draining |= stored
+                        .and_then(|positions| self.put_stored(positions))
+                        .is_err();
+                    true
+                }
+                RoundEvent::NewReplicas => {
+                    pipeline.is_draining = true;
+                    false
+                }
             };
-            let response = connection
-                .fetch(&request, limits, &shared.memory, assignment.new_replicas())
-                .await?;
-            Ok::<_, FetchError>((connection, response))
-        };
-        let exchange = pin!(timeout(params.wait_max + EXCHANGE_TIMEOUT, exchange));
-        let obsolete =
-            assignment.wait_until(|| assignment.is_empty() || leader_epoch() != Some(broker_epoch));
-        let (connection, (response, permit)) = match select(pin!(obsolete), exchange).await {
-            Either::Left(_) => return Err(FetchError::Stale),
-            Either::Right((result, _)) => result.map_err(|_| FetchError::TimedOut)??,
-        };
-        let fetched = self.session.accept(&request, response);
-        self.response_memory = permit.filter(|_| fetched.is_ok());
-        if !matches!(fetched, Err(FetchError::InvalidResponse(_))) {
-            self.connection = Some((connection, broker_epoch));
+            if fetches_again && !pipeline.is_draining {
+                let response_bytes_max = params.response_bytes_max / pipeline::DEPTH_MAX as i32;
+                match self.session.pipelined_request(RequestParams {
+                    response_bytes_max,
+                    ..params
+                }) {
+                    Some(request) => {
+                        self.exchange(epoch, connection.send(request, limits))
+                            .await?
+                    }
+                    None => pipeline.is_draining = true,
+                }
+            }
+            if pipeline.is_draining {
+                self.exchange(epoch, connection.interrupt()).await?;
+            }
         }
-        fetched
+        self.connection = Some(connection);
+        Ok(())
+    }
+
+    async fn next_event(
+        &self,
+        connection: &mut LeaderConnection,
+        pipeline: &mut Pipeline,
+    ) -> Result<RoundEvent, FetchError> {
+        let epoch = connection.broker_epoch;
+        let response = pin!(
+            connection
+                .wait_for_response()
+                .map(|arrived| arrived.map(|()| RoundEvent::Response))
+        );
+        if pipeline.is_draining {
+            return self.unless_obsolete(epoch, response).await;
+        }
+        let local = pin!(async {
+            Ok(
+                match select(
+                    pin!(pipeline.next_stored()),
+                    pin!(self.assignment.new_replicas()),
+                )
+                .await
+                {
+                    Either::Left((stored, _)) => RoundEvent::Stored(stored),
+                    Either::Right(_) => RoundEvent::NewReplicas,
+                },
+            )
+        });
+        self.unless_obsolete(
+            epoch,
+            select(local, response).map(|first| first.factor_first().0),
+        )
+        .await
+    }
+
+    /// Receives and applies a response. Returns whether to fetch again without waiting for the disk.
+    async fn handle_response(
+        &mut self,
+        connection: &mut LeaderConnection,
+        pipeline: &mut Pipeline,
+    ) -> Result<bool, FetchError> {
+        // A fetcher that waited for memory while it holds some could wait for itself.
+        while self.response_memory.is_some() && pipeline.unstored() > 0 {
+            _ = pipeline.next_stored().await;
+        }
+        self.response_memory = None;
+        let (request, response, permit) = self
+            .exchange(
+                connection.broker_epoch,
+                connection.receive(&self.shared.memory),
+            )
+            .await?;
+        let fetched = self.session.accept(&request, response)?;
+        self.backoff.reset();
+        self.response_memory = permit;
+        let records = || {
+            fetched
+                .iter()
+                .filter_map(|(.., data)| data.records.as_deref())
+        };
+        // A single batch suggests a producer that waits for its acknowledgement, which another fetch would only delay.
+        let is_loaded = records().flat_map(batches).nth(1).is_some();
+        pipeline.is_draining |= !self.may_pipeline(records().map(<[u8]>::len).sum());
+        let partitions = self.session.len();
+        let changed = self.apply(fetched, is_pipelined(&request)).await;
+        pipeline.is_draining |= self.session.len() < partitions;
+        if is_loaded || is_pipelined(&request) {
+            pipeline.push(changed);
+        }
+        Ok(is_loaded && connection.is_idle() && pipeline.unstored() < pipeline::DEPTH_MAX)
+    }
+
+    /// Returns whether pipelined fetches may follow a response with `record_bytes`.
+    fn may_pipeline(&self, record_bytes: usize) -> bool {
+        let (broker, share) = (&self.shared.broker, self.shared.memory.share_bytes());
+        self.assignment.id.is_in_sync
+            && record_bytes as u64
+                <= pipeline::RESPONSE_BYTES_MAX.min(share / pipeline::DEPTH_MAX as u64)
+            && now() < self.repeat_at
+            && !broker.is_disk_full()
+            && broker
+                .image()
+                .cluster()
+                .is_some_and(ClusterImage::has_pipelined_fetches)
+    }
+
+    /// Lists the positions of a response that is now stored in the next request. Fails if a replica needs a new round.
+    fn put_stored(&mut self, positions: Positions) -> Result<(), FetchError> {
+        for (replica, position) in positions {
+            replica.check_stored(position)?;
+            if replica.follow_offsets()? {
+                return Err(FetchError::Stale);
+            }
+            self.session.put(replica.partition.tp(), position, replica);
+        }
+        Ok(())
+    }
+
+    fn leader_broker_epoch(&self) -> Option<i64> {
+        Some(
+            self.shared
+                .broker
+                .image()
+                .cluster()?
+                .broker(self.assignment.id.leader_id)?
+                .epoch,
+        )
+    }
+
+    /// Runs a step of network I/O like [`Self::unless_obsolete`], for at most [`EXCHANGE_TIMEOUT`].
+    async fn exchange<T>(
+        &self,
+        broker_epoch: i64,
+        step: impl Future<Output = Result<T, FetchError>>,
+    ) -> Result<T, FetchError> {
+        timeout(EXCHANGE_TIMEOUT, self.unless_obsolete(broker_epoch, step))
+            .await
+            .map_err(|_| FetchError::TimedOut)?
+    }
+
+    /// Runs `step`, but gives up at once if the assignment becomes empty or the leader registers again.
+    async fn unless_obsolete<T>(
+        &self,
+        broker_epoch: i64,
+        step: impl Future<Output = Result<T, FetchError>>,
+    ) -> Result<T, FetchError> {
+        let obsolete = self.assignment.wait_until(|| {
+            self.assignment.is_empty() || self.leader_broker_epoch() != Some(broker_epoch)
+        });
+        match select(pin!(obsolete), pin!(step)).await {
+            Either::Left(_) => Err(FetchError::Stale),
+            Either::Right((result, _)) => result,
+        }
     }
 
     /// Returns the parameters of the next request and the size limit of its response, or `None` if this broker is not
@@ -275,36 +436,45 @@ impl Fetcher {
         _ = timeout(delay, assignment.new_replicas()).await;
     }
 
-    /// Appends the records of a response, and starts the truncations that it calls for.
-    async fn apply(&mut self, fetched: Vec<Fetched>) {
+    /// Appends the records of a response, and starts the truncations that it calls for. Returns the replicas whose position
+    /// has changed.
+    async fn apply(&mut self, fetched: Vec<Fetched>, is_pipelined: bool) -> Vec<Rc<Replica>> {
+        let mut changed = Vec::new();
         let (at, mut spent_bytes, mut throttled_bytes) = (now(), 0, 0);
         for (replica, position, data) in fetched {
             if self.is_throttled(&replica) {
                 throttled_bytes += data.records.as_ref().map_or(0, bytes::Bytes::len);
             }
-            if let Err(error) = self
-                .apply_partition(&replica, position, data, &mut spent_bytes)
-                .await
+            let before = replica.end_position();
+            let action = replica.check_current().and_then(|()| match is_pipelined {
+                true => pipelined_action_for(before, data),
+                false => action_for(position, replica.partition.topic().config.compact, data),
+            });
+            match async {
+                self.apply_partition(&replica, action?, &mut spent_bytes)
+                    .await
+            }
+            .await
             {
-                self.fail(&replica, &error, at);
+                Ok(()) if replica.end_position() != before => changed.push(replica),
+                Ok(()) => {}
+                Err(error) => self.fail(&replica, &error, at),
             }
         }
         if throttled_bytes > 0 {
             self.charge_throttle(throttled_bytes).await;
         }
+        changed
     }
 
     async fn apply_partition(
         &mut self,
         replica: &Rc<Replica>,
-        position: Position,
-        data: PartitionData,
+        action: Action,
         spent_bytes: &mut usize,
     ) -> Result<(), FetchError> {
         let (partition, tp) = (&replica.partition, replica.partition.tp());
-        replica.check_current()?;
-        let is_compacted = partition.topic().config.compact;
-        let truncation = match action_for(position, is_compacted, data)? {
+        let truncation = match action {
             Action::Append {
                 leader,
                 records,

@@ -70,17 +70,27 @@ impl Replica {
     /// # Errors
     /// Fails if the replica has changed during that wait.
     pub(super) fn position(&self) -> Result<Position, FetchError> {
-        self.check_current()?;
-        let offset = self.partition.stored_end();
-        if offset != self.partition.log_end() {
-            return Err(FetchError::Stale);
-        }
-        Ok(Position {
+        let position = self.end_position();
+        self.check_stored(position).map(|()| position)
+    }
+
+    /// Returns the position after all appended records, whether or not they are stored.
+    pub(super) fn end_position(&self) -> Position {
+        Position {
             leader_epoch: self.leader_epoch,
-            offset,
+            offset: self.partition.log_end(),
             last_epoch: self.partition.last_fetched_epoch(),
             log_start: self.partition.log_start(),
-        })
+        }
+    }
+
+    /// Checks that an earlier [`Self::end_position`] may be acknowledged.
+    pub(super) fn check_stored(&self, position: Position) -> Result<(), FetchError> {
+        self.check_current()?;
+        match position.offset <= self.partition.stored_end() {
+            true => Ok(()),
+            false => Err(FetchError::Stale),
+        }
     }
 
     /// Returns whether the follower's replication throttle lists this replica, which is on broker `broker_id`.

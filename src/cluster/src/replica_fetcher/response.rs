@@ -88,6 +88,19 @@ pub(super) fn action_for(
     })
 }
 
+/// Like [`action_for`], for a pipelined fetch and the `position` at the end of the log. The leader has not seen that
+/// position, so anything but its exact continuation is [`FetchError::Stale`], and is left to an ordinary fetch.
+pub(super) fn pipelined_action_for(
+    position: Position,
+    data: PartitionData,
+) -> Result<Action, FetchError> {
+    let continues = |action: &Action| matches!(action, Action::Append { batches, .. } if batches.first().is_none_or(|first| first.header.base_offset == position.offset));
+    action_for(position, false, data)
+        .ok()
+        .filter(continues)
+        .ok_or(FetchError::Stale)
+}
+
 /// Returns whether a log can start at `offset`. The upper bound keeps offset arithmetic far from overflow.
 fn is_offset(offset: i64) -> bool {
     (0..i64::MAX / 2).contains(&offset)

@@ -13,6 +13,7 @@ use tailwater_client::kafka_protocol::messages::{BrokerId, FetchRequest, FetchRe
 use tailwater_metadata::error_code;
 use tailwater_record::batches;
 use tailwater_storage::TopicPartition;
+use tailwater_wire::fetch::FetchRequest as WireRequest;
 
 use super::error::FetchError;
 
@@ -20,7 +21,7 @@ use super::error::FetchError;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Position {
     pub(super) leader_epoch: i32,
-    /// The log end offset, below which all records are stored.
+    /// The offset below which all records are stored.
     pub(super) offset: i64,
     /// The epoch of the last record, or -1 if there is none.
     pub(super) last_epoch: i32,
@@ -36,10 +37,18 @@ pub(super) struct RequestParams {
     pub(super) response_bytes_max: i32,
 }
 
+pub(super) fn is_pipelined(request: &FetchRequest) -> bool {
+    request
+        .unknown_tagged_fields
+        .contains_key(&WireRequest::PIPELINED_TAG.into())
+}
+
 /// A fetch session, with a value of type `T` for each partition.
 pub(super) struct FetchSession<T> {
     /// The session ID, or 0 if the next request must be a full one.
     id: i32,
+    /// The session ID in the last response, or 0 if that has ended the session.
+    accepted_id: i32,
     /// The epoch of the last request.
     epoch: i32,
     partitions: BTreeMap<TopicPartition, (Position, T)>,
@@ -51,6 +60,7 @@ impl<T: Clone> FetchSession<T> {
     pub(super) fn new() -> Self {
         Self {
             id: 0,
+            accepted_id: 0,
             epoch: 0,
             partitions: BTreeMap::new(),
             unsent: BTreeSet::new(),
@@ -133,8 +143,17 @@ impl<T: Clone> FetchSession<T> {
             .with_forgotten_topics_data(forgotten)
     }
 
-    /// Matches the response to `request` with the session's partitions, which must not have changed since. If the leader
-    /// has lost the session, returns no partitions.
+    /// Builds a request that continues after the responses to all earlier ones, unless the session has ended.
+    pub(super) fn pipelined_request(&mut self, params: RequestParams) -> Option<FetchRequest> {
+        self.id = Some(self.accepted_id).filter(|id| *id != 0)?;
+        Some(
+            self.request(params)
+                .with_unknown_tagged_field(WireRequest::PIPELINED_TAG.into(), bytes::Bytes::new()),
+        )
+    }
+
+    /// Matches the response to `request` with the session's partitions, which must not have changed since, except that a
+    /// pipelined request omits the removed ones. If the leader has lost the session, returns no partitions.
     ///
     /// # Errors
     /// Fails if the whole request failed, or if the response has partitions or bytes that were not requested.
@@ -145,6 +164,7 @@ impl<T: Clone> FetchSession<T> {
     ) -> Result<Vec<(T, Position, PartitionData)>, FetchError> {
         let invalid = |what: &str| FetchError::InvalidResponse(what.to_owned());
         let is_incremental = request.session_epoch > 0;
+        (self.id, self.accepted_id) = (0, 0);
         match response.error_code {
             error_code::NONE => {}
             error_code::FETCH_SESSION_ID_NOT_FOUND | error_code::INVALID_FETCH_SESSION_EPOCH
@@ -161,6 +181,12 @@ impl<T: Clone> FetchSession<T> {
         for topic in response.responses {
             for data in topic.partitions {
                 let tp = TopicPartition::new(topic.topic_id, data.partition_index);
+                if is_pipelined(request)
+                    && self.unsent.contains(&tp)
+                    && !self.partitions.contains_key(&tp)
+                {
+                    continue;
+                }
                 let requested = self.partitions.get(&tp).filter(|_| seen.insert(tp));
                 let (position, value) = requested
                     .ok_or_else(|| invalid("a partition is repeated or was not requested"))?;
@@ -182,7 +208,7 @@ impl<T: Clone> FetchSession<T> {
         {
             return Err(invalid("it has more bytes than requested"));
         }
-        self.id = response.session_id;
+        (self.id, self.accepted_id) = (response.session_id, response.session_id);
         Ok(matched)
     }
 }

@@ -110,14 +110,19 @@ async fn handle_follower(
         broker_id: request.replica_id,
         broker_epoch: request.replica_epoch,
     };
+    let is_pipelined = request.is_pipelined;
     let mut request = translate(shard, header.version, request);
     if !context.admission.borrow_mut().park(&shard.request_memory) {
         request.max_wait = Duration::ZERO;
     }
     let interrupt = session.control.next_request();
-    let fetch = shard
-        .broker
-        .fetch_as_replica(&session.replica_fetch, replica, request, interrupt);
+    let fetch = shard.broker.fetch_as_replica(
+        &session.replica_fetch,
+        replica,
+        request,
+        is_pipelined,
+        interrupt,
+    );
     let (outcome, held) = fetch.await;
     stages.record_cross_shard_time(outcome.cross_shard_time);
     stages.stamp_done();

@@ -37,6 +37,8 @@ pub struct FetchRequest {
     pub forgotten: Vec<ForgottenTopic>,
     /// The consumer's rack, empty if it has none.
     pub rack_id: StrBytes,
+    /// Whether the request has [`Self::PIPELINED_TAG`].
+    pub is_pipelined: bool,
 }
 
 /// The partitions to fetch from one topic.
@@ -120,6 +122,10 @@ impl Layout {
 }
 
 impl FetchRequest {
+    /// Tailwater's empty tagged field in a follower's fetch (version 15+). The response continues after the records that
+    /// the session has returned. The fetch offsets, which may be lower, only acknowledge what is stored.
+    pub const PIPELINED_TAG: u16 = 10_002;
+
     /// Decodes a Fetch request body. `version` must be supported.
     pub fn decode(version: i16, body: &Bytes) -> Result<FetchRequest, WireError> {
         let layout = Layout::of(version);
@@ -158,6 +164,7 @@ impl FetchRequest {
             topics,
             forgotten,
             rack_id,
+            is_pipelined: false,
         };
         if version >= 12 {
             request.read_tagged(&mut reader, version, body)?;
@@ -181,7 +188,10 @@ impl FetchRequest {
                     self.replica_epoch = reader.i64()?;
                     reader.skip_tagged(LengthEncoding::Compact)?;
                 }
-                _ => return Ok(false),
+                _ => {
+                    self.is_pipelined |= version >= 15 && tag == u32::from(Self::PIPELINED_TAG);
+                    return Ok(false);
+                }
             }
             Ok(true)
         })

@@ -74,6 +74,9 @@ fn by_codec(version: i16, mut body: Bytes) -> FetchRequest {
         topics: topics.collect(),
         forgotten: forgotten.collect(),
         rack_id: request.rack_id,
+        is_pipelined: request
+            .unknown_tagged_fields
+            .contains_key(&FetchRequest::PIPELINED_TAG.into()),
     }
 }
 

@@ -16,6 +16,7 @@ mod isr;
 mod log_divergence;
 mod mild_trouble;
 mod nodes;
+mod pipelining;
 mod promotion;
 mod quorum_loss;
 mod scale;

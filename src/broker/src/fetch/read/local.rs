@@ -450,8 +450,11 @@ fn validate(
         Reader::Follower {
             broker_id,
             acknowledgement,
+            sent_end,
             ..
-        } => partition.validate_replica_fetch(*broker_id, part.position, *acknowledgement),
+        } => {
+            partition.validate_replica_fetch(*broker_id, part.position, *acknowledgement, *sent_end)
+        }
         _ if partition.is_survivor() => {
             partition.validate_fetch_on_survivor(part.position, isolation)
         }

@@ -24,6 +24,8 @@ pub(crate) enum Reader {
         broker_id: i32,
         /// Present in the first read after the follower has sent its offset.
         acknowledgement: Option<FollowerFetch>,
+        /// For a pipelined fetch, the offset after the records that are already on their way.
+        sent_end: Option<i64>,
         /// Whether the replication throttle allows no records now.
         is_throttled: bool,
         /// Whether a new high watermark alone completes the fetch.
@@ -65,6 +67,7 @@ impl Reader {
                     offset: request.fetch_offset,
                     log_start: request.log_start_offset,
                 }),
+                sent_end: slot.sent_end.filter(|_| replica.is_pipelined),
                 is_throttled: replica.exceeds_throttle
                     && replica.counts_against_throttle(topic, request.partition),
                 wakes_on_high_watermark: replica.wakes_on_high_watermark,

@@ -24,6 +24,9 @@ pub(crate) struct Slot {
     /// The offsets in the last response (-1 if none). An incremental response includes only changes.
     pub(crate) sent_high_watermark: i64,
     pub(crate) sent_log_start: i64,
+    /// The offset at which a pipelined fetch continues: after the last records that were returned in the leader epoch of
+    /// `request`. Any other fetch that lists the partition clears it.
+    pub(crate) sent_end: Option<i64>,
     /// The partition that this slot watches for new records, if any.
     pub(crate) watched: Option<TopicPartition>,
     /// The partition epoch at which the watch was registered, or `None` if it must be registered again. A replica can
@@ -133,15 +136,19 @@ impl FetchPartitions {
 
     /// Like [`Self::put`], for a follower. Its offset is an acknowledgement. Unless it has advanced, the follower may
     /// have discarded the last response, so the next one repeats the partition's offsets.
-    pub(crate) fn put_acknowledgement(&mut self, request: FetchPartition) {
+    pub(crate) fn put_acknowledgement(&mut self, request: FetchPartition, is_pipelined: bool) {
         let before = self.index_of(&request.topic, request.partition);
-        let has_advanced = before.and_then(|at| self.slot(at)).is_some_and(|slot| {
-            slot.request.current_leader_epoch == request.current_leader_epoch
-                && slot.request.fetch_offset < request.fetch_offset
-        });
+        let before = before
+            .and_then(|at| self.slot(at))
+            .filter(|slot| slot.request.current_leader_epoch == request.current_leader_epoch);
+        let has_advanced =
+            before.is_some_and(|slot| slot.request.fetch_offset < request.fetch_offset);
+        let sent_end = before
+            .and_then(|slot| slot.sent_end)
+            .filter(|_| is_pipelined);
         let slot_index = self.put_slot(request);
         let slot = self.slot_mut(slot_index).expect("the slot was just filled");
-        slot.has_acknowledgement = true;
+        (slot.has_acknowledgement, slot.sent_end) = (true, sent_end);
         if !has_advanced {
             (slot.sent_high_watermark, slot.sent_log_start) = (-1, -1);
         }
@@ -171,6 +178,7 @@ impl FetchPartitions {
             request,
             sent_high_watermark: -1,
             sent_log_start: -1,
+            sent_end: None,
             watched: None,
             watched_epoch: None,
             has_acknowledgement: false,

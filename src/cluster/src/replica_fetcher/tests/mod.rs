@@ -254,3 +254,53 @@ fn replicates_huge_batches_while_a_catch_up_response_stalls() {
         assert!(now() - start < Duration::from_secs(5));
     });
 }
+
+/// Replicates offsets 0 to 4 to a slow disk, with pipelining.
+async fn start_pipeline(node: &mut Node) -> Leader {
+    node.set_pipelining(true);
+    let leader = replicate(node, &[]).await;
+    let fetch = leader.fetch().await;
+    node.faults
+        .slow(Matching::default().on("wal"), u64::MAX, DISK_DELAY);
+    leader
+        .respond(fetch, vec![data(0, 0, &[(0, 5), (2, 5)])])
+        .await;
+    leader
+}
+
+#[test]
+fn pipelined_fetches_are_limited_and_acknowledge_only_stored_records() {
+    simulate(async |node| {
+        let (leader, start) = (start_pipeline(node).await, now());
+        for offset in [4, 8, 12] {
+            let fetch = leader.fetch().await;
+            assert!(fetch.request.is_pipelined && fetch.listed().is_empty());
+            leader
+                .respond(fetch, vec![data(0, 0, &[(offset, 5), (offset + 2, 5)])])
+                .await;
+        }
+        assert!(now() - start < DISK_DELAY);
+        for offset in [4, 8, 12, 16] {
+            assert_eq!(leader.fetch().await.listed(), [(0, offset, 5)]);
+            assert!(now() - start >= DISK_DELAY && node.partition(0).stored_end() >= offset);
+        }
+    });
+}
+
+#[test]
+fn pipelined_response_after_a_gap_is_fetched_again() {
+    simulate(async |node| {
+        let leader = start_pipeline(node).await;
+        let (first, second) = (leader.fetch().await, leader.fetch().await);
+        // An ordinary fetch would take this gap below the high watermark for compaction.
+        leader.respond(first, vec![data(0, 10, &[(6, 5)])]).await;
+        leader
+            .respond_when_interrupted(second, vec![data(0, 10, &[(8, 5)])])
+            .await;
+        let fetch = leader.fetch().await;
+        assert_eq!(
+            (fetch.request.is_pipelined, fetch.listed()),
+            (false, vec![(0, 4, 5)])
+        );
+    });
+}
