@@ -23,6 +23,7 @@
 //! An engine creates a `ShardContext` for each shard and keeps it entered (`context::enter`) while that shard's code
 //! runs, including while futures are dropped. Wakers may be cloned, woken and dropped on any thread.
 
+mod fair_queue;
 pub(crate) mod files;
 pub(crate) mod fs_ops;
 pub(crate) mod glommio;
@@ -31,6 +32,7 @@ pub(crate) mod mapped;
 pub(crate) mod memlock;
 pub(crate) mod native;
 pub(crate) mod probe;
+mod scheduler;
 pub(crate) mod sockets;
 pub(crate) mod stall;
 pub(crate) mod syncfs;

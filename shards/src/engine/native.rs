@@ -35,14 +35,12 @@ use crate::buf::remote_free::RemoteFreeList;
 mod blocking;
 pub(crate) mod boot;
 mod event_loop;
-mod fair_queue;
 pub(crate) mod file;
 mod kernel;
 pub(crate) mod net;
 mod op;
 mod operations;
 mod queue;
-mod scheduler;
 #[cfg(test)]
 mod tests;
 mod timers;

@@ -23,6 +23,7 @@ use crate::context;
 use crate::counters::{Counter, count_many};
 use crate::engine::EngineHandle;
 use crate::engine::host;
+use crate::engine::scheduler::CLIENT_SLICE_NANOS;
 
 /// The longest single sleep. A deadline may be further away than the kernel's timeout can represent.
 const SLEEP_MAX: Duration = Duration::from_secs(3_600);
@@ -37,9 +38,6 @@ const POLLS_MIN: usize = 64;
 /// because busy-polling internal tasks are always ready.
 const POLLS_BEFORE_CLIENTS_MIN: usize = 8;
 
-/// The time slice for client tasks between two I/O polls.
-const CLIENT_SLICE_NANOS: u64 = 250_000;
-
 /// The shard polls for I/O once this many sends are queued. Sending them takes about [`CLIENT_SLICE_NANOS`].
 const SENDS_MAX: usize = 32;
 
@@ -47,11 +45,6 @@ const SENDS_MAX: usize = 32;
 /// task poll. A shard that sleeps when idle usually sleeps again within this time, and the system call for that sleep
 /// then submits them.
 const DEFER_NANOS_MAX: u64 = 50_000;
-
-/// The time budgets for one poll of a client task. The first applies when no other client is waiting, and the second
-/// otherwise.
-const POLL_MAX: Duration = Duration::from_micros(200);
-const CONTENDED_POLL_MAX: Duration = Duration::from_micros(25);
 
 /// Number of busy-poll iterations between two clock reads.
 const POLLS_PER_CLOCK_READ: u32 = 16;
@@ -165,14 +158,9 @@ impl Shard {
 
     /// See [`crate::poll_max`].
     pub(crate) fn poll_max(&self) -> Duration {
-        match self
-            .inner
+        self.inner
             .queue
-            .with_local(|local| local.scheduler.is_empty())
-        {
-            true => POLL_MAX,
-            false => CONTENDED_POLL_MAX,
-        }
+            .with_local(|local| local.scheduler.poll_max())
     }
 
     /// Polls a task once and returns the CPU time used, in nanoseconds.

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustix::event::{EventfdFlags, eventfd};
 
-use super::scheduler::FairScheduler;
+use crate::engine::scheduler::FairScheduler;
 use crate::engine::thread_id::ShardThreadId;
 
 /// The metadata stored with each task.

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use slab::Slab;
 
@@ -17,6 +18,14 @@ pub(super) type Nanos = u64;
 /// The most CPU time that other flows (client IP addresses) may use before a flow whose last poll was long runs again.
 /// This penalty is capped because the flow may not be at fault: the machine can pause in the middle of a poll.
 pub(super) const DEBT_NANOS_MAX: Nanos = 20_000_000;
+
+/// The time slice for client tasks between two I/O polls.
+pub(super) const CLIENT_SLICE_NANOS: Nanos = 250_000;
+
+/// The time budgets for one poll of a client task. The first applies when no other client is waiting, and the second
+/// otherwise.
+const POLL_MAX: Duration = Duration::from_micros(200);
+const CONTENDED_POLL_MAX: Duration = Duration::from_micros(25);
 
 /// The ratio of interactive to bulk CPU time while both queues have tasks.
 const INTERACTIVE_WEIGHT: Nanos = 4;
@@ -89,6 +98,14 @@ impl<T> FairScheduler<T> {
     /// Returns whether no flow is waiting. The flow being served is not counted.
     pub(super) fn is_empty(&self) -> bool {
         self.interactive.is_empty() && self.bulk.is_empty()
+    }
+
+    /// See [`crate::poll_max`].
+    pub(super) fn poll_max(&self) -> Duration {
+        match self.is_empty() {
+            true => POLL_MAX,
+            false => CONTENDED_POLL_MAX,
+        }
     }
 
     /// Queues a ready task. `more` means that it yielded with work left, and selects the bulk queue.
