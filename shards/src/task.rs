@@ -85,8 +85,7 @@ where
 }
 
 /// Like [`spawn`], for a task that serves the client at the given IP address. On an overloaded shard, each address gets
-/// equal CPU time regardless of its number of tasks, and light clients go first. This applies to the native engines;
-/// glommio runs tasks in FIFO order.
+/// equal CPU time regardless of its number of tasks, and light clients go first.
 pub fn spawn_for<F>(client_addr: IpAddr, name: &'static str, future: F) -> Task<F::Output>
 where
     F: Future + 'static,
@@ -95,11 +94,12 @@ where
 }
 
 /// Returns how long the current task waited between becoming ready and being polled. Zero unless it was spawned with
-/// [`spawn_for`] on a native engine.
+/// [`spawn_for`] on a real engine.
 pub fn scheduling_delay() -> Duration {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => Duration::from_nanos(shard.scheduling_delay_nanos()),
-        EngineHandle::Glommio(_) | EngineHandle::Sim(_) => Duration::ZERO,
+        EngineHandle::Glommio(shard) => shard.scheduling_delay(),
+        EngineHandle::Sim(_) => Duration::ZERO,
     })
 }
 
@@ -108,7 +108,8 @@ pub fn scheduling_delay() -> Duration {
 pub fn poll_max() -> Duration {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => shard.poll_max(),
-        EngineHandle::Glommio(_) | EngineHandle::Sim(_) => Duration::from_micros(200),
+        EngineHandle::Glommio(shard) => shard.poll_max(),
+        EngineHandle::Sim(_) => Duration::from_micros(200),
     })
 }
 
@@ -118,7 +119,10 @@ where
 {
     let caught = CatchPanic::new(name, future);
     let handle = context::with(|context| match &context.engine {
-        EngineHandle::Glommio(shard) => Handle::Glommio(shard.spawn(name, caught)),
+        EngineHandle::Glommio(shard) => Handle::Glommio(match client_addr {
+            Some(addr) => shard.spawn_for(addr, name, caught),
+            None => shard.spawn(name, caught),
+        }),
         EngineHandle::Native(shard) => Handle::Native(shard.spawn(name, client_addr, caught)),
         EngineHandle::Sim(shard) => Handle::Sim(shard.spawn(name, caught)),
     });

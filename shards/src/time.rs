@@ -67,7 +67,8 @@ pub fn now() -> Instant {
 pub fn poll_began() -> Instant {
     context::with(|context| match &context.engine {
         EngineHandle::Native(shard) => Instant(shard.poll_began_nanos()),
-        EngineHandle::Glommio(_) | EngineHandle::Sim(_) => now(),
+        EngineHandle::Glommio(shard) => Instant(shard.poll_began_nanos()),
+        EngineHandle::Sim(_) => now(),
     })
 }
 

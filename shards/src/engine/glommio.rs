@@ -17,6 +17,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,10 +33,12 @@ use crate::embedded::Embedded;
 
 mod barrier;
 pub(crate) mod boot;
+mod client_tasks;
 pub(crate) mod file;
 pub(crate) mod net;
 pub(crate) mod wake;
 
+use client_tasks::ClientTasks;
 use wake::{RemoteWakeQueue, Tasks, WithWaker};
 
 /// The maximum time that shard shutdown waits for abandoned calls on the blocking thread.
@@ -52,6 +55,7 @@ pub(crate) struct Shard {
 
 struct Inner {
     tasks: Tasks,
+    clients: Rc<ClientTasks>,
     io_poll_waker: IoPollWaker,
     free_list: Arc<RemoteFreeList>,
     /// Whether the shard sleeps or busy-polls when idle.
@@ -74,6 +78,7 @@ impl Shard {
         Shard {
             inner: Rc::new(Inner {
                 tasks: Tasks::new(RemoteWakeQueue::for_current_thread(), busy_time),
+                clients: Rc::default(),
                 io_poll_waker: IoPollWaker::default(),
                 free_list: RemoteFreeList::for_current_thread(),
                 poll,
@@ -110,8 +115,31 @@ impl Shard {
         TaskHandle { task: Some(task) }
     }
 
+    /// See [`crate::spawn_for`].
+    pub(crate) fn spawn_for<F: Future + Unpin + 'static>(
+        &self,
+        client: IpAddr,
+        name: &'static str,
+        future: F,
+    ) -> TaskHandle<F::Output> {
+        self.spawn(name, self.inner.clients.wrap(client, future))
+    }
+
+    pub(crate) fn scheduling_delay(&self) -> Duration {
+        self.inner.clients.scheduling_delay()
+    }
+
+    pub(crate) fn poll_max(&self) -> Duration {
+        self.inner.clients.poll_max()
+    }
+
+    pub(crate) fn poll_began_nanos(&self) -> u64 {
+        self.inner.tasks.poll_began_nanos()
+    }
+
     /// Wakes the task after the executor next polls for I/O.
     pub(crate) fn wake_after_io(&self, cx: &mut Context<'_>) {
+        self.inner.clients.has_yielded.set(true);
         self.inner.io_poll_waker.wake(cx);
     }
 
@@ -146,6 +174,11 @@ impl Shard {
         let forwarder =
             glommio::spawn_local_into(self.inner.tasks.serve(), TaskQueueHandle::default())
                 .expect("the default queue is always there");
+        self.spawn(
+            "client dispatcher",
+            Rc::clone(&self.inner.clients).dispatch(),
+        )
+        .detach();
         let free_list = Arc::clone(&self.inner.free_list);
         self.spawn("home", async move {
             loop {

@@ -247,3 +247,34 @@ fn yielding_task_does_not_starve_timers_or_sockets() {
     })
     .unwrap();
 }
+
+#[test]
+fn client_with_one_task_gets_as_many_turns_as_one_with_hundreds() {
+    on_shards(1, |_| async {
+        let work = |turns: Rc<Cell<u32>>, turns_max| async move {
+            while turns.get() < turns_max {
+                let began = shards::now();
+                while began.elapsed() < Duration::from_micros(100) {}
+                turns.update(|count| count + 1);
+                shards::yield_now().await;
+            }
+        };
+        let crowd_turns = Rc::new(Cell::new(0));
+        let spawn = |_| {
+            shards::spawn_for(
+                [10, 0, 0, 1].into(),
+                "crowd",
+                work(Rc::clone(&crowd_turns), u32::MAX),
+            )
+        };
+        let crowd: Vec<_> = (0..300).map(spawn).collect();
+        let single = || shards::spawn_for([10, 0, 0, 2].into(), "single", work(Rc::default(), 100));
+        single().await.unwrap();
+        // FIFO order would give them 30,000.
+        assert!(crowd_turns.get() < 10_000, "{crowd_turns:?}");
+        // Most of these are queued.
+        drop(crowd);
+        single().await.unwrap();
+    })
+    .unwrap();
+}

@@ -155,6 +155,10 @@ impl Tasks {
         self.watch.mark_idle_poll();
     }
 
+    pub(super) fn poll_began_nanos(&self) -> u64 {
+        self.watch.last_poll_end_nanos()
+    }
+
     /// Returns the task that forwards wakeups from other threads. It never completes.
     pub(super) fn serve(&self) -> impl Future<Output = ()> + 'static {
         let remote_queue = Arc::clone(&self.remote_queue);
