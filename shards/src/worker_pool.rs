@@ -114,9 +114,10 @@ pub(crate) async fn run_job<T: Send + 'static>(
 /// Queues `job` in `pool`, whose threads start on first use.
 fn submit(pool: &OnceLock<Sender<Job>>, name: &str, job: Job) {
     let sender = pool.get_or_init(|| {
-        let threads =
-            thread::available_parallelism().map_or(1, |count| count.get().min(THREADS_MAX));
-        start_threads(name, threads, None)
+        // The caller is pinned to its shard's CPU, but the main thread is not.
+        let cpus = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())).ok();
+        let threads = cpus.map_or(1, |cpus| (cpus.count() as usize).min(THREADS_MAX));
+        start_threads(name, threads, cpus)
     });
     let sent = sender.send(job);
     sent.unwrap_or_else(|_| unreachable!("worker threads outlive their queue"));

@@ -278,3 +278,13 @@ fn client_with_one_task_gets_as_many_turns_as_one_with_hundreds() {
     })
     .unwrap();
 }
+
+#[test]
+fn worker_threads_are_not_confined_to_a_shards_cpu() {
+    let count = || shards::usable_cpus().unwrap().len();
+    let expected = count();
+    on_shards(1, move |_| async move {
+        assert_eq!(shards::offload(count).await, expected)
+    })
+    .unwrap();
+}
