@@ -35,7 +35,7 @@ use remote_free::{BufferOwner, Payload};
 pub const BLOCK_BYTES: usize = 4096;
 
 /// The bytes that [`DmaBuf::gathered_in_steps`] copies without yielding.
-const COPY_STEP_BYTES: usize = 1 << 20;
+const COPY_STEP_BYTES: usize = 512 << 10;
 
 /// The bytes that [`DmaBuf::mapped_in_steps`] converts in one call, which fit in the L1 cache, and without yielding.
 const MAP_PIECE_BYTES: usize = 2 * BLOCK_BYTES;

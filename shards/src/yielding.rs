@@ -1,9 +1,23 @@
 //! Cooperative yielding for loops whose length a client controls.
 //!
-//! A shard runs one task at a time, so a long loop delays every other connection on it. The helpers here count
-//! items instead of reading a clock, which keeps simulated runs deterministic.
+//! A shard runs one task at a time, so a long loop delays every other connection on it. The helpers here yield
+//! after 100 µs. They also count items, because simulated time stands still while a task runs.
+
+use std::time::Duration;
 
 use crate::task::yield_now;
+use crate::time::poll_began;
+
+/// How long a task may run before it lets the shard poll for I/O.
+const TURN_MAX: Duration = Duration::from_micros(100);
+
+/// Units of work between two clock reads.
+const UNITS_PER_CLOCK_READ: usize = 32;
+
+/// Returns whether the current task has run for so long that it should yield. Reads the clock.
+pub fn is_yield_due() -> bool {
+    poll_began().elapsed() >= TURN_MAX
+}
 
 /// Units of work between two yields. A unit is one small item: about a microsecond, or a few allocations.
 const UNITS_PER_SLICE: usize = 256;
@@ -27,8 +41,11 @@ pub struct YieldBudget {
 impl YieldBudget {
     /// Records `units` of work, and yields if that completes a slice. A short loop never yields.
     pub async fn spend(&mut self, units: usize) {
+        let clock_reads = self.spent / UNITS_PER_CLOCK_READ;
         self.spent = self.spent.saturating_add(units);
-        if self.spent >= UNITS_PER_SLICE {
+        if self.spent >= UNITS_PER_SLICE
+            || self.spent / UNITS_PER_CLOCK_READ > clock_reads && is_yield_due()
+        {
             self.spent = 0;
             yield_now().await;
         }

@@ -9,7 +9,7 @@ use tailwater_broker::Broker;
 use tailwater_partition::{Partition, PartitionError, Truncation};
 use tailwater_record::{BatchHeader, BatchRange};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{Counter, count, count_many, yield_now};
+use tailwater_shards::{Counter, count, count_many, is_yield_due, yield_now};
 
 use super::Shared;
 use super::error::{Backoff, FetchError};
@@ -148,7 +148,7 @@ impl Replica {
                 .append_as_follower(batch, header, expiration_ms)?;
             count_many(Counter::ReplicationBytesIn, range.len() as u64);
             *spent_bytes += range.len() + BATCH_COST_BYTES;
-            if *spent_bytes >= STEP_BYTES {
+            if *spent_bytes >= STEP_BYTES || is_yield_due() {
                 *spent_bytes = 0;
                 yield_now().await;
             }

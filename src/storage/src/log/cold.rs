@@ -277,7 +277,7 @@ impl<'a> SegmentWindow<'a> {
         let mut parts = parts.map(|(chunk, part)| &chunk[part]);
         let mut computed = parts.next().map_or(0, crc32c);
         for (count, part) in (1..).zip(parts) {
-            if count % CRC_STEP_CHUNKS == 0 {
+            if count % CRC_STEP_CHUNKS == 0 || tailwater_shards::is_yield_due() {
                 yield_now().await;
             }
             computed = crc32c_append(computed, part);

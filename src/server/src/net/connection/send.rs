@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
-use tailwater_shards::{Counter, Sleep, count, now, sleep_until};
+use tailwater_shards::{Counter, Sleep, count, is_yield_due, now, sleep_until, wake_after_io};
 
 use super::{Reply, Transport};
 use crate::constants::{SEND_STEP_BYTES, SEND_STEP_MAX};
@@ -69,6 +69,7 @@ pub(super) fn send(
         step_bytes: sent,
         step_due: None,
         copied: false,
+        has_written: sent > 0,
         taken: None,
     });
     unsent.advance(sent);
@@ -88,6 +89,8 @@ pub(super) struct Unsent {
     step_due: Option<Sleep>,
     /// Whether the remaining bytes were copied into exact-size buffers.
     copied: bool,
+    /// Whether a write was tried since the last yield, which guarantees progress.
+    has_written: bool,
     /// The bytes that the peer had received at the last check. Set once the socket is full.
     taken: Option<usize>,
 }
@@ -110,6 +113,11 @@ impl Unsent {
         while let Some(next) = self.pieces[self.sent..].chunks(SLICES_MAX).next() {
             if self.step_bytes >= SEND_STEP_BYTES {
                 (self.step_bytes, self.step_due) = (0, None);
+            }
+            if std::mem::replace(&mut self.has_written, true) && is_yield_due() {
+                self.has_written = false;
+                wake_after_io(cx);
+                return Poll::Pending;
             }
             let Poll::Ready(sent) = transport.poll_write(cx, next)? else {
                 self.stall(transport);

@@ -14,6 +14,23 @@ use tailwater_shards::Stream;
 use crate::constants::LAG_BYTES;
 use crate::net::tls::Tls;
 
+/// The most plaintext bytes in one system call, which takes about 100 µs for them.
+const WRITE_BYTES_MAX: usize = 256 << 10;
+
+/// Returns the first `bytes` of `pieces`.
+fn prefix(pieces: &[impl Deref<Target = [u8]>], mut bytes: usize) -> Vec<&[u8]> {
+    let mut prefix = Vec::new();
+    for piece in pieces {
+        let (taken, _) = piece.split_at(piece.len().min(bytes));
+        prefix.push(taken);
+        bytes -= taken.len();
+        if bytes == 0 {
+            break;
+        }
+    }
+    prefix
+}
+
 /// A plaintext or TLS byte stream to a client.
 pub(crate) struct Transport {
     stream: Stream,
@@ -86,6 +103,9 @@ impl Transport {
         pieces: &[impl Deref<Target = [u8]>],
     ) -> Poll<io::Result<usize>> {
         let polled = match &self.tls {
+            None if pieces.iter().map(|piece| piece.len()).sum::<usize>() > WRITE_BYTES_MAX => self
+                .stream
+                .poll_write_vectored(cx, &prefix(pieces, WRITE_BYTES_MAX)),
             None => self.stream.poll_write_vectored(cx, pieces),
             Some(tls) => tls.poll_write(&self.stream, cx, pieces),
         };
