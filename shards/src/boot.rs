@@ -91,6 +91,8 @@ pub struct RunConfig {
     pub tmpfs: Option<TmpfsQuota>,
     /// Whether an idle shard sleeps or busy-polls.
     pub poll: PollMode,
+    /// How long the kernel polls the network card before a shard sleeps (NAPI). Startup fails if it cannot.
+    pub napi_busy_poll_us: Option<u32>,
     /// Existing directories, one on each device that will hold files. Startup fails if any lacks direct I/O. Probing
     /// leaves no files behind.
     pub probe_dirs: Vec<PathBuf>,
@@ -106,6 +108,7 @@ impl RunConfig {
             is_embedded: false,
             tmpfs: None,
             poll: PollMode::Park,
+            napi_busy_poll_us: None,
             probe_dirs: Vec::new(),
         }
     }

@@ -30,6 +30,7 @@ pub(crate) mod glommio;
 pub(crate) mod host;
 pub(crate) mod mapped;
 pub(crate) mod memlock;
+mod napi;
 pub(crate) mod native;
 pub(crate) mod probe;
 mod scheduler;

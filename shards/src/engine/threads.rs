@@ -75,6 +75,7 @@ impl Running {
                 embedded: embedded.clone(),
                 tmpfs: cfg.tmpfs.clone(),
                 poll: cfg.poll,
+                napi_busy_poll_us: cfg.napi_busy_poll_us,
                 started: StartReporter::new(id, started_tx.clone()),
                 gate: Arc::clone(&gate),
             };
@@ -179,6 +180,7 @@ pub(crate) struct ShardThread {
     embedded: Option<Embedded>,
     tmpfs: Option<TmpfsQuota>,
     pub(crate) poll: PollMode,
+    pub(crate) napi_busy_poll_us: Option<u32>,
     started: StartReporter,
     gate: Arc<StartBarrier>,
 }

@@ -437,6 +437,12 @@ const TRAILING_KEYS: &[Key] = &[
         doc: "Microseconds that `--poll adaptive` busy-polls before sleeping. Trades CPU time against wakeup latency (about 25 us).",
     },
     Key {
+        name: "napi-busy-poll-us",
+        shape: "N",
+        default: Some("0"),
+        doc: "Microseconds that the kernel polls the network card's receive queues before a shard sleeps (NAPI busy polling; Linux 6.9 or later). 0 disables this.",
+    },
+    Key {
         name: "engine",
         shape: "NAME",
         default: None,

@@ -12,9 +12,9 @@ use super::{Shard, barrier};
 use crate::boot::{BootError, PollMode, RunConfig};
 use crate::context;
 use crate::embedded::run_main;
-use crate::engine::EngineHandle;
 use crate::engine::probe::{self, ProbeFile};
 use crate::engine::threads::{Main, ShardThread, ThreadEngine};
+use crate::engine::{EngineHandle, napi};
 
 /// Memory registered with each io_uring, for small reads. Larger reads and all writes use heap buffers. This is
 /// glommio's minimum.
@@ -43,7 +43,7 @@ impl ThreadEngine for Glommio {
         prepared: Arc<Vec<ProbeFile>>,
         main: &Main,
     ) -> Result<(), String> {
-        let executor = match make_executor(thread.cpu, thread.poll) {
+        let executor = match make_executor(thread) {
             Ok(executor) => executor,
             Err(error) => {
                 thread.report_failure(match error.raw_os_error() {
@@ -100,7 +100,7 @@ async fn run(
     result
 }
 
-fn make_executor(cpu: Option<usize>, poll: PollMode) -> io::Result<LocalExecutor> {
+fn make_executor(thread: &ShardThread) -> io::Result<LocalExecutor> {
     // `Placement::Fixed` reads the CPU topology from /sys, which a container may expose only in part. `Fenced` with one
     // CPU also pins the thread, and reads nothing.
     let location = |cpu| CpuLocation {
@@ -110,13 +110,17 @@ fn make_executor(cpu: Option<usize>, poll: PollMode) -> io::Result<LocalExecutor
         numa_node: 0,
     };
     let fenced = |cpu| Placement::Fenced(CpuSet::from_iter([location(cpu)]));
-    let builder = LocalExecutorBuilder::new(cpu.map_or(Placement::Unbound, fenced))
+    let builder = LocalExecutorBuilder::new(thread.cpu.map_or(Placement::Unbound, fenced))
         .io_memory(IO_MEMORY_BYTES)
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1));
-    let builder = match poll {
+    let builder = match thread.poll {
         PollMode::Park => builder,
         PollMode::Adaptive { spin } => builder.spin_before_park(spin.min(SPIN_FOREVER)),
         PollMode::Spin => builder.spin_before_park(SPIN_FOREVER),
     };
-    Ok(builder.make()?)
+    let executor = builder.make()?;
+    thread
+        .napi_busy_poll_us
+        .map_or(Ok(()), napi::enable_for_all_rings)?;
+    Ok(executor)
 }

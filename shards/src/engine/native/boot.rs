@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::mem::ManuallyDrop;
+use std::os::fd::AsRawFd;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use crate::cpus::{pin, usable_cpus};
 use crate::embedded::run_main;
 use crate::engine::stall::StallDetector;
 use crate::engine::threads::{Main, ShardThread, ThreadEngine};
-use crate::engine::{EngineHandle, host, probe};
+use crate::engine::{EngineHandle, host, napi, probe};
 use crate::{ShardId, context};
 
 /// Size of the io_uring submission queue. Further operations wait for the next I/O poll.
@@ -64,6 +65,9 @@ impl ThreadEngine for Uring {
     fn run_shard(thread: &ShardThread, prepared: Arc<Prepared>, main: &Main) -> Result<(), String> {
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
             let uring = make_ring().map_err(|rejected| rejected.error)?;
+            if let Some(us) = thread.napi_busy_poll_us {
+                napi::enable_for_ring(uring.as_raw_fd(), us)?;
+            }
             let shares = thread.poll != PollMode::Park
                 && thread.cpu.is_some_and(|cpu| bind_workers(&uring, cpu));
             Ok((Kernel::Uring(Ring::new(uring, Arc::clone(queue))), shares))
@@ -93,6 +97,9 @@ impl ThreadEngine for Epoll {
         };
         let shard = Shard::for_current_thread(thread, &prepared, |queue| {
             let epoll = epoll::Epoll::new(Arc::clone(queue), cpus)?;
+            if let Some(us) = thread.napi_busy_poll_us {
+                epoll.enable_napi(us)?;
+            }
             Ok((Kernel::Epoll(epoll), shares))
         });
         let shard = shard.map_err(|error| thread.startup_error(error.to_string()));

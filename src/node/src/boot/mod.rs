@@ -182,6 +182,7 @@ pub(crate) fn server_config(settings: &Settings) -> Result<ServerConfig, Setting
         node_id: required(settings, "node-id", |text| number(text, 0, i32::MAX))?,
         cpus,
         poll,
+        napi_busy_poll_us: napi_busy_poll_us(settings, poll)?,
         engine: settings.parse("engine", |text| {
             words(text, &Engine::REAL.map(|engine| (engine.name(), engine)))
         })?,
@@ -380,6 +381,16 @@ fn staging_dir(text: &str) -> Result<Option<PathBuf>, String> {
     }
     let absolute = std::path::absolute(directory(text)?);
     absolute.map(Some).map_err(|error| error.to_string())
+}
+
+fn napi_busy_poll_us(settings: &Settings, poll: PollMode) -> Result<Option<u32>, SettingsError> {
+    required(settings, "napi-busy-poll-us", |text| {
+        match number(text, 0, 10_000u32)? {
+  0 => Ok(None),
+  _ if poll == PollMode::Spin => Err("the kernel polls only before a shard sleeps, so use `--poll park` or `--poll adaptive`".to_owned()),
+  us => Ok(Some(us)),
+ }
+    })
 }
 
 fn poll(settings: &Settings) -> Result<PollMode, SettingsError> {

@@ -163,6 +163,8 @@ pub struct ServerConfig {
     pub cpus: Vec<usize>,
     /// Whether idle shards sleep or busy-poll.
     pub poll: PollMode,
+    /// How long the kernel polls the network card before a shard sleeps (NAPI).
+    pub napi_busy_poll_us: Option<u32>,
     /// The I/O engine; `None` selects one automatically.
     pub engine: Option<Engine>,
     /// The target p99.9 latency of durable acknowledgements. Background I/O is throttled to meet it. `None` disables
@@ -331,6 +333,7 @@ pub(crate) mod tests {
             node_id: 1,
             cpus: vec![0, 1],
             poll: PollMode::Park,
+            napi_busy_poll_us: None,
             engine: None,
             latency_target: None,
             disk_limits: Default::default(),

@@ -60,6 +60,7 @@ impl Server {
     ) -> Result<RunningServer, StartError> {
         staging_probe::disable_if_unavailable(&mut config);
         run.engine = config.engine;
+        run.napi_busy_poll_us = config.napi_busy_poll_us;
         run.poll = config.poll;
         let directories = Directories::make(&config)?;
         run.tmpfs = config.in_memory_bytes.map(|bytes_max| TmpfsQuota {

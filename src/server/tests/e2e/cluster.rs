@@ -40,6 +40,7 @@ pub(crate) fn config(shards: usize) -> ServerConfig {
         node_id: 1,
         cpus: (0..shards).collect(),
         poll: PollMode::Park,
+        napi_busy_poll_us: None,
         engine: None,
         latency_target: None,
         disk_limits: Default::default(),

@@ -104,6 +104,7 @@ impl Node {
             node_id,
             cpus: (0..usize::from(shards)).collect(),
             poll: PollMode::Park,
+            napi_busy_poll_us: None,
             engine: None,
             latency_target: None,
             disk_limits: Default::default(),

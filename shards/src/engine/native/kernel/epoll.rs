@@ -22,9 +22,9 @@ use rustix::thread::CpuSet;
 use super::Completion;
 use super::disk::Disk;
 use crate::counters::{Counter, count};
-use crate::engine::host;
 use crate::engine::native::op::Op;
 use crate::engine::native::queue::RunQueue;
+use crate::engine::{host, napi};
 
 /// The maximum number of events returned by one `epoll_wait`.
 const EVENTS: usize = 512;
@@ -73,6 +73,10 @@ impl Epoll {
             events: Cell::new(Vec::with_capacity(EVENTS)),
             disk: Disk::new(queue, cpus)?,
         })
+    }
+
+    pub(in crate::engine::native) fn enable_napi(&self, busy_poll_us: u32) -> io::Result<()> {
+        napi::enable_for_epoll(&self.epoll, busy_poll_us)
     }
 
     pub(super) fn begin(&self, number: u64, op: &mut Op) {
