@@ -345,7 +345,7 @@ fn copied_data_directory_raises_an_alarm_and_loses_nothing() {
         }
         assert!(ends.iter().all(|(_, end)| *end > 6) && ends.iter().any(|(_, end)| *end == 12));
         tiered.wait_for("an alarm", |tiered| tiered.alarms() > 0);
-        assert_logged("another cluster writes to this bucket prefix");
+        assert_logged("another copy of this cluster is running");
         // A restart must not make a broker adopt the other's records.
         for node in [BROKER, copy] {
             tiered.restart(node);

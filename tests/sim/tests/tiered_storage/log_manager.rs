@@ -41,12 +41,13 @@ fn idle_partition_makes_no_requests() {
         Counter::RemoteGetRequests,
         Counter::RemoteListRequests,
     ];
-    let before = counters.map(|counter| tiered.counter(BROKER, counter));
+    let counts = |tiered: &Tiered| counters.map(|counter| tiered.counter(BROKER, counter));
+    let before = counts(&tiered);
     tiered.run_for(ms(3_000));
-    assert_eq!(
-        counters.map(|counter| tiered.counter(BROKER, counter)),
-        before
-    );
+    let [puts, gets, lists] = counts(&tiered);
+    assert_eq!((puts, lists), (before[0], before[2]));
+    // The node reads its claim once per interval.
+    assert!(gets <= before[1] + 3_000 / 50);
 }
 
 #[test]

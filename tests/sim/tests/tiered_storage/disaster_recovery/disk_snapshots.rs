@@ -248,6 +248,33 @@ fn copy_that_wrote_past_a_snapshot_in_the_same_epoch_does_not_extend_it() {
 }
 
 #[test]
+fn current_copy_leaves_the_bucket_to_the_running_original() {
+    let mut tiered = Tiered::standalone();
+    populate(&mut tiered, &[BROKER]);
+    let disks = tiered.snapshot_all();
+    tiered.restart(BROKER);
+    tiered.run_for(ms(1000));
+    let copy = tiered.add_node(1);
+    tiered.config_mut(copy).node_id = BROKER;
+    tiered.machine(copy).restore_disk(&disks[0]);
+    tiered.restart(copy);
+    tiered.retry("delete the topic", async move |client| {
+        client.delete_topic(copy, TOPIC).await
+    });
+    tiered.run_for(ms(3000));
+    assert_logged("another copy of this cluster is running");
+    // The copy remembers the conflict.
+    tiered.kill(BROKER);
+    tiered.restart(copy);
+    tiered.run_for(ms(3000));
+    tiered.kill(copy);
+    tiered.restart(BROKER);
+    tiered.write_segments(1);
+    tiered.wait_until_offloaded();
+    tiered.check_log();
+}
+
+#[test]
 fn compaction_does_not_hide_a_fork() {
     fork(&COMPACTED, |tiered| {
         for _ in 0..3 {
