@@ -101,6 +101,7 @@ pub(crate) struct Net {
     client_ip: IpAddr,
     pub(crate) hosts: BTreeMap<String, IpAddr>,
     pub(crate) lookup_delay: Duration,
+    pub(crate) has_delay_tail: bool,
 }
 
 impl Default for Net {
@@ -119,6 +120,7 @@ impl Default for Net {
             link_delay_us: BTreeMap::new(),
             hosts: [("localhost".to_owned(), Ipv4Addr::LOCALHOST.into())].into(),
             lookup_delay: Duration::ZERO,
+            has_delay_tail: true,
             client_ip: IpAddr::V4(Ipv4Addr::LOCALHOST),
         }
     }
@@ -147,7 +149,7 @@ impl Net {
             self.link_delay_us.get(&link)
         };
         let delay_us = self.conns.get(&conn).and_then(of_link);
-        let tail_us = if rng.chance(10) {
+        let tail_us = if self.has_delay_tail && rng.chance(10) {
             rng.range(500..20_000)
         } else {
             0

@@ -110,6 +110,11 @@ impl Network {
             .world(|world| world.net.delay_us = micros(least..most));
     }
 
+    /// Keeps all later segments within their range of delays, as on a network without packet loss.
+    pub fn disable_delay_tail(&self) {
+        self.shared.world(|world| world.net.has_delay_tail = false);
+    }
+
     /// Sets the source address of later client connections. The default is 127.0.0.1.
     pub fn client_ip(&self, ip: IpAddr) {
         self.shared.world(|world| world.net.client_ip = ip);

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use tailwater_client::kafka_protocol::messages::UpdateFeaturesRequest;
+use tailwater_client::kafka_protocol::messages::update_features_request::FeatureUpdateKey;
+use tailwater_metadata::METADATA_FORMAT_FEATURE;
 use tailwater_record::{BatchBuilder, NewRecord};
 use tailwater_shards::sim::VolumeLimits;
 use tailwater_shards::{now, random_u64, sleep};
@@ -29,6 +32,18 @@ fn start() -> SimCluster {
     cluster
 }
 
+/// Lowers the feature level to the last one without pipelined fetches.
+fn disable_pipelining(cluster: &mut SimCluster) {
+    const SAFE_DOWNGRADE: i8 = 2;
+    let update = FeatureUpdateKey::default()
+        .with_feature(METADATA_FORMAT_FEATURE.into())
+        .with_max_version_level(3)
+        .with_upgrade_type(SAFE_DOWNGRADE);
+    let request = UpdateFeaturesRequest::default().with_feature_updates(vec![update]);
+    let response = cluster.run(async move |client| client.call(1, 2, &request).await);
+    assert_eq!(response.unwrap().error_code, 0);
+}
+
 /// Returns the median latency of acks=all for producers that each pause for up to 8 ms between requests.
 fn median_latency(cluster: &mut SimCluster, producers: usize) -> Duration {
     let spawn = |_| {
@@ -54,11 +69,19 @@ fn median_latency(cluster: &mut SimCluster, producers: usize) -> Duration {
 }
 
 #[test]
-fn load_adds_little_to_one_round_trip_and_one_write() {
-    let mut cluster = start();
-    let [alone, loaded] = [1, 16].map(|producers| median_latency(&mut cluster, producers));
-    println!("p50 is {alone:?} alone and {loaded:?} under load");
-    assert!(loaded < alone.mul_f64(1.3));
+fn pipelining_lowers_the_latency_under_load_and_not_at_the_cost_of_one_producer() {
+    let [serial, pipelined] = [false, true].map(|is_pipelined| {
+        let mut cluster = start();
+        cluster.sim.network().disable_delay_tail();
+        if !is_pipelined {
+            disable_pipelining(&mut cluster);
+        }
+        [1, 8, 16].map(|producers| median_latency(&mut cluster, producers))
+    });
+    println!(
+        "p50 with 1, 8 and 16 producers: {serial:?} without pipelining, {pipelined:?} with it"
+    );
+    assert!(pipelined[0] < serial[0].mul_f64(1.05) && pipelined[2] < serial[2]);
 }
 
 #[test]
@@ -85,7 +108,11 @@ fn acknowledged_records_survive_failures_under_load() {
     cluster.start(3);
     producers[0].wait_for_progress(&mut cluster);
     cluster.start(1);
-    for producer in producers {
-        producer.finish(&mut cluster);
-    }
+    producers
+        .iter()
+        .for_each(|producer| producer.stop(&mut cluster));
+    cluster.check_replicas_agree();
+    producers
+        .iter()
+        .for_each(|producer| producer.check_records(&mut cluster));
 }
