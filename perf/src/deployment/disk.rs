@@ -1,4 +1,4 @@
-//! A file system whose writes can be made to hang.
+//! A file system of its own for a node, whose writes can be made to hang.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::process::CommandExt;
@@ -9,15 +9,16 @@ use anyhow::{Context, bail};
 
 /// An ext4 file system on a loop device. A helper process owns the mount, so that it is thawed and unmounted however
 /// this process ends: a process that waits for a frozen file system cannot even be killed.
-pub(super) struct FreezableDisk {
+pub(super) struct LoopDisk {
     helper: Child,
     responses: BufReader<ChildStdout>,
+    volume: Option<fuser::BackgroundSession>,
 }
 
-impl FreezableDisk {
+impl LoopDisk {
     /// Mounts an empty file system on `dir`.
     pub(super) fn mount(dir: &Path) -> anyhow::Result<Self> {
-        let mut helper = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/freezable-disk"))
+        let mut helper = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/peers/loop-disk"))
             .arg(dir)
             .process_group(0)
             .stdin(Stdio::piped())
@@ -25,9 +26,21 @@ impl FreezableDisk {
             .stderr(Stdio::piped())
             .spawn()?;
         let responses = BufReader::new(helper.stdout.take().context("stdout is piped")?);
-        let mut disk = Self { helper, responses };
+        let mut disk = Self {
+            helper,
+            responses,
+            volume: None,
+        };
         disk.wait_for_response()
             .context("cannot mount a loop device, which needs root")?;
+        Ok(disk)
+    }
+
+    /// Does the same on an emulated cloud volume.
+    pub(super) fn mount_cloud_volume(dir: &Path) -> anyhow::Result<Self> {
+        let volume = super::cloud_volume::mount(&dir.with_extension("img"))?;
+        let mut disk = Self::mount(dir)?;
+        disk.volume = Some(volume);
         Ok(disk)
     }
 
@@ -49,7 +62,7 @@ impl FreezableDisk {
     }
 }
 
-impl Drop for FreezableDisk {
+impl Drop for LoopDisk {
     fn drop(&mut self) {
         // This closes the helper's standard input first.
         let _ = self.helper.wait();

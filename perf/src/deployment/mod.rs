@@ -1,5 +1,7 @@
 //! The running servers of one system, on one node or on three.
 
+mod cloud_volume;
+mod delay;
 mod disk;
 mod node;
 pub(crate) mod process;
@@ -19,7 +21,7 @@ use rustix::process::Signal;
 use tailwater_client::security::tls::{ClientTls, Keystore, Secret};
 use tempfile::TempDir;
 
-use self::disk::FreezableDisk;
+use self::disk::LoopDisk;
 use self::node::{Listeners, Node, NodePlan};
 use self::process::Process;
 pub(crate) use self::setup::{Placement, Setup, System};
@@ -70,7 +72,7 @@ pub(crate) struct Deployment {
     /// The keys of [`Deployment::prepare_once`].
     prepared: Vec<&'static str>,
     // Dropped in this order: a node cannot exit while its disk is frozen, and its files are removed last.
-    disk: Option<FreezableDisk>,
+    disks: Vec<LoopDisk>,
     pub(crate) nodes: Vec<Node>,
     dir: TempDir,
     pub(crate) testbed: Arc<Testbed>,
@@ -96,7 +98,7 @@ impl Deployment {
             security: ClientSecurity::default(),
             topics: Vec::new(),
             prepared: Vec::new(),
-            disk: None,
+            disks: Vec::new(),
             nodes: Vec::new(),
             dir: testbed.temp_dir()?,
             testbed: Arc::clone(testbed),
@@ -111,8 +113,13 @@ impl Deployment {
 
     fn spawn_nodes(&mut self, setup: &Setup, cpus: &[usize]) -> Result<()> {
         let node_dir = |id: usize| self.dir.path().join(format!("node-{id}"));
-        if setup.has_freezable_disk {
-            self.disk = Some(FreezableDisk::mount(&node_dir(setup.nodes))?);
+        if setup.is_in_cloud {
+            for id in 1..=setup.nodes {
+                self.disks
+                    .push(LoopDisk::mount_cloud_volume(&node_dir(id))?);
+            }
+        } else if setup.has_freezable_disk {
+            self.disks.push(LoopDisk::mount(&node_dir(setup.nodes))?);
         }
         let keystore = setup.has_tls.then(|| self.dir.path().join("broker.pem"));
         if let Some(path) = &keystore {
@@ -120,8 +127,13 @@ impl Deployment {
         }
         let members = (1..=setup.nodes).map(|id| Ok((id, Listeners::pick()?)));
         let members = members.collect::<Result<Vec<_>>>()?;
-        let voters = members.iter().map(|(id, it)| format!("{id}@{}", it.quorum));
-        let voters = voters.collect::<Vec<_>>().join(",");
+        let voters = members
+            .iter()
+            .map(|(id, it)| match setup.is_in_cloud && setup.nodes > 1 {
+                true => Ok(format!("{id}@{}", delay::distant(it.quorum)?)),
+                false => Ok(format!("{id}@{}", it.quorum)),
+            });
+        let voters = voters.collect::<Result<Vec<_>>>()?.join(",");
         for (id, listeners) in members {
             let plan = NodePlan {
                 testbed: &self.testbed,
@@ -200,7 +212,10 @@ impl Deployment {
 
     /// Blocks all writes of the last node, or lets them continue.
     pub(crate) fn set_frozen(&mut self, is_frozen: bool) -> Result<()> {
-        let disk = self.disk.as_mut().context("there is no freezable disk")?;
+        let disk = self
+            .disks
+            .last_mut()
+            .context("there is no freezable disk")?;
         disk.set_frozen(is_frozen)
     }
 

@@ -123,6 +123,7 @@ impl NodePlan<'_> {
         if self.setup.nodes > 1 {
             defaults.push(format!("--node-id={}", self.id));
             defaults.push(format!("--voters={}", self.voters));
+            defaults.push(format!("--cluster-listen={}", self.listeners.quorum));
             defaults.push(format!("--admin={}", self.listeners.admin));
         }
         let flags = [&self.setup.flags[..], &self.testbed.settings.broker_flags].concat();

@@ -73,6 +73,8 @@ pub(crate) struct Setup {
     pub(crate) has_tls: bool,
     /// Whether the last node's disk can be frozen.
     pub(crate) has_freezable_disk: bool,
+    /// Whether each node has an emulated gp3 volume, and is a round trip of 1 ms from the others. Not for Kafka clusters.
+    pub(crate) is_in_cloud: bool,
     /// Whether every measurement gets new servers, without a warm-up.
     pub(crate) is_fresh: bool,
 }
@@ -87,6 +89,7 @@ impl Default for Setup {
             matches_kafka_heap: false,
             has_tls: false,
             has_freezable_disk: false,
+            is_in_cloud: false,
             is_fresh: false,
         }
     }

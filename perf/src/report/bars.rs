@@ -16,6 +16,8 @@ pub(crate) struct BarChart {
 /// One workload of a [`BarChart`].
 pub(crate) struct BarRow {
     pub(crate) name: String,
+    /// How many of the two systems ran it.
+    pub(crate) systems: usize,
     /// For each column, the value of each system, if it was measured.
     pub(crate) cells: Vec<[Option<f64>; 2]>,
 }
@@ -30,6 +32,18 @@ const BAR_HEIGHT: f64 = 14.0;
 const VALUE_WIDTH: f64 = 62.0;
 
 impl BarChart {
+    pub(crate) fn without_empty_columns(mut self) -> Self {
+        for column in (0..self.columns.len()).rev() {
+            if self.rows.iter().all(|row| row.cells[column] == [None; 2]) {
+                self.columns.remove(column);
+                for row in &mut self.rows {
+                    row.cells.remove(column);
+                }
+            }
+        }
+        self
+    }
+
     /// Renders the chart as a standalone SVG document. Its opaque background keeps it readable on a dark page.
     pub(crate) fn svg(&self) -> String {
         let bottom = ROWS_TOP + self.rows.len() as f64 * ROW_HEIGHT;
@@ -44,7 +58,13 @@ impl BarChart {
             "font-size=\"16\" font-weight=\"bold\"",
             &self.title,
         );
-        for (system, name) in self.legend.into_iter().enumerate() {
+        let systems = self.rows.iter().map(|row| row.systems).max();
+        for (system, name) in self
+            .legend
+            .into_iter()
+            .take(systems.unwrap_or(0))
+            .enumerate()
+        {
             let x = MARGIN + system as f64 * WIDTH / 2.0;
             bar(&mut svg, (x, 42.0), BAR_HEIGHT, system, name);
         }
@@ -56,7 +76,7 @@ impl BarChart {
         for (index, row) in self.rows.iter().enumerate() {
             self.draw(&mut svg, row, ROWS_TOP + index as f64 * ROW_HEIGHT);
         }
-        let note = "Medians of the rounds. Each pair of bars has its own scale, from zero.";
+        let note = "Medians of the rounds. Each column has its own scale, from zero.";
         text(&mut svg, (MARGIN, bottom + 16.0), "fill=\"#555\"", note);
         svg + "</svg>"
     }
@@ -77,10 +97,12 @@ impl BarChart {
         );
         text(svg, (MARGIN, top + ROW_HEIGHT / 2.0 + 4.0), "", &row.name);
         for (column, pair) in row.cells.iter().enumerate() {
-            let Some(longest) = pair.iter().flatten().copied().reduce(f64::max) else {
+            if *pair == [None; 2] {
                 continue;
-            };
-            for (system, value) in pair.iter().enumerate() {
+            }
+            let values = self.rows.iter().flat_map(|row| row.cells[column]);
+            let longest = values.flatten().fold(0.0, f64::max);
+            for (system, value) in pair.iter().take(row.systems).enumerate() {
                 let share = value.unwrap_or(0.0) / longest.max(f64::MIN_POSITIVE);
                 let y = top + 8.0 + system as f64 * (BAR_HEIGHT + 2.0);
                 let label = value.map_or("no result".to_owned(), number);

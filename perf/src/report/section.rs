@@ -10,7 +10,9 @@ use super::page::Page;
 use super::{label, number, summary};
 use crate::deployment::System;
 use crate::histogram::QUANTILES;
-use crate::sample::{CONDITIONS, END_TO_END, GIGABYTE_CPU, LATENCY, P99, READ_RATE, WRITE_RATE};
+use crate::sample::{
+    CONDITIONS, END_TO_END, GIGABYTE_CPU, LATENCY, P50, P99, READ_RATE, WRITE_RATE,
+};
 use crate::scenarios::{ChartKind, Scenario, Workload};
 use crate::statistics::{is_clearly_above, median};
 use crate::store::ResultStore;
@@ -177,9 +179,11 @@ impl Section<'_> {
         let row = |row: &&Scenario| {
             let value = |system, metric| self.median(row, system, metric);
             BarRow {
+                systems: 1 + usize::from(row.systems.contains(&System::Kafka)),
                 name: row.id.split_once('/').unwrap_or_default().1.to_owned(),
                 cells: vec![
                     systems.map(|it| value(it, WRITE_RATE).or(value(it, READ_RATE))),
+                    systems.map(|it| value(it, P50).map(|us| us / 1e3)),
                     systems.map(|it| value(it, P99).map(|us| us / 1e3)),
                     systems.map(|it| value(it, GIGABYTE_CPU)),
                 ],
@@ -190,11 +194,13 @@ impl Section<'_> {
             legend: systems.map(System::label),
             columns: vec![
                 ["Throughput, MB/s", "higher is better"],
+                ["Produce p50, ms", "lower is better"],
                 ["Produce p99, ms", "lower is better"],
                 ["Broker CPU, s per GB", "lower is better"],
             ],
             rows: self.rows.iter().map(row).collect(),
         }
+        .without_empty_columns()
     }
 
     /// Returns a chart for each unit in which there are values over time.
@@ -247,7 +253,7 @@ fn compare(metric: &str, ours: &[f64], theirs: &[f64]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample::{P50, Sample};
+    use crate::sample::Sample;
     use crate::scenarios::Group;
     use crate::scenarios::tests::table_of;
     use crate::store::tests::{put_rounds, store_of};

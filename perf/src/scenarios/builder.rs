@@ -137,6 +137,11 @@ impl Scenario {
         self
     }
 
+    pub(super) fn in_cloud(&mut self) -> &mut Self {
+        self.setup.is_in_cloud = true;
+        self
+    }
+
     pub(super) fn freezable_disk(&mut self) -> &mut Self {
         self.setup.has_freezable_disk = true;
         self

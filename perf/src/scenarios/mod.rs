@@ -31,6 +31,8 @@ pub(crate) enum Group {
     Workloads,
     /// Large batches: write amplification, throughput, cold reads, and small requests beside them.
     Targets,
+    /// A steady producer beside other work, on the local disk and on emulated cloud volumes, for two engines. Needs root.
+    Disks,
     /// Failover times, latency and cost of three nodes, beside Kafka.
     Cluster,
     /// Flushes, idle cost, startup, compaction, scrapes, groups, transactions and tiered storage.
@@ -65,7 +67,7 @@ impl Group {
             Self::Parts | Self::Tls => (3, 2000),
             Self::Services => (5, 2000),
             Self::Analytics => (3, 3000),
-            Self::Workloads | Self::Targets | Self::Through => (3, 5000),
+            Self::Workloads | Self::Targets | Self::Disks | Self::Through => (3, 5000),
             Self::Shadow => (3, 10_000),
         };
         (rounds, Duration::from_millis(ms))

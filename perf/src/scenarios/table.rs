@@ -18,6 +18,7 @@ use crate::sample::*;
 use crate::settings::Settings;
 use crate::store::MetricKey;
 use crate::workloads::clients::Client;
+use crate::workloads::disturbance::Disturbance;
 use crate::workloads::faults::NodeFault;
 use crate::workloads::groups::Protocol;
 use crate::workloads::traffic::Background::{Backfill, Backlog, ColdBackfill};
@@ -35,6 +36,7 @@ const STREAM: Traffic = STEADY.partitions(4).records(20);
 /// Too little memory to cache the old data that a backfill reads.
 const SMALL_MEMORY: &str = "--memory=64MiB";
 const SPINNING: &str = "--poll=spin --staging-dir=/dev/shm";
+const COMPARED_ENGINES: [&str; 2] = ["uring", "glommio"];
 const STOPS: [(&str, Signal); 2] = [("sigterm", Signal::TERM), ("sigkill", Signal::KILL)];
 
 /// Returns the scenarios of the group in `settings`.
@@ -44,6 +46,7 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
         Group::Compare => &[baselines, latency, shapes, reads, lifecycle, only_targets],
         Group::Workloads => &[common_workloads],
         Group::Targets => &[large_batches],
+        Group::Disks => &[local_disk, cloud_volumes],
         Group::Cluster => &[three_nodes],
         Group::Parts => &[components, coordinators, tiered_storage],
         Group::Tune => &[latency_knobs, throughput_knobs],
@@ -309,6 +312,115 @@ fn large_batches(t: &mut Table<'_>) {
         "latency/beside-bulk-producer",
         Workload::Derived(writes, bulk::beside_bulk_producer),
     );
+}
+
+/// Adds a steady producer alone, and beside each of `disturbances`, which may multiply its p99 by `ratio_max`.
+fn disturbed(
+    t: &mut Table<'_>,
+    prefix: &str,
+    is_cached: bool,
+    disturbances: &[Disturbance],
+    ratio_max: f64,
+) {
+    let alone = format!("{prefix}/alone");
+    t.row(&alone, move |it| Disturbance::None.measure(it, is_cached));
+    for &disturbance in disturbances {
+        t.row(
+            format!("{prefix}/{disturbance:?}").to_lowercase(),
+            move |it| disturbance.measure(it, is_cached),
+        )
+        .target(metric(P99).over(&alone).at_most(ratio_max));
+    }
+}
+
+fn local_disk(t: &mut Table<'_>) {
+    use Disturbance::{Backlog, Bulk, Compaction, Deletion, Gzip, Retention};
+    let with_engine = |t: &mut Table<'_>, engine| {
+        t.defaults().nodes(1).chart(Bars).flags(&format!(
+            "--engine={engine} --set=log.cleaner.backoff.ms=1000"
+        ));
+    };
+    for engine in COMPARED_ENGINES {
+        with_engine(t, engine);
+        if engine == COMPARED_ENGINES[0] {
+            t.template.beside(Kafka);
+        }
+        disturbed(
+            t,
+            &format!("local/{engine}"),
+            false,
+            &[Gzip, Retention, Compaction, Backlog, Bulk, Deletion],
+            2.0,
+        );
+    }
+    for engine in COMPARED_ENGINES {
+        with_engine(t, engine);
+        t.template.flags(SPINNING);
+        disturbed(t, &format!("cached/{engine}"), true, &[Gzip, Backlog], 3.0);
+    }
+}
+
+fn cloud_volumes(t: &mut Table<'_>) {
+    let with_engine = |t: &mut Table<'_>, engine| {
+        t.defaults()
+            .in_cloud()
+            .fresh()
+            .placement(Shared)
+            .chart(Bars)
+            .flags(&format!("--engine={engine}"));
+    };
+    let settled = |rate, partitions| {
+        move |it: &mut _| {
+            disturbance::settled(it, Traffic::open(7, rate).parked().partitions(partitions))
+        }
+    };
+    for engine in COMPARED_ENGINES {
+        with_engine(t, engine);
+        let id = |shards| format!("cloud/{engine}/shards-{shards}");
+        t.row(id(1), settled(4000, 48));
+        for (shards, ratio_max) in [(4, 1.5), (16, 4.0)] {
+            t.row(id(shards), settled(4000, 48))
+                .shards(shards)
+                .target(metric(P50).over(&id(1)).at_most(ratio_max));
+        }
+        disturbed(
+            t,
+            &format!("cloud/{engine}"),
+            false,
+            &[Disturbance::Bulk],
+            3.0,
+        );
+        t.template.flags("--disk-iops=3000 --disk-bandwidth=125MiB");
+        disturbed(
+            t,
+            &format!("cloud/{engine}/limits-set"),
+            false,
+            &[Disturbance::Bulk],
+            3.0,
+        );
+    }
+    for engine in COMPARED_ENGINES {
+        with_engine(t, engine);
+        for (kib, shards, share_min) in [(4, 1, 0.45), (4, 8, 0.4), (16, 1, 0.8), (64, 1, 0.8)] {
+            // A larger WAL would absorb a short measurement.
+            t.row(
+                format!("bandwidth/{engine}/{kib}KiB-shards-{shards}"),
+                move |it| disturbance::bandwidth_share(it, kib),
+            )
+            .shards(shards)
+            .flags(&format!("--wal-size={}MiB", 256 / shards))
+            .target(metric(disturbance::BANDWIDTH_SHARE).at_least(share_min));
+        }
+    }
+    for engine in COMPARED_ENGINES {
+        with_engine(t, engine);
+        t.template.nodes(3);
+        // Without load, a request takes one round trip and one durable write.
+        let idle = format!("replication/{engine}/idle");
+        t.row(&idle, settled(200, 1));
+        t.row(format!("replication/{engine}/loaded"), settled(2000, 1))
+            .target(metric(P50).over(&idle).at_most(1.3));
+    }
 }
 
 fn three_nodes(t: &mut Table<'_>) {

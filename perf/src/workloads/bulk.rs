@@ -33,7 +33,7 @@ pub(crate) const LARGE_BATCHES: Traffic = Traffic::closed(8, 1)
     .bytes(LARGE_BATCH_BYTES);
 /// The most that the rate-limited bulk producer writes.
 const BULK_BYTES_MAX: f64 = 4e9;
-const SMALL_REQUESTS: Traffic = Traffic::open(4, 2000).parked();
+pub(super) const SMALL_REQUESTS: Traffic = Traffic::open(4, 2000).parked();
 
 /// Saturates partitions that are already at their retention limit.
 pub(crate) fn at_retention(deployment: &mut Deployment, traffic: Traffic) -> Result<Sample> {
@@ -128,7 +128,7 @@ pub(crate) fn long_run(deployment: &mut Deployment) -> Result<Sample> {
 }
 
 /// Returns a topic with 512 MiB in one partition, whose start is in no cache.
-fn history(deployment: &mut Deployment) -> Result<[Topic; 1]> {
+pub(super) fn history(deployment: &mut Deployment) -> Result<[Topic; 1]> {
     const TOPIC: &str = "history";
     deployment.prepare_once(TOPIC, |deployment| {
         fill(&[deployment.create_named(TOPIC, 1, &[])?], 512)?;

@@ -6,6 +6,7 @@ pub(crate) mod bulk;
 pub(crate) mod clients;
 pub(crate) mod cluster;
 mod consumer;
+pub(crate) mod disturbance;
 pub(crate) mod faults;
 pub(crate) mod groups;
 pub(crate) mod host;

@@ -87,7 +87,7 @@ pub(crate) fn compaction(deployment: &mut Deployment) -> Result<Sample> {
 }
 
 /// Builds a batch of 280 records of 200 bytes, with random keys out of 100,000.
-fn keyed_batch(seed: u64) -> Bytes {
+pub(super) fn keyed_batch(seed: u64) -> Bytes {
     let (mut noise, mut builder) = (SplitMix64::new(seed), BatchBuilder::new());
     for _ in 0..280 {
         let key = format!("key-{:07}", noise.next() % 100_000);

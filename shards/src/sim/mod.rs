@@ -61,6 +61,5 @@ pub use self::machine::{DiskBackup, Machine, MachineId};
 pub use self::net::{Network, Party, Traffic};
 pub use self::object_store::{ObjectFaults, ObjectRequestCounts, SimObjectStore};
 pub use self::simulation::{Process, Simulation, Step, StepKind};
-pub use self::volume::VolumeLimits;
-pub(crate) use self::volume::VolumeModel;
+pub use self::volume::{VolumeLimits, VolumeModel};
 pub use self::world::ProcessExit;

@@ -29,14 +29,15 @@ impl VolumeLimits {
 
 /// A volume's queue.
 #[derive(Debug)]
-pub(crate) struct VolumeModel {
+pub struct VolumeModel {
     limits: VolumeLimits,
     operations_done_nanos: u64,
     bytes_done_nanos: u64,
 }
 
 impl VolumeModel {
-    pub(crate) fn new(limits: VolumeLimits) -> Self {
+    /// Creates an idle volume.
+    pub fn new(limits: VolumeLimits) -> Self {
         Self {
             limits,
             operations_done_nanos: 0,
@@ -45,7 +46,7 @@ impl VolumeModel {
     }
 
     /// Queues a read or write, and returns its latency.
-    pub(crate) fn transfer(&mut self, now_nanos: u64, bytes: usize) -> Duration {
+    pub fn transfer(&mut self, now_nanos: u64, bytes: usize) -> Duration {
         let wait = |done: &mut u64, units: usize, rate: u64| {
             *done = now_nanos.saturating_sub(BURST_NANOS).max(*done)
                 + units as u64 * 1_000_000_000 / rate;

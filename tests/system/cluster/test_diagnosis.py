@@ -4,6 +4,7 @@ A busy machine adds true causes of its own, so these tests only wait for the pla
 """
 import contextlib
 import json
+import os
 import subprocess
 import time
 from pathlib import Path
@@ -119,3 +120,14 @@ def test_broker_starts_with_the_settings_of_tune(broker):
     file.write_bytes(broker.cli.run("tune", "--seconds", 1, "--data-dir", broker.node.data))
     assert "\nshards = " in file.read_text() and not broker.node.data.exists()
     broker.start("--config", file)
+
+
+@pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
+def test_napi_busy_polling(broker, engine):
+    if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 13) or not Path("/proc/sys/net/core/busy_poll").exists():
+        pytest.skip("the kernel does not report NAPI busy polling")
+    broker.node.engine = engine
+    broker.node.start_and_wait("--napi-busy-poll-us", 20)
+    broker.cli.run("produce", broker.topic(), "value")
+    descriptors = subprocess.run(f"cat /proc/{broker.node.process.pid}/fdinfo/*", shell=True, capture_output=True, text=True).stdout
+    assert engine == "epoll" or "NAPI:\tenabled" in descriptors

@@ -1,0 +1,68 @@
+//! Emulated latency, for a volume and for the network between nodes. Not every kernel has netem.
+
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+/// The most actions that wait in a queue. `push` then blocks.
+const QUEUED_MAX: usize = 1024;
+const ONE_WAY: Duration = Duration::from_micros(500);
+
+/// A thread that runs actions in order, each after its delay. It ends with the queue.
+pub(super) struct DelayQueue(SyncSender<(Instant, Box<dyn FnOnce() + Send>)>);
+
+/// Lets the calling thread, which stands in for hardware, run before brokers and clients if it has the privilege.
+pub(super) fn raise_priority() {
+    _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), -20);
+}
+
+impl DelayQueue {
+    pub(super) fn start() -> Self {
+        let (sender, actions) = sync_channel(QUEUED_MAX);
+        let queue = Self(sender);
+        thread::spawn(move || {
+            raise_priority();
+            for (due, action) in actions {
+                thread::sleep(due - Instant::now());
+                action();
+            }
+        });
+        queue
+    }
+
+    pub(super) fn push(&self, delay: Duration, action: impl FnOnce() + Send + 'static) {
+        _ = self.0.send((Instant::now() + delay, Box::new(action)));
+    }
+}
+
+/// Returns an address that reaches `target` with a round trip of 1 ms, until this process ends.
+pub(super) fn distant(target: SocketAddr) -> Result<SocketAddr> {
+    let listener = TcpListener::bind((target.ip(), 0))?;
+    let addr = listener.local_addr()?;
+    thread::spawn(move || {
+        raise_priority();
+        for client in listener.incoming().flatten().map(Arc::new) {
+            if let Ok(server) = TcpStream::connect(target).map(Arc::new) {
+                for (from, to) in [(Arc::clone(&client), Arc::clone(&server)), (server, client)] {
+                    thread::spawn(move || forward(&from, to));
+                }
+            }
+        }
+    });
+    Ok(addr)
+}
+
+fn forward(mut from: &TcpStream, to: Arc<TcpStream>) {
+    let (queue, mut buffer) = (DelayQueue::start(), vec![0; 64 << 10]);
+    _ = to.set_nodelay(true);
+    while let Ok(count @ 1..) = from.read(&mut buffer) {
+        let (bytes, to) = (buffer[..count].to_vec(), Arc::clone(&to));
+        queue.push(ONE_WAY, move || _ = (&*to).write_all(&bytes));
+    }
+    queue.push(ONE_WAY, move || _ = to.shutdown(Shutdown::Both));
+}
