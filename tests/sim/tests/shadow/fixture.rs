@@ -73,6 +73,7 @@ fn config() -> ServerConfig {
         node_id: 1,
         cpus: vec![0, 1],
         poll: PollMode::Park,
+        napi_busy_poll_us: None,
         engine: None,
         latency_target: None,
         disk_limits: Default::default(),
