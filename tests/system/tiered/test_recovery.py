@@ -194,7 +194,7 @@ def test_disk_snapshots(deployment):
 @pytest.mark.parametrize("store", ["file"], indirect=True)
 @pytest.mark.parametrize("is_cluster", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_current_copy_leaves_the_bucket_to_the_running_original(deployment, is_cluster):
-    # The original has three intervals to reject the copy.
+    # The original has six intervals to reject the copy.
     flags = deployment.remote_flags = [flag.replace("=200ms", "=2s") for flag in deployment.remote_flags]
     nodes = deployment.start(*flags).running() if is_cluster else [deployment.start_standalone()]
     deployment.create_tiered("events", 1)

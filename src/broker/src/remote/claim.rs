@@ -3,7 +3,8 @@
 //!
 //! Before its first write, a process puts a random ID in the object `claims/<node ID>`, and from then on polls it. If
 //! another ID appears there, it puts its own back and names the other as rejected. Only a process that has read an ID can
-//! reject it, so a late put of a stopped process is harmless.
+//! reject it, so a late put of a stopped process is harmless. If neither claim has lasted long enough, either process
+//! can be the restarted original, and each rejects the other.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::broker::BrokerShard;
 
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The number of polls in a row that must find a new claim unchanged.
-const UNCHANGED_POLLS: u32 = 3;
+const UNCHANGED_POLLS: u32 = 6;
 /// The least rise of the generation when an operator has the bucket taken over. Such a claim is not rejected.
 const TAKEOVER_GENERATIONS: u64 = (PRODUCER_ID_GAP / PRODUCER_IDS_PER_GENERATION).unsigned_abs();
 
@@ -34,6 +35,8 @@ struct Claim {
     generation: u64,
     /// The claim that this one has replaced, or the nil ID.
     rejected: Uuid,
+    /// Whether its process had waited for a rejection without getting one.
+    is_established: bool,
 }
 
 impl Claim {
@@ -44,6 +47,7 @@ impl Claim {
             id: from.uuid().ok()?,
             generation: from.u64().ok()?,
             rejected: from.uuid().ok()?,
+            is_established: from.u8().ok()? != 0,
         })
     }
 }
@@ -61,6 +65,7 @@ struct Claimant {
     bucket: Bucket,
     id: Uuid,
     generation: u64,
+    is_established: bool,
 }
 
 /// Claims the bucket for this node, and keeps the claim until the generation ends. Returns `false` if the node may not
@@ -74,6 +79,7 @@ pub(super) async fn acquire(
         bucket: bucket.clone(),
         id: Uuid::from_bytes(random_uuid()),
         generation: broker.bucket_generation(),
+        is_established: false,
     };
     let mut polls_left = claimant.load().await?.map_or(0, |_| UNCHANGED_POLLS);
     claimant.store(Uuid::nil()).await?;
@@ -102,7 +108,8 @@ impl Claimant {
         format!("claims/{}", self.broker.broker_id())
     }
 
-    async fn keep(self) {
+    async fn keep(mut self) {
+        self.is_established = true;
         while self.may_write() {
             // The bucket counts and logs failed requests.
             if matches!(self.poll().await, Ok(ClaimState::Rejected)) {
@@ -123,6 +130,9 @@ impl Claimant {
             return Ok(ClaimState::Held);
         }
         if found.rejected == self.id && self.is_registered().await {
+            if !found.is_established {
+                self.store(found.id).await?;
+            }
             return Ok(ClaimState::Rejected);
         }
         if found.generation >= self.generation + TAKEOVER_GENERATIONS {
@@ -169,6 +179,7 @@ impl Claimant {
         out.uuid(self.id);
         out.u64(self.generation);
         out.uuid(rejected);
+        out.u8(self.is_established.into());
         self.bucket
             .put_cluster_object(
                 &self.object_name(),

@@ -247,8 +247,8 @@ fn copy_that_wrote_past_a_snapshot_in_the_same_epoch_does_not_extend_it() {
     assert_eq!(values(&mut tiered), written);
 }
 
-#[test]
-fn current_copy_leaves_the_bucket_to_the_running_original() {
+/// Returns a running standalone broker, and a stopped node with a copy of its disk that is not behind the bucket.
+fn prepare_current_copy() -> (Tiered, i32) {
     let mut tiered = Tiered::standalone();
     populate(&mut tiered, &[BROKER]);
     let disks = tiered.snapshot_all();
@@ -257,6 +257,27 @@ fn current_copy_leaves_the_bucket_to_the_running_original() {
     let copy = tiered.add_node(1);
     tiered.config_mut(copy).node_id = BROKER;
     tiered.machine(copy).restore_disk(&disks[0]);
+    (tiered, copy)
+}
+
+#[test]
+fn copy_deletes_nothing_if_the_original_restarts_just_after_it() {
+    let (mut tiered, copy) = prepare_current_copy();
+    tiered.kill(BROKER);
+    tiered.restart(copy);
+    tiered.retry("delete the topic", async move |client| {
+        client.delete_topic(copy, TOPIC).await
+    });
+    tiered.run_for(ms(50));
+    tiered.restart(BROKER);
+    tiered.run_for(ms(3000));
+    tiered.kill(copy);
+    tiered.check_log();
+}
+
+#[test]
+fn current_copy_leaves_the_bucket_to_the_running_original() {
+    let (mut tiered, copy) = prepare_current_copy();
     tiered.restart(copy);
     tiered.retry("delete the topic", async move |client| {
         client.delete_topic(copy, TOPIC).await
