@@ -71,6 +71,11 @@ impl Recover {
             check_intact(config.clone())?;
         }
         print_losses(&survivor)?;
+        if self.skip_verify {
+            notice!(
+                "warning: the records were not verified; once the node runs, `tailwater cluster status` lists the damage that it finds"
+            );
+        }
         let (id, brokers) = (
             survivor.node_id,
             survivor

@@ -107,6 +107,11 @@ impl Partition {
         if let Some(damage) = self.log().damage() {
             return Err(PartitionError::Storage(damage.to_string()));
         }
+        if self.is_manifest_lost.get() && self.log().has_remote_only_records() {
+            return Err(PartitionError::Storage(
+                "the bucket has lost remote records".to_owned(),
+            ));
+        }
         let end = match spec {
             OffsetSpec::Latest => self.log_end(),
             _ => self.high_watermark().0,

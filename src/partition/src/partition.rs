@@ -89,6 +89,8 @@ pub struct Partition {
     pub(crate) transactional_end: Cell<i64>,
     /// See [`RemoteStats::is_conflicted`].
     pub(crate) is_remote_conflicted: Cell<bool>,
+    /// Whether the bucket lacks records that are no longer local.
+    pub(crate) is_manifest_lost: Cell<bool>,
     /// See [`Self::is_behind_bucket`].
     pub(crate) is_behind_bucket: Cell<bool>,
     watchers: RefCell<Watchers>,
@@ -150,6 +152,7 @@ impl Partition {
             guards_valid_from_ns: Cell::new(0),
             transactional_end: Cell::new(0),
             is_remote_conflicted: Cell::new(false),
+            is_manifest_lost: Cell::new(false),
             is_behind_bucket: Cell::new(false),
             watchers: RefCell::default(),
             tail: TailPublisher::default(),

@@ -2,6 +2,7 @@
 import json
 import re
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -213,6 +214,22 @@ def test_current_copy_leaves_the_bucket_to_the_running_original(deployment, is_c
     deployment.wait_until_offloaded("events")
     events.check()
     deployment.verify()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+def test_status_shows_a_lost_manifest(deployment):
+    deployment.start(*deployment.remote_flags).create_tiered("events", 1)
+    events = Sequence(deployment.bootstrap, "events", [0])
+    events.write(1)
+    deployment.wait_until_offloaded("events")
+    [topics] = Path(deployment.url.removeprefix("file://")).glob("*/topics")
+    shutil.rmtree(topics)
+    leader = deployment.leader("events", 0)
+    deployment.move_leader("events", 0, next(node for node in deployment.running() if node is not leader))
+    deployment.wait("the status shows it", lambda: "damaged" in deployment.command("cluster", "status"))
+    deployment.command("topics", "trim", "events", "-p", 0, "-o", events.ends[0], "--yes")
+    deployment.wait("the status is healthy", lambda: "damaged" not in deployment.command("cluster", "status"))
 
 
 def check_every_leader(deployment, events, table):

@@ -34,7 +34,7 @@ pub(crate) struct Status {
     target: Target,
 }
 
-const SUMMARY: [Column; 7] = [
+const SUMMARY: [Column; 8] = [
     Column("cluster", "cluster ID"),
     Column("controller", "node ID of the active controller"),
     Column("epoch", "the controller's epoch (Raft term)"),
@@ -47,9 +47,10 @@ const SUMMARY: [Column; 7] = [
         "under_min_isr",
         "number of partitions that have a leader, and fewer in-sync replicas than min.insync.replicas",
     ),
+    Column("offline", "number of partitions without a leader"),
     Column(
-        "offline",
-        "number of partitions without a leader, or whose leader's replica is damaged",
+        "damaged",
+        "number of partitions with unreadable records and no intact replica in sync",
     ),
 ];
 
@@ -308,7 +309,7 @@ impl Report {
         };
         if let Some((Problem::Damaged, ..)) = report.problems().first() {
             notice!(
-                "warning: a partition is damaged and has no intact replica in sync; its broker's log names the file, and \"Damaged partitions\" in docs/cluster.md says what to do"
+                "warning: a partition is damaged and has no intact replica in sync; its broker's log says what is missing, and \"Damaged partitions\" in docs/cluster.md says what to do"
             );
         }
         Ok(report)
@@ -368,7 +369,13 @@ impl Report {
             json!(self.snapshot.partitions().count()),
             json!(count(Problem::UnderReplicated) + count(Problem::UnderMinIsr)),
             json!(count(Problem::UnderMinIsr)),
-            json!(count(Problem::Offline) + count(Problem::Damaged)),
+            json!(
+                problems
+                    .iter()
+                    .filter(|(.., it)| it.leader.is_none())
+                    .count()
+            ),
+            json!(count(Problem::Damaged)),
         ]
     }
 

@@ -40,7 +40,9 @@ pub enum TieringError {
     #[error(transparent)]
     Remote(#[from] RemoteError),
     /// The bucket lacks records that this replica no longer has locally.
-    #[error("the bucket lacks the records of manifest {expected}; check the --remote-storage URL")]
+    #[error(
+        "the bucket lacks the records of manifest {expected}; check the --remote-storage URL, or give them up with `tailwater topics trim`"
+    )]
     ManifestLost {
         /// The number of the manifest that the log has recorded.
         expected: u64,

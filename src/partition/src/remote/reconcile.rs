@@ -64,9 +64,10 @@ impl Partition {
         latest: Option<&Manifest>,
     ) -> Result<(), TieringError> {
         let expected = self.remote_summary().map_or(0, |summary| summary.manifest);
-        match self.log().has_remote_only_records()
-            && latest.is_none_or(|latest| latest.number < expected)
-        {
+        let is_lost = self.log().has_remote_only_records()
+            && latest.is_none_or(|latest| latest.number < expected);
+        self.is_manifest_lost.set(is_lost);
+        match is_lost {
             true => Err(TieringError::ManifestLost { expected }),
             false => Ok(()),
         }
