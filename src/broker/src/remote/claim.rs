@@ -12,10 +12,9 @@ use std::time::Duration;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_metadata::cluster_request::ReportLostReplicasRequest;
 use tailwater_metadata::config::BucketConflict;
-use tailwater_metadata::{PRODUCER_ID_GAP, PRODUCER_IDS_PER_GENERATION};
+use tailwater_metadata::{MetadataError, PRODUCER_ID_GAP, PRODUCER_IDS_PER_GENERATION};
 use tailwater_shards::object_store::PutMode;
-use tailwater_shards::{Counter, count, random_uuid, sleep, spawn};
-use tailwater_storage::TopicPartition;
+use tailwater_shards::{Counter, count, random_uuid, sleep, spawn, timeout};
 use tailwater_tiered::{Bucket, RemoteError};
 use uuid::Uuid;
 
@@ -25,14 +24,18 @@ use crate::broker::BrokerShard;
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The number of polls in a row that must find a new claim unchanged.
 const UNCHANGED_POLLS: u32 = 6;
-/// The least rise of the generation when an operator has the bucket taken over. Such a claim is not rejected.
+/// The least rise of the generation when an operator has a cluster take the bucket over.
 const TAKEOVER_GENERATIONS: u64 = (PRODUCER_ID_GAP / PRODUCER_IDS_PER_GENERATION).unsigned_abs();
+/// The same for a restore, which is a standalone broker's only way to do that. Its generation also rises at each startup.
+const RESTORE_GENERATIONS: u64 = crate::restore::GENERATION_MARGIN as u64;
 
 /// The contents of a claim object. A damaged one is read as the default.
 #[derive(Default)]
 struct Claim {
     id: Uuid,
-    generation: u64,
+    /// The lowest generation that may reject this claim.
+    rival_generation_min: u64,
+    poll_interval: Duration,
     /// The claim that this one has replaced, or the nil ID.
     rejected: Uuid,
     /// Whether its process had waited for a rejection without getting one.
@@ -45,7 +48,8 @@ impl Claim {
         let mut from = Reader::new(bytes);
         Some(Self {
             id: from.uuid().ok()?,
-            generation: from.u64().ok()?,
+            rival_generation_min: from.u64().ok()?,
+            poll_interval: Duration::from_millis(from.u64().ok()?).min(POLL_INTERVAL_MAX),
             rejected: from.uuid().ok()?,
             is_established: from.u8().ok()? != 0,
         })
@@ -81,12 +85,23 @@ pub(super) async fn acquire(
         generation: broker.bucket_generation(),
         is_established: false,
     };
-    let mut polls_left = claimant.load().await?.map_or(0, |_| UNCHANGED_POLLS);
+    let previous = claimant.load().await?;
+    let wait = previous.map_or(Duration::ZERO, |previous| {
+        previous.poll_interval.max(claimant.interval()) * UNCHANGED_POLLS
+    });
     claimant.store(Uuid::nil()).await?;
-    while polls_left > 0 && claimant.may_write() {
+    let (mut held_for, mut replacements) = (Duration::ZERO, 0u32);
+    while held_for < wait && claimant.may_write() {
         match claimant.poll().await? {
-            ClaimState::Held => polls_left -= 1,
-            ClaimState::Replaced => polls_left = UNCHANGED_POLLS,
+            ClaimState::Held => held_for += claimant.interval(),
+            ClaimState::Replaced => {
+                (held_for, replacements) = (Duration::ZERO, replacements.saturating_add(1));
+                if replacements == UNCHANGED_POLLS {
+                    tracing::warn!(
+                        "another process with this node ID uses the bucket; uploads and deletions wait until it is stopped"
+                    );
+                }
+            }
             ClaimState::Rejected => claimant.report_rejection().await,
         }
     }
@@ -118,39 +133,41 @@ impl Claimant {
         }
     }
 
-    async fn pause(&self) {
-        sleep(task_interval(self.bucket.config()).min(POLL_INTERVAL_MAX)).await;
+    fn interval(&self) -> Duration {
+        task_interval(self.bucket.config()).min(POLL_INTERVAL_MAX)
     }
 
     /// Waits for one interval, reads the object, and rejects another process's claim.
     async fn poll(&self) -> Result<ClaimState, RemoteError> {
-        self.pause().await;
+        sleep(self.interval()).await;
         let found = self.load().await?.unwrap_or_default();
-        if found.id == self.id {
+        // After a takeover, the metadata backups stop this process.
+        if found.id == self.id || self.generation < found.rival_generation_min {
             return Ok(ClaimState::Held);
         }
-        if found.rejected == self.id && self.is_registered().await {
-            if !found.is_established {
-                self.store(found.id).await?;
+        match self.is_registered().await {
+            Some(true) if found.rejected == self.id && found.is_established => {
+                return Ok(ClaimState::Rejected);
             }
-            return Ok(ClaimState::Rejected);
-        }
-        if found.generation >= self.generation + TAKEOVER_GENERATIONS {
-            // The metadata backups decide between the two.
-            return Ok(ClaimState::Held);
-        }
-        if found.rejected != self.id && self.is_registered().await {
-            self.store(found.id).await?;
+            Some(true) => {
+                self.store(found.id).await?;
+                if found.rejected == self.id && !self.is_established {
+                    return Ok(ClaimState::Rejected);
+                }
+            }
+            // This keeps the other process waiting until it is known which of the two belongs to the cluster.
+            None if !found.is_established => self.store(Uuid::nil()).await?,
+            None | Some(false) => {}
         }
         Ok(ClaimState::Replaced)
     }
 
-    /// Returns whether the controller confirms this process's broker epoch. A node that was replaced while it was paused
-    /// or cut off must not take its successor for a copy.
-    async fn is_registered(&self) -> bool {
+    /// Returns whether the controller confirms this process's broker epoch, or `None` if it does not respond. A node
+    /// that was replaced while it was paused or cut off must not take its successor for a copy.
+    async fn is_registered(&self) -> Option<bool> {
         let broker = &self.broker;
         if !broker.is_cluster_node {
-            return true;
+            return Some(true);
         }
         // An empty report only checks the epoch.
         let request = ReportLostReplicasRequest {
@@ -158,10 +175,18 @@ impl Claimant {
             broker_epoch: broker.broker_epoch(),
             partitions: Vec::new(),
         };
-        matches!(
-            Box::pin(broker.send_to_controller(request)).await,
-            Ok(Ok(()))
+        match timeout(
+            2 * self.interval(),
+            Box::pin(broker.send_to_controller(request)),
         )
+        .await
+        .ok()?
+        .ok()?
+        {
+            Ok(()) => Some(true),
+            Err(MetadataError::StaleBrokerEpoch) => Some(false),
+            Err(_) => None,
+        }
     }
 
     async fn load(&self) -> Result<Option<Claim>, RemoteError> {
@@ -177,7 +202,13 @@ impl Claimant {
         }
         let mut out = Writer::default();
         out.uuid(self.id);
-        out.u64(self.generation);
+        let gap = if self.broker.is_cluster_node {
+            TAKEOVER_GENERATIONS
+        } else {
+            RESTORE_GENERATIONS
+        };
+        out.u64((self.generation + 1).saturating_sub(gap));
+        out.u64(self.interval().as_millis() as u64);
         out.uuid(rejected);
         out.u8(self.is_established.into());
         self.bucket
@@ -204,16 +235,8 @@ impl Claimant {
             .broadcast(async |broker: &Rc<BrokerShard>| broker.halt_remote())
             .await;
         while self.is_current() && broker.settings().bucket_conflict == BucketConflict::None {
-            // A current leader epoch proves that the report is newer than the last resolution, which raised all of them.
-            let any = broker
-                .image()
-                .topics()
-                .find_map(|topic| Some((topic.id, topic.state(0)?.leader_epoch)));
-            let (topic, leader_epoch) = any.unwrap_or_default();
-            broker
-                .record_bucket_conflict(TopicPartition::new(topic, 0), leader_epoch)
-                .await;
-            self.pause().await;
+            broker.record_node_conflict().await;
+            sleep(self.interval()).await;
         }
     }
 }

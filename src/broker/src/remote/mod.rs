@@ -195,6 +195,18 @@ impl BrokerShard {
         Box::pin(self.send_to_controller(request)).await == Ok(true)
     }
 
+    /// Asks the controller to record a conflict that concerns no particular partition.
+    async fn record_node_conflict(&self) {
+        // A current leader epoch proves that the report is newer than the last resolution, which raised all of them.
+        let any = self
+            .image()
+            .topics()
+            .find_map(|topic| Some((topic.id, topic.state(0)?.leader_epoch)));
+        let (topic, leader_epoch) = any.unwrap_or_default();
+        self.record_bucket_conflict(TopicPartition::new(topic, 0), leader_epoch)
+            .await;
+    }
+
     /// Counts and logs a [`TieringError::ForeignManifest`], and stops uploads and deletions on all shards.
     async fn report_foreign_manifest(self: &Rc<Self>, partition: &Partition, error: &TieringError) {
         count(Counter::RemoteManifestMismatches);

@@ -32,7 +32,7 @@ use crate::remote::backup::{BackupError, MetadataBackup, choose_cluster};
 
 /// The distance from a backup's epoch bound to the restored generation. It covers the elections and restarts that
 /// clients may have seen while the old cluster could not reach the bucket.
-const GENERATION_MARGIN: i32 = 10_000;
+pub(crate) const GENERATION_MARGIN: i32 = 10_000;
 /// The same if the newest backup is that of a restore, so that a failing restore that is retried automatically does not
 /// use up the generations. A broker on that restore's directory has never reached the bucket.
 const REPEATED_GENERATION_MARGIN: i32 = 100;

@@ -133,6 +133,12 @@ impl BackupTask {
                     "a restored or copied cluster with the same ID writes to the bucket; this broker no longer uploads or deletes objects"
                 );
             }
+            if self.is_fenced
+                && self.broker.is_remote_halted()
+                && self.broker.settings().bucket_conflict == BucketConflict::None
+            {
+                self.broker.record_node_conflict().await;
+            }
             sleep(self.interval).await;
         }
     }

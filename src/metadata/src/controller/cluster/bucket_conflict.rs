@@ -91,7 +91,10 @@ impl Controller {
             .and_then(|topic| topic.state(request.partition));
         let is_current = !self.is_clustered()
             || self.has_recovery_format()
-                && state.is_some_and(|state| state.leader_epoch == request.leader_epoch);
+                && state.map_or(
+                    request.topic_id.is_nil() && image.topics().next().is_none(),
+                    |state| state.leader_epoch == request.leader_epoch,
+                );
         let recorded = image
             .settings()
             .dynamic(BrokerScope::AllBrokers)

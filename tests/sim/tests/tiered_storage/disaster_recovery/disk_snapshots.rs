@@ -296,6 +296,29 @@ fn current_copy_leaves_the_bucket_to_the_running_original() {
 }
 
 #[test]
+fn copy_with_a_shorter_interval_and_many_restarts_is_rejected_too() {
+    let (mut tiered, copy) = prepare_current_copy();
+    tiered
+        .config_mut(copy)
+        .remote
+        .as_mut()
+        .unwrap()
+        .task_interval_ms = 1;
+    tiered.bucket.inject(BucketFault::Down);
+    (0..12).for_each(|_| tiered.restart(copy));
+    tiered.retry("delete the topic", async move |client| {
+        client.delete_topic(copy, TOPIC).await
+    });
+    tiered.kill(copy);
+    tiered.bucket.heal();
+    tiered.run_for(ms(3000));
+    tiered.restart(copy);
+    tiered.run_for(ms(3000));
+    tiered.kill(copy);
+    tiered.check_log();
+}
+
+#[test]
 fn compaction_does_not_hide_a_fork() {
     fork(&COMPACTED, |tiered| {
         for _ in 0..3 {
