@@ -129,6 +129,11 @@ fn election_reason(
     new: &PartitionState,
     image: &MetadataImage,
 ) -> &'static str {
+    // The new leader may have joined the ISR between the two states, but an unclean election leaves a reset.
+    let has_no_reset = new.reset == old.reset
+        && image
+            .cluster()
+            .is_some_and(|cluster| cluster.has_recovery_format());
     let is_clean =
         new.leader == NO_LEADER || old.isr.contains(&new.leader) || old.elr.contains(&new.leader);
     let maintenance = || {
@@ -139,7 +144,7 @@ fn election_reason(
     };
     if !is_clean && new.leader == old.last_known_leader {
         "last known leader returned"
-    } else if !is_clean {
+    } else if !is_clean && !has_no_reset {
         UNCLEAN
     } else if old.leader == NO_LEADER {
         "eligible replica returned"
