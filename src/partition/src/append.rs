@@ -59,7 +59,16 @@ impl Partition {
         } = params;
         if header.has_producer_id() {
             let mut producers = self.producers();
-            let sequence = producers.check(header, now_ms, producer_expiration_ms)?;
+            let sequence = match producers.check(header, now_ms, producer_expiration_ms) {
+                // librdkafka would raise its epoch, and so duplicate the batches of any partition that a failover left in doubt.
+                Err(ProducerError::OutOfOrderSequence { .. })
+                    if self.log().is_replicated()
+                        && producers.follows_rejection(header.producer_id) =>
+                {
+                    return Err(PartitionError::NotEnoughReplicas);
+                }
+                checked => checked?,
+            };
             if let SequenceCheck::Duplicate {
                 base_offset,
                 last_offset,

@@ -46,6 +46,8 @@ const BATCHES_MAX: usize = 5;
 /// The most rejected first batches that one partition tracks. Beyond that the oldest is dropped, and its producer may
 /// start at any sequence again.
 const REJECTED_MAX: usize = 64;
+/// The most producers with a transient error that one partition tracks. Beyond that the oldest is dropped.
+const INTERRUPTED_MAX: usize = 1024;
 /// The current snapshot format version.
 const VERSION: u8 = 2;
 /// The snapshot format version without transactions.
@@ -103,6 +105,9 @@ pub(crate) struct ProducerStates {
     producers: HashMap<i64, Producer, FxBuildHasher>,
     /// Rejected first batches, oldest first.
     rejected: VecDeque<RejectedFirstBatch>,
+    /// The IDs of the producers that got a transient error, oldest first, each with the number of its later batches that
+    /// may still be in flight.
+    interrupted: VecDeque<(i64, usize)>,
     transactions: PartitionTransactions,
     /// The producer count at which expired producers are swept next.
     sweep_at: usize,
@@ -183,6 +188,13 @@ impl ProducerStates {
     /// Records a batch that was rejected with a transient error and will be retried.
     pub(crate) fn rejected(&mut self, header: &BatchHeader) {
         let id = header.producer_id;
+        if header.has_producer_id() {
+            self.interrupted.retain(|(other, _)| *other != id);
+            if self.interrupted.len() == INTERRUPTED_MAX {
+                self.interrupted.pop_front();
+            }
+            self.interrupted.push_back((id, BATCHES_MAX - 1));
+        }
         let is_known = self.producers.contains_key(&id);
         let noted = self.rejected.iter().any(|rejected| rejected.is_of(header));
         if !header.has_producer_id() || is_known || noted {
@@ -196,6 +208,15 @@ impl ProducerStates {
             epoch: header.producer_epoch,
             base_sequence: header.base_sequence,
         });
+    }
+
+    /// Counts a batch that is out of order. Returns whether it can have been in flight behind a [rejected](Self::rejected) one.
+    pub(crate) fn follows_rejection(&mut self, producer_id: i64) -> bool {
+        let entry = self
+            .interrupted
+            .iter_mut()
+            .find(|(id, left)| *id == producer_id && *left > 0);
+        entry.map(|(_, left)| *left -= 1).is_some()
     }
 
     /// Records a newly appended batch.

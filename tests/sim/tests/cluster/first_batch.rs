@@ -38,6 +38,13 @@ fn new_leader_accepts_no_later_batch_before_the_first_one_that_it_rejected() {
     let mut cluster = start();
     let producer = rejected_producer(&mut cluster);
     cluster.move_leader(TOPIC, 0, B);
+    // As many batches as can be in flight get a retriable error.
+    for sequence in 1..5 {
+        assert_eq!(
+            send(&mut cluster, &producer, B, sequence),
+            error(ResponseError::NotEnoughReplicas)
+        );
+    }
     let early = send(&mut cluster, &producer, B, 1);
     assert_eq!(early, error(ResponseError::OutOfOrderSequenceNumber));
     assert_eq!(send(&mut cluster, &producer, B, 0), Ok(1));

@@ -138,8 +138,10 @@ fn unknown_id_is_retriable_and_keeps_its_order_while_schemas_is_unreachable() {
     assert_eq!(send(cluster, 1), Ok(()));
     assert_eq!(send_batch(cluster, producer.batch(0), 2), RETRIABLE);
     let early = send_batch(cluster, producer.batch(1), 1);
-    let out_of_order = RequestError::Code(ResponseError::OutOfOrderSequenceNumber);
-    assert_eq!(early, Err(out_of_order));
+    assert_eq!(
+        early,
+        Err(RequestError::Code(ResponseError::NotEnoughReplicas))
+    );
 
     cluster.start(2);
     cluster.wait_until_ready();
