@@ -222,7 +222,10 @@ def test_status_shows_a_lost_manifest(deployment):
     deployment.start(*deployment.remote_flags).create_tiered("events", 1)
     events = Sequence(deployment.bootstrap, "events", [0])
     events.write(1)
-    deployment.wait_until_offloaded("events")
+    # A replica that still had the records would upload them again.
+    for node in deployment.running():
+        deployment.move_leader("events", 0, node)
+        deployment.wait_until_offloaded("events")
     [topics] = Path(deployment.url.removeprefix("file://")).glob("*/topics")
     shutil.rmtree(topics)
     leader = deployment.leader("events", 0)
