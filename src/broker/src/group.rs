@@ -1,21 +1,24 @@
 //! Binds the group coordinator to the broker: its internal topic, and the rejection of offset commits that arrive
 //! after their transaction has ended.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_coordinator::{CoordinatorError, Topics};
 use tailwater_group::{
-    GroupConfig, GroupCoordinatorShard, GroupError, ListGroups, Listed, Reply, Request,
+    AssignmentJob, GroupConfig, GroupCoordinatorShard, GroupError, ListGroups, Listed, Reply,
+    Request,
 };
 use tailwater_metadata::OFFSETS_TOPIC;
 use tailwater_partition::{Partition, ProducerError, VerificationGuard};
 use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{offload, spawn};
 
 use crate::ResponseBudget;
 use crate::broker::{Broker, BrokerShard};
 use crate::coordinator::{
-    CoordinatorKind, Coordinators, InternalTopic, call_all, call_each, call_one, call_parked,
-    node_of,
+    CoordinatorKind, CoordinatorRuntime, Coordinators, InternalTopic, call_all, call_each,
+    call_one, call_parked, node_of,
 };
 
 /// A group coordinator's reply or error.
@@ -56,6 +59,31 @@ impl CoordinatorKind for GroupCoordinatorShard {
             _ => GroupError::TransactionEnded,
         };
         Some(Reply::Committed(vec![Err(error); commit.offsets.len()]))
+    }
+
+    fn run_follow_up(
+        broker: &Rc<BrokerShard>,
+        runtime: &Rc<CoordinatorRuntime<Self>>,
+        job: AssignmentJob,
+        _: i64,
+    ) {
+        let (broker, runtime, load_count) = (
+            Rc::downgrade(broker),
+            Rc::downgrade(runtime),
+            runtime.load_count(),
+        );
+        spawn("group assignment", async move {
+            let computed = offload(move || job.run()).await;
+            if let Some((broker, runtime)) = broker.upgrade().zip(runtime.upgrade())
+                && runtime.load_count() == load_count
+            {
+                let step_ok = runtime.step(|groups, context| {
+                    groups.complete_assignment(context, &*broker.image(), computed)
+                });
+                Coordinators::after_step(&broker, &runtime, step_ok);
+            }
+        })
+        .detach();
     }
 }
 

@@ -83,6 +83,9 @@ pub struct GroupConfig {
     pub snapshot_bytes_min: u64,
     /// The maximum number of groups per coordinator partition.
     pub groups_max: usize,
+    /// The size of the largest consumer-protocol group whose assignment is computed within a heartbeat: its partitions
+    /// plus its members times its topics. Larger groups get an [`AssignmentJob`](crate::AssignmentJob).
+    pub inline_assignment_size_max: usize,
 }
 
 impl Default for GroupConfig {
@@ -104,6 +107,7 @@ impl Default for GroupConfig {
             batch_bytes_max: 8 << 20,
             snapshot_bytes_min: 1 << 20,
             groups_max: 10_000,
+            inline_assignment_size_max: 500,
         }
     }
 }

@@ -12,6 +12,7 @@ use tailwater_coordinator::{CoordinatorShard, Record, RecordError, ReplyTo, Step
 
 use crate::CoordinatorResult;
 use crate::config::GroupConfig;
+use crate::consumer::{AssignmentJob, ComputedAssignment};
 use crate::groups::Groups;
 use crate::offsets::TopicOffsets;
 use crate::reply::Reply;
@@ -19,6 +20,9 @@ use crate::request::Request;
 use crate::snapshot::SnapshotCursor;
 use crate::step::Step;
 use crate::timers::Timers;
+
+/// The most timers that one tick handles. The next tick is then due at once.
+const TIMERS_PER_TICK_MAX: usize = 32;
 
 /// The group coordinator's state machine for one `__consumer_offsets` partition.
 #[derive(Debug)]
@@ -32,7 +36,7 @@ pub struct GroupCoordinatorShard {
 impl CoordinatorShard for GroupCoordinatorShard {
     type Request = Request;
     type Reply = Reply;
-    type Work = ();
+    type Work = AssignmentJob;
     type Config = GroupConfig;
     type Cursor = SnapshotCursor;
 
@@ -128,7 +132,10 @@ impl CoordinatorShard for GroupCoordinatorShard {
         self.step(inputs, topics, |groups, step| {
             // Timers set during this tick wait for the next one, even if they are already due.
             let newest = step.timers.newest();
-            while let Some((id, timer)) = step.timers.pop_due(step.inputs.now, newest) {
+            for _ in 0..TIMERS_PER_TICK_MAX {
+                let Some((id, timer)) = step.timers.pop_due(step.inputs.now, newest) else {
+                    break;
+                };
                 groups.due(step, id, &timer);
             }
         })
@@ -177,6 +184,18 @@ impl CoordinatorShard for GroupCoordinatorShard {
 }
 
 impl GroupCoordinatorShard {
+    /// Applies the result of a job that this instance has emitted. It emits no other job until then.
+    pub fn complete_assignment(
+        &mut self,
+        inputs: &StepContext,
+        topics: &dyn Topics,
+        computed: ComputedAssignment,
+    ) -> CoordinatorResult {
+        self.step(inputs, topics, |groups, step| {
+            groups.complete_assignment(step, computed)
+        })
+    }
+
     /// Returns the records that lower every committed offset beyond `end_offset(topic, partition)` to that offset. It
     /// changes no state and visits all offsets at once, so it is meant for an offline restore.
     pub fn clamp_offsets(&self, end_offset: &dyn Fn(&str, i32) -> i64) -> Vec<Record> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tailwater_coordinator::{Record, RecordError, ReplyTo, TimerId};
 
+use crate::assignment_queue::AssignmentQueue;
 use crate::classic::{self, ClassicGroup};
 use crate::error::GroupError;
 use crate::group::Group;
@@ -38,6 +39,7 @@ pub(crate) struct Groups {
     pub(crate) offsets: Offsets,
     /// Offsets committed by open transactions.
     pub(crate) pending: Pending,
+    pub(crate) assignments: AssignmentQueue,
     /// The timer for the next scan for expired offsets.
     pub(crate) retention_timer: Option<TimerId>,
     /// The timer that resumes an unfinished removal of deleted topics' offsets.
@@ -100,6 +102,7 @@ impl Groups {
         if let Some(mut group) = self.by_id.remove(id) {
             self.bytes -= group.bytes();
             group.cancel_timers(step);
+            self.assignments.waiting.remove(id);
         }
     }
 

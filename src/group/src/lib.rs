@@ -11,6 +11,7 @@
 //! Sources: Kafka's group protocol (KIP-62, KIP-345, KIP-394, KIP-429, KIP-814) and the consumer rebalance protocol
 //! (KIP-848).
 
+mod assignment_queue;
 mod assignor;
 mod classic;
 mod config;
@@ -39,6 +40,7 @@ mod timers;
 
 pub use assignor::{Assignor, Partitions, Subscriber};
 pub use config::{GroupConfig, MigrationPolicy};
+pub use consumer::{AssignmentJob, ComputedAssignment};
 pub use coordinator::GroupCoordinatorShard;
 pub use error::GroupError;
 pub use offsets::TopicOffsets;
@@ -56,4 +58,4 @@ pub use request::{
 pub use snapshot::SnapshotCursor;
 
 /// The result of one step of the group coordinator.
-pub type CoordinatorResult = tailwater_coordinator::CoordinatorResult<Reply>;
+pub type CoordinatorResult = tailwater_coordinator::CoordinatorResult<Reply, AssignmentJob>;

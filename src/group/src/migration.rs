@@ -9,7 +9,9 @@ use std::sync::Arc;
 use tailwater_coordinator::{Record, RecordError, ReplyTo};
 
 use crate::classic::ClassicGroup;
-use crate::consumer::{ConsumerGroup, Context, ProtocolChange, check_heartbeat};
+use crate::consumer::{
+    ComputedAssignment, ConsumerGroup, Context, ProtocolChange, check_heartbeat,
+};
 use crate::error::GroupError;
 use crate::group::Group;
 use crate::groups::{Groups, STRING_BYTES_MAX};
@@ -123,6 +125,7 @@ impl Groups {
         step.outcome.records.append(&mut records);
         group.rearm(step);
         self.insert(id.clone(), Group::Consumer(group));
+        self.schedule_assignment(step, id);
         Ok(reply)
     }
 
@@ -146,7 +149,41 @@ impl Groups {
         if let ProtocolChange::Downgrade { leaving, rebalance } = protocol_change {
             self.downgrade(step, id, &leaving, rebalance);
         }
+        self.schedule_assignment(step, id);
         Ok(reply)
+    }
+
+    /// Queues a group if it needs an assignment job, and starts the next job unless one is in flight.
+    fn schedule_assignment(&mut self, step: &mut Step<'_>, id: &str) {
+        if let Some((id, Group::Consumer(group))) = self.by_id.get_key_value(id)
+            && group.needs_job
+        {
+            self.assignments.waiting.insert(id.clone());
+        }
+        while let Some(id) = self.assignments.pop() {
+            if let Some(Group::Consumer(group)) = self.by_id.get_mut(&id)
+                && let Some(job) = group.start_job(&context(step))
+            {
+                self.assignments.has_job_in_flight = true;
+                step.outcome.work.push(job);
+            }
+        }
+    }
+
+    /// Applies the result of the assignment job in flight, unless its group has been deleted or downgraded.
+    pub(crate) fn complete_assignment(
+        &mut self,
+        step: &mut Step<'_>,
+        computed: ComputedAssignment,
+    ) {
+        let id = computed.group.clone();
+        self.change(&id, |group| {
+            if let Group::Consumer(group) = group {
+                group.complete_job(&context(step), computed, &mut step.outcome.records);
+            }
+        });
+        self.assignments.has_job_in_flight = false;
+        self.schedule_assignment(step, &id);
     }
 
     /// Downgrades a group to the classic protocol, without the members in `leaving`.

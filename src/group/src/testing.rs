@@ -12,9 +12,10 @@ use tailwater_coordinator::{
 use uuid::Uuid;
 
 use crate::{
-    CommitOffsets, CoordinatorResult, FetchOffsets, GroupConfig, GroupCoordinatorShard, GroupError,
-    Heartbeat, Identity, JoinGroup, LeaveGroup, LeavingMember, Matcher, OffsetSelection,
-    OffsetToCommit, RegexMatches, Reply, Request, SnapshotCursor, SyncGroup, TopicRef,
+    AssignmentJob, CommitOffsets, CoordinatorResult, FetchOffsets, GroupConfig,
+    GroupCoordinatorShard, GroupError, Heartbeat, Identity, JoinGroup, LeaveGroup, LeavingMember,
+    Matcher, OffsetSelection, OffsetToCommit, RegexMatches, Reply, Request, SnapshotCursor,
+    SyncGroup, TopicRef,
 };
 
 /// Topics by name.
@@ -71,6 +72,7 @@ pub(crate) struct Harness {
     pub(crate) topics: KnownTopics,
     pub(crate) log: Vec<Record>,
     pub(crate) now: Duration,
+    pub(crate) jobs: Vec<AssignmentJob>,
     pub(crate) replies: BTreeMap<ReplyTo, Reply>,
     config: Arc<GroupConfig>,
     /// The coordinator's total memory budget.
@@ -108,6 +110,7 @@ impl Harness {
             topics,
             log: Vec::new(),
             now: Duration::ZERO,
+            jobs: Vec::new(),
             replies: BTreeMap::new(),
             config,
             budget: 256 << 20,
@@ -149,6 +152,7 @@ impl Harness {
 
     pub(crate) fn take(&mut self, outcome: CoordinatorResult) {
         self.log.extend(outcome.records);
+        self.jobs.extend(outcome.work);
         for (to, reply) in outcome.replies {
             assert!(
                 self.replies.insert(to, reply).is_none(),
@@ -211,6 +215,7 @@ impl Harness {
     pub(crate) fn restart(&mut self, records: usize) {
         self.coordinator = self.rebuilt(records);
         self.log.truncate(records);
+        self.jobs.clear();
         self.snapshot = PartialSnapshot {
             from: records,
             ..PartialSnapshot::default()

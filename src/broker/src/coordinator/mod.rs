@@ -85,12 +85,11 @@ pub(crate) trait CoordinatorKind: CoordinatorShard {
     /// Runs follow-up work that a state machine emitted, in a separate task if it takes time. The work must have no
     /// external effect until the coordinator's partition has committed the records below `end_offset`.
     fn run_follow_up(
-        _broker: &Rc<BrokerShard>,
-        _runtime: &Rc<CoordinatorRuntime<Self>>,
-        _work: Self::Work,
-        _end_offset: i64,
-    ) {
-    }
+        broker: &Rc<BrokerShard>,
+        runtime: &Rc<CoordinatorRuntime<Self>>,
+        work: Self::Work,
+        end_offset: i64,
+    );
 
     /// Returns the offset up to which the coordinator's partition must have committed its records before this reply is
     /// sent. Defaults to the log end offset, `end`.

@@ -240,7 +240,11 @@ impl ConsumerGroup {
 
     /// Returns whether other members still own partitions in this member's target assignment.
     fn waits_for_others(&self, member: &Member) -> bool {
-        let target = self.targets.get(&member.id).into_iter().flatten();
+        let target = self
+            .targets
+            .get(&member.id)
+            .into_iter()
+            .flat_map(|target| target.iter());
         let mut partitions = target.flat_map(|(topic, list)| list.iter().map(|it| (*topic, *it)));
         partitions.any(|at| {
             self.owners

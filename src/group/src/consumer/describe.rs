@@ -43,7 +43,7 @@ impl ConsumerGroup {
             .targets
             .get(&member.id)
             .into_iter()
-            .flatten()
+            .flat_map(|target| target.iter())
             .map(|(topic, partitions)| (*topic, partitions.iter().copied().collect()))
             .collect();
         let meta = &member.meta;
@@ -54,7 +54,7 @@ impl ConsumerGroup {
             member_epoch: member.epoch,
             client_id: meta.client_id.clone(),
             client_host: meta.client_host.clone(),
-            topic_names: meta.topic_names.clone(),
+            topic_names: meta.topic_names.to_vec(),
             topic_regex: meta.topic_regex.clone(),
             assignment: described(topics, member.assignment().into_iter().collect()),
             target: described(topics, target),

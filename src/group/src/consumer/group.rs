@@ -38,7 +38,15 @@ pub(crate) struct ConsumerGroup {
     pub(super) members: BTreeMap<Arc<str>, Member>,
     /// Member IDs by instance ID.
     pub(super) static_members: BTreeMap<Arc<str>, Arc<str>>,
-    pub(super) targets: BTreeMap<Arc<str>, Partitions>,
+    /// The number of members that subscribe to each topic by name.
+    subscriber_counts: BTreeMap<Arc<str>, usize>,
+    pub(super) targets: BTreeMap<Arc<str>, Arc<Partitions>>,
+    /// Whether a heartbeat has left the next target assignment to a job that has not started yet.
+    pub(crate) needs_job: bool,
+    /// Whether the result of the coordinator's job in flight is valid for this group.
+    pub(super) awaits_job: bool,
+    /// The memory for the partitions that a job will add to the target assignment.
+    pub(super) reserved_bytes: u64,
     /// The member that owns each partition, including partitions pending revocation.
     pub(super) owners: BTreeMap<(Uuid, i32), Arc<str>>,
     /// The topics that match each regular expression in use, keyed by [`Member::regex`].
@@ -68,7 +76,11 @@ impl ConsumerGroup {
             target_epoch: 0,
             members: BTreeMap::new(),
             static_members: BTreeMap::new(),
+            subscriber_counts: BTreeMap::new(),
             targets: BTreeMap::new(),
+            needs_job: false,
+            awaits_job: false,
+            reserved_bytes: 0,
             owners: BTreeMap::new(),
             regexes: BTreeMap::new(),
             regex_versions: BTreeMap::new(),
@@ -82,7 +94,10 @@ impl ConsumerGroup {
 
     /// Returns the estimated memory usage in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        group_bytes(&self.id) + self.members.len() as u64 * MEMBER_BYTES + self.bytes
+        group_bytes(&self.id)
+            + self.members.len() as u64 * MEMBER_BYTES
+            + self.bytes
+            + self.reserved_bytes
     }
 
     /// Returns the estimated size of members, targets and regular expressions, excluding the given member's metadata.
@@ -140,9 +155,7 @@ impl ConsumerGroup {
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
         let contains_topic =
             |name: &[Arc<str>]| name.binary_search_by(|it| (**it).cmp(topic)).is_ok();
-        self.members
-            .values()
-            .any(|member| contains_topic(&member.meta.topic_names))
+        self.subscriber_counts.contains_key(topic)
             || self
                 .regexes
                 .values()
@@ -189,25 +202,24 @@ impl ConsumerGroup {
     }
 
     /// Returns the names of all topics that any member subscribes to.
-    pub(super) fn subscribed_names(&self) -> BTreeSet<&str> {
-        let named = self
-            .members
-            .values()
-            .flat_map(|member| &member.meta.topic_names);
+    pub(super) fn subscribed_names(&self) -> BTreeSet<&Arc<str>> {
         let matched = self.regexes.values().flat_map(|regex| &regex.topics);
-        named.chain(matched).map(|name| &**name).collect()
+        self.subscriber_counts.keys().chain(matched).collect()
     }
 
-    /// Returns the number of members that use a regular expression.
-    pub(super) fn users_of(&self, regex: &str) -> usize {
-        let used = self.members.values().filter_map(Member::regex);
-        used.filter(|used| ***used == *regex).count()
+    /// Returns whether any member uses a regular expression.
+    fn uses_regex(&self, regex: &str) -> bool {
+        let mut used = self.members.values().filter_map(Member::regex);
+        used.any(|used| **used == *regex)
     }
 
     // The `apply_*` methods apply one record to the in-memory state. Every change to the group goes through them.
 
     pub(super) fn apply_member_metadata(&mut self, id: &Arc<str>, meta: ConsumerMemberValue) {
         self.bytes += member_metadata_bytes(id, &meta);
+        for name in meta.topic_names.iter() {
+            *self.subscriber_counts.entry(name.clone()).or_default() += 1;
+        }
         let member = self.members.entry(id.clone()).or_insert_with(|| {
             let member = Member::new(id.clone());
             self.bytes += member_metadata_bytes(&member.id, &member.meta);
@@ -215,13 +227,25 @@ impl ConsumerGroup {
         });
         let before = std::mem::replace(&mut member.meta, meta);
         self.bytes -= member_metadata_bytes(id, &before);
-        let before = before.instance;
         let now = member.meta.instance.clone();
+        self.unsubscribe(&before.topic_names);
+        let before = before.instance;
         if before != now {
             self.remove_instance_id(id, before);
         }
         if let Some(now) = now {
             self.static_members.insert(now, id.clone());
+        }
+    }
+
+    fn unsubscribe(&mut self, topic_names: &[Arc<str>]) {
+        for name in topic_names {
+            match self.subscriber_counts.get_mut(name) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => {
+                    self.subscriber_counts.remove(name);
+                }
+            }
         }
     }
 
@@ -237,6 +261,7 @@ impl ConsumerGroup {
         if let Some(member) = self.members.remove(id) {
             self.bytes -= member_metadata_bytes(&member.id, &member.meta);
             self.disown(&member);
+            self.unsubscribe(&member.meta.topic_names);
             self.remove_instance_id(id, member.meta.instance);
         }
     }
@@ -277,7 +302,7 @@ impl ConsumerGroup {
         let old = match target {
             Some(target) => {
                 self.bytes += target_bytes(&target);
-                self.targets.insert(id.clone(), target)
+                self.targets.insert(id.clone(), Arc::new(target))
             }
             None => self.targets.remove(id),
         };
@@ -337,7 +362,7 @@ impl ConsumerGroup {
 
     /// Removes a regular expression's list of matching topics if no member uses the expression any more.
     pub(super) fn drop_regex(&mut self, regex: &Arc<str>, out: &mut Vec<Record>) {
-        if self.users_of(regex) == 0 && self.regexes.contains_key(regex) {
+        if !self.uses_regex(regex) && self.regexes.contains_key(regex) {
             self.apply_regex(regex, None);
             out.push(self.regex_key(regex).tombstone());
         }
@@ -557,7 +582,7 @@ impl ConsumerGroup {
             .values()
             .map(|it| member_metadata_bytes(&it.id, &it.meta))
             .sum();
-        let targets: u64 = self.targets.values().map(target_bytes).sum();
+        let targets: u64 = self.targets.values().map(|it| target_bytes(it)).sum();
         let regexes: u64 = self
             .regexes
             .iter()
@@ -569,8 +594,11 @@ impl ConsumerGroup {
             members + targets + regexes + owned,
             "memory accounting of the group is wrong"
         );
-        let mut owned = 0;
+        let (mut owned, mut subscriber_counts) = (0, BTreeMap::new());
         for member in self.members.values() {
+            for name in member.meta.topic_names.iter() {
+                *subscriber_counts.entry(name.clone()).or_default() += 1;
+            }
             assert!(
                 member.epoch <= self.epoch,
                 "epoch of member {} exceeds the group epoch",
@@ -590,6 +618,7 @@ impl ConsumerGroup {
                 assert_eq!(self.static_members.get(instance), Some(&member.id));
             }
         }
+        assert_eq!(self.subscriber_counts, subscriber_counts);
         assert_eq!(
             owned,
             self.owners.len(),
@@ -602,7 +631,7 @@ impl ConsumerGroup {
             );
         }
         let mut targets = BTreeSet::new();
-        for (topic, partitions) in self.targets.values().flatten() {
+        for (topic, partitions) in self.targets.values().flat_map(|target| target.iter()) {
             for partition in partitions {
                 assert!(
                     targets.insert((*topic, *partition)),
@@ -612,7 +641,7 @@ impl ConsumerGroup {
         }
         for regex in self.regexes.keys() {
             assert!(
-                self.users_of(regex) > 0,
+                self.uses_regex(regex),
                 "no member uses the regular expression {regex}"
             );
         }

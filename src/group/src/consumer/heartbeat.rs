@@ -25,6 +25,9 @@ use crate::state_log;
 /// The member epoch that signals leaving the group.
 const LEAVE_EPOCH: i32 = -1;
 
+/// The most member deadlines that one step handles. The group's timer then expires again at once.
+const DEADLINES_PER_STEP_MAX: usize = 16;
+
 /// The read-only inputs with which a consumer-protocol group handles an event.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'a> {
@@ -270,7 +273,9 @@ impl ConsumerGroup {
         self.timers.cancel_all(static_member);
         self.remove(static_member, out);
         self.set_member_metadata(&id, found.member.meta.clone(), out);
-        self.set_target(&id, target, out);
+        self.set_target(&id, Arc::unwrap_or_clone(target), out);
+        // A job in flight knows this target under the old ID, and may give its partitions to others.
+        self.awaits_job = false;
         self.set_current(found.member.clone(), out);
     }
 
@@ -417,7 +422,10 @@ impl ConsumerGroup {
         context: &Context<'_>,
         out: &mut Vec<Record>,
     ) -> ProtocolChange {
-        while let Some((id, due)) = self.timers.pop(context.inputs.now) {
+        for _ in 0..DEADLINES_PER_STEP_MAX {
+            let Some((id, due)) = self.timers.pop(context.inputs.now) else {
+                break;
+            };
             let Some(member) = self.members.get(&id) else {
                 continue;
             };
@@ -467,11 +475,11 @@ fn merged_metadata(
 }
 
 /// Returns the names sorted and deduplicated.
-pub(super) fn sorted(names: &[Arc<str>]) -> Vec<Arc<str>> {
+pub(super) fn sorted(names: &[Arc<str>]) -> Arc<[Arc<str>]> {
     let mut names = names.to_vec();
     names.sort_unstable();
     names.dedup();
-    names
+    names.into()
 }
 
 /// Fences a member whose epoch differs from the coordinator's. Because a response may have been lost, the previous

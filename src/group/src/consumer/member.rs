@@ -73,7 +73,7 @@ impl Member {
                 rack: None,
                 client_id: Arc::from(""),
                 client_host: Arc::from(""),
-                topic_names: Vec::new(),
+                topic_names: Arc::default(),
                 topic_regex: None,
                 scoped_regex: None,
                 rebalance_timeout_ms: -1,

@@ -17,10 +17,6 @@ use crate::error::GroupError;
 use crate::memory::MEMBER_BYTES;
 use crate::records::{ConsumerMemberValue, RegexValue};
 
-/// The threshold for looking up topic names in each member's subscription in turn. If the number of names times the
-/// number of members exceeds it, a set of all subscribed names is built instead.
-const LINEAR_SEARCH_MAX: usize = 20_000;
-
 impl ConsumerGroup {
     /// Checks that there is memory for a new member or for the growth of its metadata, and for the partitions of topics
     /// that are new to the group. `matched` lists the topics that match the member's regular expression, if the group
@@ -38,17 +34,10 @@ impl ConsumerGroup {
             return Ok(());
         }
         let mut partitions = 0;
-        // Search member by member, or build a set if there are many members and names.
-        let many = meta.topic_names.len() * self.members.len() > LINEAR_SEARCH_MAX;
-        let all = many.then(|| self.subscribed_names());
-        let is_subscribed = |name: &Arc<str>| match &all {
-            Some(all) => all.contains(&**name),
-            None => self.is_subscribed_to(name),
-        };
-        for name in &meta.topic_names {
+        for name in meta.topic_names.iter() {
             if let Some(topic) = context.topics.by_name(name)
                 && before.topic_names.binary_search(name).is_err()
-                && !is_subscribed(name)
+                && !self.is_subscribed_to(name)
             {
                 partitions += topic.partitions;
             }
@@ -98,7 +87,15 @@ impl ConsumerGroup {
         if self.topics_seen == Some(topics.version()) {
             return 0;
         }
-        self.unread_bytes(topics, self.subscribed_names().into_iter())
+        self.unassigned_bytes(topics)
+    }
+
+    /// Returns the memory needed for the subscribed partitions that are in no target assignment.
+    pub(super) fn unassigned_bytes(&self, topics: &dyn Topics) -> u64 {
+        self.unread_bytes(
+            topics,
+            self.subscribed_names().into_iter().map(|name| &**name),
+        )
     }
 
     /// Returns the memory needed for the partitions of these topics that the group does not consume yet.
@@ -118,7 +115,7 @@ impl ConsumerGroup {
             return self.partition_counts.clone();
         }
         let mut partition_counts = BTreeMap::new();
-        for (topic, partitions) in self.targets.values().flatten() {
+        for (topic, partitions) in self.targets.values().flat_map(|target| target.iter()) {
             let count = partition_counts.entry(*topic).or_insert(0);
             let end = partitions.last().map_or(0, |last| last + 1);
             *count = end.max(*count);

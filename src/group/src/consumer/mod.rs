@@ -8,6 +8,7 @@
 //! Invariants: a partition has at most one owner, from its assignment until the member acknowledges the revocation or
 //! is fenced. Epochs never decrease.
 
+mod assignment_job;
 mod classic;
 mod convert;
 mod describe;
@@ -25,6 +26,7 @@ mod model;
 #[cfg(test)]
 mod tests;
 
+pub use assignment_job::{AssignmentJob, ComputedAssignment};
 pub(crate) use convert::{ClassicState, ClassicStateMember};
 pub(crate) use group::ConsumerGroup;
 pub(crate) use heartbeat::{Context, ProtocolChange, check_heartbeat};

@@ -9,6 +9,7 @@ use tailwater_codec::consumer_protocol::{Assignment, ElementBudget, Subscription
 use tailwater_coordinator::{Record, Topics};
 use uuid::Uuid;
 
+use super::AssignmentJob;
 use super::group::ConsumerGroup;
 use super::heartbeat::{Context, ProtocolChange, check_heartbeat};
 use super::tests::TestTopics;
@@ -98,6 +99,7 @@ struct Model {
     topics: TestTopics,
     config: GroupConfig,
     group: ConsumerGroup,
+    job: Option<AssignmentJob>,
     durable: Vec<Record>,
     pending: VecDeque<(Vec<Record>, Requester, ModelReply)>,
     clients: Vec<Client>,
@@ -146,9 +148,11 @@ impl Model {
             topics,
             config: GroupConfig {
                 consumer_migration: MigrationPolicy::Disabled,
+                inline_assignment_size_max: [0, 15, usize::MAX][seed as usize % 3],
                 ..GroupConfig::default()
             },
             group: ConsumerGroup::new(Arc::from("g")),
+            job: None,
             durable: Vec::new(),
             pending: VecDeque::new(),
             clients,
@@ -175,8 +179,20 @@ impl Model {
         };
         let mut records = Vec::new();
         let model_reply = event(&mut self.group, &context, &mut records);
+        if self.job.is_none() {
+            self.job = self.group.start_job(&context);
+        }
         self.pending.push_back((records, requester, model_reply));
         self.check();
+    }
+
+    fn complete_job(&mut self) {
+        if let Some(job) = self.job.take() {
+            self.call(None, |group, context, out| {
+                group.complete_job(context, job.run(), out);
+                ModelReply::Left
+            });
+        }
     }
 
     fn subscribe(&mut self, at: usize) {
@@ -474,6 +490,7 @@ impl Model {
             client.must_sync = false;
         }
         self.group = self.rebuilt(&mut self.durable.iter());
+        self.job = None;
         let inputs = crate::testing::inputs_at(self.now, 0_u64);
         self.group.loaded(&inputs, &self.config);
         self.max_epoch = self.group.epoch;
@@ -531,7 +548,7 @@ impl Model {
 
     fn step(&mut self) {
         let at = self.rng.below(self.clients.len() as u64) as usize;
-        match self.rng.below(40) {
+        match self.rng.below(42) {
             0..=13 => self.heartbeat(at),
             14..=25 => self.commit(true),
             26..=32 => self.apply(at),
@@ -550,6 +567,7 @@ impl Model {
                 self.advance_clock(ms);
             }
             39 if self.rng.one_in(3) => self.clients[at].running = false,
+            40.. => self.complete_job(),
             _ if !self.clients[at].running => self.start(at),
             _ => {}
         }
@@ -564,6 +582,7 @@ impl Model {
             }
         }
         for _ in 0..60 {
+            self.complete_job();
             for at in 0..self.clients.len() {
                 self.heartbeat(at);
                 while !self.pending.is_empty() {
@@ -582,7 +601,7 @@ impl Model {
             let target = self.group.targets.get(&*client.member);
             let target: PartitionSet = target
                 .into_iter()
-                .flatten()
+                .flat_map(|target| target.iter())
                 .flat_map(|(topic, list)| list.iter().map(|it| (*topic, *it)))
                 .collect();
             assert_eq!(client.owned_partitions, target, "{}", client.member);
@@ -602,10 +621,10 @@ fn run(seeds: std::ops::Range<u64>, classic: bool) {
 
 #[test]
 fn ownership_stays_exclusive_despite_loss_duplication_and_restarts() {
-    run(0..60, false);
+    run(0..120, false);
 }
 
 #[test]
 fn ownership_stays_exclusive_with_mixed_protocols() {
-    run(1_000..1_060, true);
+    run(1_000..1_120, true);
 }

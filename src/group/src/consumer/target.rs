@@ -1,21 +1,17 @@
 //! Tracks a group's subscribed topics and computes its target assignment.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
-use std::sync::Arc;
 
 use tailwater_coordinator::{Record, Topics};
 use uuid::Uuid;
 
+use super::assignment_job::{AssignmentJob, ComputedAssignment, MemberSnapshot};
 use super::group::ConsumerGroup;
 use super::heartbeat::Context;
 use super::member::Member;
 use super::reconcile::Reconciler;
-use crate::assignor::{Partitions, Subscriber};
+use crate::assignor::Partitions;
 use crate::state_log;
-
-/// A subscription's topic names and regular expression.
-type Subscribed<'a> = (&'a [Arc<str>], Option<&'a Arc<str>>);
 
 impl ConsumerGroup {
     /// Bumps the group epoch if the subscriptions (`changed`) or the subscribed topics' metadata have changed.
@@ -70,7 +66,8 @@ impl ConsumerGroup {
             .collect()
     }
 
-    /// Recomputes the target assignment if the group epoch is ahead of the assignment epoch.
+    /// Recomputes the target assignment if the group epoch is ahead of the assignment epoch. In a large group that
+    /// is left to a job, and the members keep the previous target meanwhile.
     pub(super) fn update_target_assignment(
         &mut self,
         context: &Context<'_>,
@@ -79,46 +76,84 @@ impl ConsumerGroup {
         if self.epoch <= self.target_epoch {
             return;
         }
-        let sizes = self.sizes(context);
-        // Members with identical subscriptions, the common case, share one set of topic IDs.
-        let mut shared: BTreeMap<Subscribed<'_>, Rc<BTreeSet<Uuid>>> = BTreeMap::new();
-        let none = Partitions::new();
-        let subscribed: Vec<Rc<BTreeSet<Uuid>>> = self
-            .members
-            .values()
-            .map(|member| {
-                let key = (&*member.meta.topic_names, member.regex());
-                let ids = shared
-                    .entry(key)
-                    .or_insert_with(|| Rc::new(self.subscribed_ids(member, context.topics)));
-                ids.clone()
-            })
-            .collect();
-        let subscribers: Vec<Subscriber<'_>> = self
-            .members
-            .values()
-            .zip(&subscribed)
-            .map(|(member, topics)| Subscriber {
-                id: &member.id,
-                instance: member.meta.instance.as_deref(),
-                topics,
-                target: self.targets.get(&member.id).unwrap_or(&none),
-            })
-            .collect();
-        let targets = self.assignor(context.config).assign(&subscribers, &sizes);
-        let changed: Vec<(Arc<str>, Partitions)> = self
-            .members
-            .keys()
-            .zip(targets)
-            .filter(|(id, target)| self.targets.get(*id) != Some(target))
-            .map(|(id, target)| (id.clone(), target))
-            .collect();
-        for (id, target) in changed {
-            self.set_target(&id, target, out);
+        if self.is_large(context) {
+            self.needs_job = true;
+            self.reserved_bytes = self.unassigned_bytes(context.topics);
+        } else {
+            self.set_targets(self.assignment_job(context).run(), out);
         }
-        self.partition_counts = sizes;
-        self.set_target_epoch(self.epoch, out);
-        state_log::assigned(&self.id, self.epoch, self.members.len());
+    }
+
+    fn is_large(&self, context: &Context<'_>) -> bool {
+        // Members need an assignment epoch to join at. A sole member's heartbeat visits all partitions anyway.
+        if self.target_epoch == 0 || self.members.len() == 1 {
+            return false;
+        }
+        let topics = self
+            .subscribed_names()
+            .into_iter()
+            .map(|name| context.topics.by_name(name));
+        let sizes = topics.map(|topic| {
+            self.members.len() + topic.map_or(0, |it| it.partitions.unsigned_abs() as usize)
+        });
+        sizes.sum::<usize>() > context.config.inline_assignment_size_max
+    }
+
+    /// Returns a job if the target assignment is out of date. No other job of this group may be in flight.
+    pub(crate) fn start_job(&mut self, context: &Context<'_>) -> Option<AssignmentJob> {
+        self.awaits_job = std::mem::take(&mut self.needs_job) && self.epoch > self.target_epoch;
+        self.awaits_job.then(|| self.assignment_job(context))
+    }
+
+    /// Applies the result of [`Self::start_job`], even if the group epoch has advanced, so that constant changes cannot
+    /// starve a group. If the result is dropped, the next heartbeat requests another job.
+    pub(crate) fn complete_job(
+        &mut self,
+        context: &Context<'_>,
+        computed: ComputedAssignment,
+        out: &mut Vec<Record>,
+    ) {
+        if std::mem::take(&mut self.awaits_job) && !context.inputs.is_disk_full {
+            self.set_targets(computed, out);
+        }
+    }
+
+    fn assignment_job(&self, context: &Context<'_>) -> AssignmentJob {
+        let members = self.members.values().map(|member| MemberSnapshot {
+            id: member.id.clone(),
+            instance: member.meta.instance.clone(),
+            topic_names: member.meta.topic_names.clone(),
+            regex: member.regex().cloned(),
+            target: self.targets.get(&member.id).cloned(),
+        });
+        let matches = self
+            .regexes
+            .iter()
+            .map(|(regex, value)| (regex.clone(), value.topics.clone()));
+        let names = self.subscribed_names().into_iter();
+        let topic_ids =
+            names.filter_map(|name| Some((name.clone(), context.topics.by_name(name)?.id)));
+        AssignmentJob {
+            group: self.id.clone(),
+            epoch: self.epoch,
+            assignor: self.assignor(context.config),
+            members: members.collect(),
+            matches: matches.collect(),
+            topic_ids: topic_ids.collect(),
+            partition_counts: self.sizes(context),
+        }
+    }
+
+    fn set_targets(&mut self, computed: ComputedAssignment, out: &mut Vec<Record>) {
+        for (id, target) in computed.changed {
+            if self.members.contains_key(&id) {
+                self.set_target(&id, target, out);
+            }
+        }
+        self.partition_counts = computed.partition_counts;
+        (self.awaits_job, self.reserved_bytes) = (false, 0);
+        self.set_target_epoch(computed.epoch, out);
+        state_log::assigned(&self.id, computed.epoch, self.members.len());
     }
 
     /// Returns the number of partitions to assign for each subscribed topic. Without memory for added partitions, only
@@ -153,7 +188,7 @@ impl ConsumerGroup {
         let none = Partitions::new();
         let reconciler = Reconciler {
             target_epoch: self.target_epoch,
-            target: self.targets.get(&member.id).unwrap_or(&none),
+            target: self.targets.get(&member.id).map_or(&none, AsRef::as_ref),
             subscribed: &self.subscribed_ids(member, context.topics),
             subscription_changed,
             reported_owned,

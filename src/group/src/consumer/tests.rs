@@ -614,6 +614,7 @@ fn empty_group_adopts_protocol_of_next_member() {
 
 mod heartbeats;
 mod memory;
+mod offload;
 mod regex;
 mod static_members;
 
@@ -628,10 +629,21 @@ fn target_assignment_is_balanced_after_1000_joins() {
     harness.topics.0.insert("wide".into(), wide);
     let mut coordinator =
         crate::GroupCoordinatorShard::new(std::sync::Arc::new(GroupConfig::default()));
+    let mut jobs = Vec::new();
     for at in 0..1_000 {
         let inputs = harness.inputs();
         let heartbeat = Request::ConsumerHeartbeat(joining(&format!("m{at:04}"), &["wide"]));
-        coordinator.handle(&inputs, &harness.topics, ReplyTo(at), heartbeat);
+        jobs.extend(
+            coordinator
+                .handle(&inputs, &harness.topics, ReplyTo(at), heartbeat)
+                .work,
+        );
+    }
+    assert_eq!(jobs.len(), 1);
+    while let Some(job) = jobs.pop() {
+        jobs = coordinator
+            .complete_assignment(&harness.inputs(), &harness.topics, job.run())
+            .work;
     }
     coordinator.check_invariants();
     let inputs = harness.inputs();

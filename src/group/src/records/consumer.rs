@@ -67,7 +67,7 @@ pub(crate) struct ConsumerMemberValue {
     pub(crate) rack: Option<Arc<str>>,
     pub(crate) client_id: Arc<str>,
     pub(crate) client_host: Arc<str>,
-    pub(crate) topic_names: Vec<Arc<str>>,
+    pub(crate) topic_names: Arc<[Arc<str>]>,
     pub(crate) topic_regex: Option<Arc<str>>,
     /// If ACLs restrict which topics the member may describe, the key under which the topics that match `topic_regex`
     /// are stored: `(?#SCOPE)REGEX`.
@@ -94,7 +94,7 @@ impl ConsumerMemberValue {
             rack: reader.nullable_str(Compact)?.map(Arc::from),
             client_id: reader.str(Compact)?.into(),
             client_host: reader.str(Compact)?.into(),
-            topic_names: read_strings(&mut reader)?,
+            topic_names: read_strings(&mut reader)?.into(),
             topic_regex: reader.nullable_str(Compact)?.map(Arc::from),
             rebalance_timeout_ms: reader.i32()?,
             assignor: reader.nullable_str(Compact)?.map(Arc::from),

@@ -215,7 +215,7 @@ fn tailwater_tagged_fields_are_stable() {
         rack: None,
         client_id: Arc::from("c"),
         client_host: Arc::from("h"),
-        topic_names: Vec::new(),
+        topic_names: Arc::default(),
         topic_regex: Some(Arc::from("r")),
         scoped_regex: Some(Arc::from("(?#s)r")),
         rebalance_timeout_ms: 1,

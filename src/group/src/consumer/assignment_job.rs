@@ -1,0 +1,86 @@
+//! The computation of one target assignment, detached from its group so that it can run on another thread (KIP-1263).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use crate::assignor::{Assignor, Partitions, Subscriber};
+
+/// A snapshot of everything that determines a group's next target assignment.
+#[derive(Debug)]
+pub struct AssignmentJob {
+    pub(super) group: Arc<str>,
+    pub(super) epoch: i32,
+    pub(super) assignor: Assignor,
+    /// Sorted by member ID.
+    pub(super) members: Vec<MemberSnapshot>,
+    /// The topics that match each regular expression.
+    pub(super) matches: BTreeMap<Arc<str>, Vec<Arc<str>>>,
+    pub(super) topic_ids: BTreeMap<Arc<str>, Uuid>,
+    pub(super) partition_counts: BTreeMap<Uuid, i32>,
+}
+
+/// One member of an [`AssignmentJob`].
+#[derive(Debug)]
+pub(super) struct MemberSnapshot {
+    pub(super) id: Arc<str>,
+    pub(super) instance: Option<Arc<str>>,
+    pub(super) topic_names: Arc<[Arc<str>]>,
+    pub(super) regex: Option<Arc<str>>,
+    pub(super) target: Option<Arc<Partitions>>,
+}
+
+/// The result of an [`AssignmentJob`].
+#[derive(Debug)]
+pub struct ComputedAssignment {
+    pub(crate) group: Arc<str>,
+    pub(super) epoch: i32,
+    /// The targets that differ from those in the snapshot, by member ID.
+    pub(super) changed: Vec<(Arc<str>, Partitions)>,
+    pub(super) partition_counts: BTreeMap<Uuid, i32>,
+}
+
+impl AssignmentJob {
+    /// Runs the assignor. The time grows with the number of partitions, and with members times topics.
+    pub fn run(self) -> ComputedAssignment {
+        // Members with identical subscriptions, the common case, share one set of topic IDs.
+        let mut subscriptions = BTreeMap::new();
+        for member in &self.members {
+            subscriptions
+                .entry((&member.topic_names, &member.regex))
+                .or_insert_with(|| self.subscribed_ids(member));
+        }
+        let none = Partitions::new();
+        let subscribers = self.members.iter().map(|member| Subscriber {
+            id: &member.id,
+            instance: member.instance.as_deref(),
+            topics: &subscriptions[&(&member.topic_names, &member.regex)],
+            target: member.target.as_deref().unwrap_or(&none),
+        });
+        let targets = self
+            .assignor
+            .assign(&Vec::from_iter(subscribers), &self.partition_counts);
+        let changed = std::iter::zip(self.members, targets)
+            .filter(|(member, target)| member.target.as_deref() != Some(target))
+            .map(|(member, target)| (member.id, target));
+        ComputedAssignment {
+            group: self.group,
+            epoch: self.epoch,
+            changed: changed.collect(),
+            partition_counts: self.partition_counts,
+        }
+    }
+
+    fn subscribed_ids(&self, member: &MemberSnapshot) -> BTreeSet<Uuid> {
+        let matched = member
+            .regex
+            .iter()
+            .filter_map(|regex| self.matches.get(regex))
+            .flatten();
+        let names = member.topic_names.iter().chain(matched);
+        names
+            .filter_map(|name| self.topic_ids.get(name).copied())
+            .collect()
+    }
+}
