@@ -91,4 +91,4 @@ pub use time::{
     sleep_until, timeout, wall_clock_ms,
 };
 pub use worker_pool::{offload, spawn_blocking, spawn_blocking_io};
-pub use yielding::{YieldBudget, YieldingIterator, is_yield_due};
+pub use yielding::{YieldBudget, YieldingIterator, is_yield_due, yield_if_due};

@@ -19,6 +19,13 @@ pub fn is_yield_due() -> bool {
     poll_began().elapsed() >= TURN_MAX
 }
 
+/// Yields if [`is_yield_due`].
+pub async fn yield_if_due() {
+    if is_yield_due() {
+        yield_now().await;
+    }
+}
+
 /// Units of work between two yields. A unit is one small item: about a microsecond, or a few allocations.
 const UNITS_PER_SLICE: usize = 256;
 

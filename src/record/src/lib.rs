@@ -50,10 +50,11 @@ pub use headers::{Header, Headers};
 pub use marker::{EndTxnMarker, TxnMarker};
 pub use record::{Record, RecordIter};
 pub use retain::{BatchFilter, FilteredBatch, emptied};
-pub use rewrite::{Rewritten, rewrite};
+pub use rewrite::{Rewritten, rewrite, rewrite_in_steps};
 pub use stream::RecordStream;
 pub use time::{TimestampedOffset, first_at_or_after, max_timestamp};
 pub use validate::{
-    Rewrite, Validated, ValidationMode, ValidationRules, validate, validate_in_steps,
+    Rewrite, STEP_RECORDS_MAX, Validated, ValidationMode, ValidationRules, validate,
+    validate_in_steps,
 };
 pub use workspace::Workspace;

@@ -3,6 +3,10 @@
 //! Neither changes the bytes of the records. Recompression therefore streams from one codec into the other, and with
 //! LogAppendTime the base timestamp remains the producer's, as in Kafka.
 
+use std::future::ready;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
 use bytes::Bytes;
 
 use crate::codec::{Compressor, Decompressor, Origin};
@@ -38,6 +42,29 @@ pub fn rewrite(
     rules: &ValidationRules,
     workspace: &mut Workspace,
 ) -> Result<Rewritten, RecordError> {
+    let steps = pin!(rewrite_in_steps(batch, validated, rules, workspace, || {
+        ready(())
+    }));
+    match steps.poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(rewritten) => rewritten,
+        Poll::Pending => unreachable!("no pause waits"),
+    }
+}
+
+/// Like [`rewrite`], but awaits `pause` after every few kilobytes that it recompresses.
+///
+/// # Errors
+/// As [`rewrite`].
+///
+/// # Panics
+/// As [`rewrite`].
+pub async fn rewrite_in_steps<F: Future<Output = ()>>(
+    batch: &Bytes,
+    validated: &Validated,
+    rules: &ValidationRules,
+    workspace: &mut Workspace,
+    pause: impl Fn() -> F,
+) -> Result<Rewritten, RecordError> {
     assert_eq!(
         batch.len(),
         validated.header.total_bytes(),
@@ -58,7 +85,7 @@ pub fn rewrite(
             });
         }
         Rewrite::Header => batch.to_vec(),
-        Rewrite::Recompress => recompress(batch, &mut header, rules, workspace)?,
+        Rewrite::Recompress => recompress(batch, &mut header, rules, workspace, pause).await?,
     };
     finish(&mut out, &mut header);
     Ok(Rewritten {
@@ -68,11 +95,12 @@ pub fn rewrite(
 }
 
 /// Returns a buffer with space for the header, followed by the records compressed with the topic's codec.
-fn recompress(
+async fn recompress<F: Future<Output = ()>>(
     batch: &[u8],
     header: &mut BatchHeader,
     rules: &ValidationRules,
     workspace: &mut Workspace,
+    pause: impl Fn() -> F,
 ) -> Result<Vec<u8>, RecordError> {
     let compression = rules
         .compression
@@ -99,6 +127,7 @@ fn recompress(
         let part = chunk.len().min(PART_BYTES);
         to.write(chunk.get(..part).expect("the part is within the chunk"));
         from.consume(part);
+        pause().await;
         if to.out_len() > bytes_max {
             return Err(RecordError::TooLarge {
                 bytes: to.out_len(),
@@ -117,7 +146,8 @@ fn recompress(
     Ok(out)
 }
 
-const PART_BYTES: usize = 256 << 10;
+/// What gzip compresses in about 100 µs.
+const PART_BYTES: usize = 4 << 10;
 
 /// Computes the batch's length and checksum and writes the header.
 pub(crate) fn finish(batch: &mut [u8], header: &mut BatchHeader) {

@@ -190,17 +190,54 @@ pub(crate) fn scan_record(
     bytes: &mut Decompressor<'_>,
     index: u32,
 ) -> Result<RecordSummary, RecordError> {
-    let chunk = bytes.fill()?;
-    let mut rest = chunk;
-    if let Some(len) = take_varint(&mut rest)
-        && let Some((mut body, rest)) = rest.split_at_checked(len as usize)
-    {
-        let (found, consumed) = (summarize(&mut body), chunk.len() - rest.len());
-        bytes.consume(consumed);
-        return found.map_err(|stop| failed(stop, index));
+    if let Some(record) = scan_within_chunk(bytes, index)? {
+        return Ok(record);
     }
     let len = take_length(bytes, index)?;
     summarize(&mut Streamed { bytes, left: len }).map_err(|stop| failed(stop, index))
+}
+
+/// Like [`scan_record`], but assembles a record that spans chunks in memory, and awaits `pause` between steps.
+pub(crate) async fn scan_record_in_steps<F: Future<Output = ()>>(
+    bytes: &mut Decompressor<'_>,
+    index: u32,
+    pause: impl Fn() -> F,
+) -> Result<RecordSummary, RecordError> {
+    if bytes.has_finished_step() {
+        pause().await;
+    }
+    if let Some(record) = scan_within_chunk(bytes, index)? {
+        return Ok(record);
+    }
+    let (len, mut body) = (take_length(bytes, index)?, Vec::new());
+    while body.len() < len {
+        if bytes.has_finished_step() {
+            pause().await;
+        }
+        match bytes.fill()?.len().min(len - body.len()) {
+            0 => return Err(failed(ParseError::Malformed("truncated record"), index)),
+            part => body.extend_from_slice(bytes.take(part)),
+        }
+    }
+    summarize(&mut body.as_slice()).map_err(|stop| failed(stop, index))
+}
+
+/// Parses the next record, unless it extends beyond the current chunk.
+#[inline]
+fn scan_within_chunk(
+    bytes: &mut Decompressor<'_>,
+    index: u32,
+) -> Result<Option<RecordSummary>, RecordError> {
+    let chunk = bytes.fill()?;
+    let mut rest = chunk;
+    let Some((mut body, rest)) =
+        take_varint(&mut rest).and_then(|len| rest.split_at_checked(len as usize))
+    else {
+        return Ok(None);
+    };
+    let (found, consumed) = (summarize(&mut body), chunk.len() - rest.len());
+    bytes.consume(consumed);
+    found.map(Some).map_err(|stop| failed(stop, index))
 }
 
 #[inline]

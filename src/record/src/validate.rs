@@ -9,7 +9,7 @@ use crate::codec::{Codec, Compression, Decompressor, Limits, Origin};
 use crate::crc::computed_crc;
 use crate::error::{ProblemKind, RecordError, RecordProblem, RecordProblems};
 use crate::header::{BatchHeader, NO_TIMESTAMP, TimestampType};
-use crate::stream::{expect_end, payload, scan_record};
+use crate::stream::{RecordSummary, expect_end, payload, scan_record, scan_record_in_steps};
 use crate::workspace::Workspace;
 
 /// The depth of validation, set by the topic's `record.validation`.
@@ -90,8 +90,8 @@ pub struct Validated {
     pub rewrite: Rewrite,
 }
 
-/// The fewest decompressed bytes between two pauses of [`validate_in_steps`].
-const STEP_BYTES_MIN: u64 = 32 << 10;
+/// The most records between two pauses of [`validate_in_steps`].
+pub const STEP_RECORDS_MAX: u32 = 2_048;
 
 /// Validates `bytes`, one partition's records from a produce request. `now_ms` is the current time in Unix ms.
 ///
@@ -112,7 +112,8 @@ pub fn validate(
         ValidationMode::Records => {
             let mut walk = RecordWalk::new(bytes, &header, rules, &timestamps, workspace)?;
             for index in 0..record_count {
-                walk.check(index)?;
+                let record = scan_record(&mut walk.bytes, index)?;
+                walk.check(index, record)?;
             }
             walk.finish(record_count)?
         }
@@ -121,8 +122,8 @@ pub fn validate(
     Ok(conclude(header, record_count, found, rules, now_ms))
 }
 
-/// Like [`validate`], but awaits `pause` after each record for which it had to decompress another chunk, usually of
-/// 64 KiB, so that a large batch does not block other tasks.
+/// Like [`validate`], but awaits `pause` between decompressed chunks and after many records, so that a large batch
+/// does not block other tasks. It may copy one record, so `rules.limits` should be moderate.
 ///
 /// # Errors
 /// As [`validate`].
@@ -140,11 +141,10 @@ pub async fn validate_in_steps<F: Future<Output = ()>>(
     let record_count = check_header(&header)?;
     let timestamps = TimestampRange::new(rules, now_ms);
     let mut walk = RecordWalk::new(bytes, &header, rules, &timestamps, workspace)?;
-    let mut paused_at = 0;
     for index in 0..record_count {
-        walk.check(index)?;
-        if walk.bytes.produced() >= paused_at + STEP_BYTES_MIN {
-            paused_at = walk.bytes.produced();
+        let record = scan_record_in_steps(&mut walk.bytes, index, &pause).await?;
+        walk.check(index, record)?;
+        if (index + 1).is_multiple_of(STEP_RECORDS_MAX) {
             pause().await;
         }
     }
@@ -330,16 +330,15 @@ impl<'a> RecordWalk<'a> {
 
     /// Validates the next record, which must have this index.
     #[inline]
-    fn check(&mut self, index: u32) -> Result<(), RecordError> {
+    fn check(&mut self, index: u32, record: RecordSummary) -> Result<(), RecordError> {
         let Self {
-            bytes,
             header,
             rules,
             timestamps,
             problems,
             max,
+            ..
         } = self;
-        let record = scan_record(bytes, index)?;
         if i64::from(record.offset_delta) != i64::from(index) {
             return Err(RecordError::OffsetDelta {
                 index,

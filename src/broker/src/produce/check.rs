@@ -7,10 +7,10 @@ use tailwater_metadata::Topic;
 use tailwater_metadata::config::{Compression, TopicConfig};
 use tailwater_record::{
     BatchHeader, Codec, Compression as RecordCompression, ErrorKind, Limits, RecordError, Rewrite,
-    TimestampType, Validated, ValidationMode, ValidationRules, Workspace, rewrite, validate,
-    validate_in_steps,
+    Rewritten, TimestampType, ValidationMode, ValidationRules, Workspace, rewrite,
+    rewrite_in_steps, validate, validate_in_steps,
 };
-use tailwater_shards::yield_now;
+use tailwater_shards::{yield_if_due, yield_now};
 
 /// A validated batch, ready to append.
 #[derive(Debug)]
@@ -67,12 +67,19 @@ pub(crate) fn check(
         ..rules(&topic.config, zstd_allowed)
     };
 
-    validate(&batch, &rules, now_ms, workspace)
-        .and_then(|validated| finish(batch, &validated, topic, &rules, now_ms, workspace))
-        .map_err(|error| rejection(&error, topic, partition, &rules))
+    let reject = |error| rejection(&error, topic, partition, &rules);
+    let validated = validate(&batch, &rules, now_ms, workspace).map_err(reject)?;
+    let rewritten = match validated.rewrite {
+        Rewrite::None => Rewritten {
+            header: validated.header,
+            batch,
+        },
+        _ => rewrite(&batch, &validated, &rules, workspace).map_err(reject)?,
+    };
+    Ok(finish(rewritten, topic, now_ms))
 }
 
-/// Like [`check`], but yields while it decompresses.
+/// Like [`check`], but yields while it decompresses, validates and recompresses.
 pub(crate) async fn check_in_steps(
     batch: Bytes,
     topic: &Topic,
@@ -86,40 +93,32 @@ pub(crate) async fn check_in_steps(
         limits,
         ..rules(&topic.config, zstd_allowed)
     };
-    let validated = validate_in_steps(&batch, &rules, now_ms, workspace, yield_now).await;
-    validated
-        .and_then(|validated| finish(batch, &validated, topic, &rules, now_ms, workspace))
-        .map_err(|error| rejection(&error, topic, partition, &rules))
+    let reject = |error| rejection(&error, topic, partition, &rules);
+    let validated = validate_in_steps(&batch, &rules, now_ms, workspace, yield_now)
+        .await
+        .map_err(reject)?;
+    let rewritten = Box::pin(rewrite_in_steps(
+        &batch,
+        &validated,
+        &rules,
+        workspace,
+        yield_if_due,
+    ))
+    .await;
+    Ok(finish(rewritten.map_err(reject)?, topic, now_ms))
 }
 
-/// Rewrites a valid batch if that is required.
 #[inline]
-fn finish(
-    batch: Bytes,
-    validated: &Validated,
-    topic: &Topic,
-    rules: &ValidationRules,
-    now_ms: i64,
-    workspace: &mut Workspace,
-) -> Result<ValidatedBatch, RecordError> {
-    let log_append_time_ms = if topic.config.log_append_time {
-        now_ms
-    } else {
-        -1
-    };
-    if validated.rewrite == Rewrite::None {
-        return Ok(ValidatedBatch {
-            batch,
-            header: validated.header,
-            log_append_time_ms,
-        });
+fn finish(Rewritten { header, batch }: Rewritten, topic: &Topic, now_ms: i64) -> ValidatedBatch {
+    ValidatedBatch {
+        batch,
+        header,
+        log_append_time_ms: if topic.config.log_append_time {
+            now_ms
+        } else {
+            -1
+        },
     }
-    let rewritten = rewrite(&batch, validated, rules, workspace)?;
-    Ok(ValidatedBatch {
-        batch: rewritten.batch,
-        header: rewritten.header,
-        log_append_time_ms,
-    })
 }
 
 fn rules(config: &TopicConfig, zstd_allowed: bool) -> ValidationRules {

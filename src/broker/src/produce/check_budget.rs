@@ -1,13 +1,13 @@
 //! Limits the time and memory that validating the batches of one Produce request takes on a shard.
 //!
 //! A few kilobytes can decompress to 128 MiB, and a request can hold thousands of batches. Validation therefore
-//! runs in slices with a yield in between, and a batch that exceeds a whole slice goes to a worker thread. A large
-//! compressed batch also yields within its slice.
+//! runs in slices with a yield in between, and a batch that exceeds a whole slice goes to a worker thread. A batch
+//! that is slow to check also yields within its slice.
 
 use std::time::Duration;
 
 use tailwater_metadata::config::{Compression, TopicConfig};
-use tailwater_record::{BatchHeader, Codec, Limits};
+use tailwater_record::{BatchHeader, Codec, Limits, STEP_RECORDS_MAX};
 
 use super::ProduceRejection;
 
@@ -30,6 +30,8 @@ const ELAPSED_MAX: Duration = Duration::from_secs(5);
 /// How much of a slice (the work allowed between two yields) one attempt to validate a batch may use.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Attempt {
+    /// Like `Usual`, but only if that is unlikely to keep other tasks waiting.
+    Quick,
     /// As much as a batch of this size usually needs.
     Usual,
     /// All that is left of the slice.
@@ -76,7 +78,9 @@ impl CheckBudget {
         let available = self.left_bytes / weight;
         let wanted = match (codec, attempt) {
             (Codec::None, _) => batch.len(),
-            (_, Attempt::Usual) => (batch.len() * EXPECTED_RATIO).min(SLICE_BYTES / weight),
+            (_, Attempt::Quick | Attempt::Usual) => {
+                (batch.len() * EXPECTED_RATIO).min(SLICE_BYTES / weight)
+            }
             (_, Attempt::WholeSlice) => available,
         };
         let wanted = wanted.max(batch.len()).max(BATCH_BYTES_MIN);
@@ -109,13 +113,21 @@ impl CheckBudget {
     }
 }
 
-/// Returns whether decompressing a batch is likely to take more than about 100 µs.
+/// Returns whether validating and recompressing a batch is likely to take more than about 100 µs.
 #[inline]
-pub(super) fn is_slow_to_decompress(batch: &[u8]) -> bool {
-    match BatchHeader::peek_codec(batch).unwrap_or(Codec::None) {
-        Codec::None => false,
-        Codec::Gzip | Codec::Zstd => batch.len() > 8 << 10,
-        Codec::Snappy | Codec::Lz4 => batch.len() > 32 << 10,
+pub(super) fn is_slow_to_check(batch: &[u8], config: &TopicConfig) -> bool {
+    let codec = BatchHeader::peek_codec(batch).unwrap_or(Codec::None);
+    let work_bytes = batch.len() * recompression_weight(codec, config.compression);
+    let has_many_records = || {
+        BatchHeader::parse(batch)
+            .is_ok_and(|header| header.record_count.unsigned_abs() > STEP_RECORDS_MAX)
+    };
+    match (codec, config.compression) {
+        (Codec::None, Compression::Producer | Compression::Uncompressed) => {
+            work_bytes > 32 << 10 && has_many_records()
+        }
+        (Codec::Gzip | Codec::Zstd, _) => work_bytes > 8 << 10,
+        _ => work_bytes > 32 << 10,
     }
 }
 

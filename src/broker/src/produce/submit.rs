@@ -2,7 +2,7 @@
 
 use super::append::ShardAppend;
 use super::check::{CheckFailure, ValidatedBatch, check, check_in_steps, rejection_before_acks};
-use super::check_budget::{Attempt, CheckBudget, is_slow_to_decompress};
+use super::check_budget::{Attempt, CheckBudget, is_slow_to_check};
 use super::delayed_produce::DelayedProduce;
 use super::part::{PendingBatch, ProducePartition};
 use super::schema_check::{ScannedBatch, check_and_scan, check_registered};
@@ -20,8 +20,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tailwater_metadata::{MetadataError, MetadataImage, Topic, TopicTarget};
 use tailwater_partition::Acks;
-use tailwater_record::{Limits, Workspace};
-use tailwater_shards::{Instant, PendingReply, now, offload, spawn, wall_clock_ms, yield_now};
+use tailwater_record::{BatchHeader, Codec, Limits, Workspace};
+use tailwater_shards::{
+    Instant, PendingReply, is_yield_due, now, offload, spawn, wall_clock_ms, yield_if_due,
+    yield_now,
+};
 use tailwater_storage::TopicPartition;
 
 /// One Produce request in progress. The caller keeps it in place, [adds](Self::add) the batches,
@@ -107,10 +110,7 @@ impl Produce {
             partition,
             records,
         };
-        if !self.deferred.is_empty()
-            || is_slow_to_decompress(&batch.records)
-            || !self.try_check(&batch, Attempt::Usual)
-        {
+        if !self.deferred.is_empty() || !self.try_check(&batch, Attempt::Quick) {
             self.deferred.push(batch);
         }
     }
@@ -236,8 +236,9 @@ impl Produce {
         let started = now();
         let schema_wait = self.broker.schema_ids.begin_wait();
         'batches: for batch in std::mem::take(&mut self.deferred) {
-            if self.try_check_in_steps(&batch, started).await
-                || self.try_check(&batch, Attempt::Usual)
+            yield_if_due().await;
+            if self.try_check(&batch, Attempt::Quick)
+                || self.try_check_in_steps(&batch, started).await
             {
                 continue;
             }
@@ -263,11 +264,11 @@ impl Produce {
         }
     }
 
-    /// Validates a large compressed batch with yields, and adds its partition to the produce. Returns false, and adds
-    /// nothing, for another batch or if all workspaces for that are in use. A queue for them would bypass the fair
+    /// Validates a batch with yields, and adds its partition to the produce. Returns false, and adds nothing, if it has
+    /// schema IDs, exceeds a slice, or if all workspaces for that are in use. A queue for them would bypass the fair
     /// scheduling of connections.
     async fn try_check_in_steps(&mut self, batch: &UncheckedBatch, started: Instant) -> bool {
-        if !is_slow_to_decompress(&batch.records) {
+        if self.topic_with_schema_validation(batch).is_some() {
             return false;
         }
         yield_now().await;
@@ -371,6 +372,16 @@ impl Produce {
             }
         };
         if topic.config.schema_validation.is_some() {
+            return false;
+        }
+        let has_had_turn = || {
+            BatchHeader::peek_codec(&batch.records) != Some(Codec::None)
+                && !self.all.parts.is_empty()
+                && is_yield_due()
+        };
+        if matches!(attempt, Attempt::Quick)
+            && (is_slow_to_check(&batch.records, &topic.config) || has_had_turn())
+        {
             return false;
         }
         let Some(limits) = self.budget.reserve(&batch.records, &topic.config, attempt) else {

@@ -1,4 +1,4 @@
-//! The gzip codec (RFC 1952). Memory use is independent of the input: a 64 KiB output chunk plus deflate's 32 KiB
+//! The gzip codec (RFC 1952). Memory use is independent of the input: a 16 KiB output chunk plus deflate's 32 KiB
 //! window and tables.
 //!
 //! This module parses the gzip member framing itself and uses the library only for deflate, because clients disagree
@@ -15,6 +15,9 @@ use super::{Codec, Origin, chunk_buffer};
 use crate::crc::crc32_ieee_append;
 use crate::error::RecordError;
 use crate::workspace::Decoding;
+
+/// The size of an output chunk. Callers can yield only between chunks, and this is the slowest codec.
+const CHUNK_BYTES: usize = 16 << 10;
 
 const MAGIC: [u8; 2] = [0x1f, 0x8b];
 const DEFLATE: u8 = 8;
@@ -49,7 +52,7 @@ impl<'a> GzipSource<'a> {
             inflate: None,
             checksum: 0,
             member_ended: false,
-            chunk: chunk_buffer(&mut decoding.chunk),
+            chunk: chunk_buffer(&mut decoding.chunk, CHUNK_BYTES),
         }
     }
 

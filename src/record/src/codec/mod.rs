@@ -191,17 +191,15 @@ pub enum Origin {
     Log,
 }
 
-/// The output chunk size for codecs that do not dictate one.
-const CHUNK_BYTES: usize = 64 << 10;
+/// The least output between two pauses. A pause after every chunk would let tiny chunks cause millions of them.
+const STEP_BYTES_MIN: u64 = 16 << 10;
 
-/// Returns the first `CHUNK_BYTES` of `buffer`, growing it if needed. Another codec may have left the buffer larger.
-fn chunk_buffer(buffer: &mut Vec<u8>) -> &mut [u8] {
-    if buffer.len() < CHUNK_BYTES {
-        buffer.resize(CHUNK_BYTES, 0);
+/// Returns the first `len` bytes of `buffer`, growing it if needed. Another codec may have left the buffer larger.
+fn chunk_buffer(buffer: &mut Vec<u8>, len: usize) -> &mut [u8] {
+    if buffer.len() < len {
+        buffer.resize(len, 0);
     }
-    buffer
-        .get_mut(..CHUNK_BYTES)
-        .expect("the buffer was just resized")
+    buffer.get_mut(..len).expect("the buffer was just resized")
 }
 
 /// A codec-specific decoder. `advance` decompresses the next chunk and returns its length, or 0 at the end; `chunk`
@@ -220,6 +218,8 @@ pub struct Decompressor<'a> {
     at: usize,
     len: usize,
     produced: u64,
+    /// The value of `produced` when the current step began.
+    step_began: u64,
     bytes_max: u64,
 }
 
@@ -264,6 +264,7 @@ impl<'a> Decompressor<'a> {
             at: 0,
             len,
             produced: 0,
+            step_began: 0,
             bytes_max: limits.decompressed_bytes_max,
         })
     }
@@ -318,9 +319,13 @@ impl<'a> Decompressor<'a> {
             .expect("the chunk has the length that the decoder reported")
     }
 
-    /// Returns how many bytes have been decompressed so far.
-    pub(crate) fn produced(&self) -> u64 {
-        self.produced
+    /// Returns true once for every 16 KiB of output or so, when the current chunk is used up.
+    pub(crate) fn has_finished_step(&mut self) -> bool {
+        let has_finished = self.at == self.len && self.produced >= self.step_began + STEP_BYTES_MIN;
+        if has_finished {
+            self.step_began = self.produced;
+        }
+        has_finished
     }
 
     /// Marks the first `bytes` bytes returned by [`Decompressor::fill`] as consumed.

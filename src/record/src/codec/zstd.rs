@@ -6,9 +6,12 @@ use zstd::zstd_safe::{
 };
 use zstd_safe::zstd_sys::ZSTD_EndDirective;
 
-use super::{CHUNK_BYTES, Codec, Limits, chunk_buffer};
+use super::{Codec, Limits, chunk_buffer};
 use crate::error::RecordError;
 use crate::workspace::{Decoding, Encoding};
+
+/// The size of an output chunk.
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// A decoder for a sequence of zstd frames.
 pub(super) struct ZstdSource<'a> {
@@ -37,7 +40,7 @@ impl<'a> ZstdSource<'a> {
             context,
             input: InBuffer::around(payload),
             input_len: payload.len(),
-            chunk: chunk_buffer(&mut decoding.chunk),
+            chunk: chunk_buffer(&mut decoding.chunk, CHUNK_BYTES),
             frame_ended: true,
         })
     }

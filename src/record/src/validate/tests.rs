@@ -518,7 +518,9 @@ fn stepwise_validation_pauses_per_chunk_and_has_the_same_result() {
         let miscounted = with_header(&valid, |header| {
             (header.record_count, header.last_offset_delta) = (1_023, 1_022)
         });
-        for (bytes, is_valid) in [(valid, true), (miscounted, false)] {
+        let builder = BatchBuilder::new().compression(Compression::of(codec));
+        let one_record = builder.record(value(&vec![7; 1 << 20])).build().to_vec();
+        for (bytes, is_valid) in [(valid, true), (miscounted, false), (one_record, true)] {
             let (pauses, rules, mut workspace) = (
                 std::cell::Cell::new(0),
                 ValidationRules::default(),
@@ -537,7 +539,7 @@ fn stepwise_validation_pauses_per_chunk_and_has_the_same_result() {
                 (polled, check(&bytes).is_ok()),
                 (Poll::Ready(check(&bytes)), is_valid)
             );
-            assert!((16..=33).contains(&pauses.get()), "{codec:?}: {pauses:?}");
+            assert!((16..=65).contains(&pauses.get()), "{codec:?}: {pauses:?}");
         }
     }
 }
