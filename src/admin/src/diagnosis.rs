@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tailwater_shards::{
     IoResource, PercentileBucket, ResourceUsage, ShardId, SlowRequest, Stage, shards_for_iops,
 };
+use tailwater_wire::ApiKey;
 
 use crate::broker_state::{BrokerState, ServingState};
 use crate::latency::LatencyQuery;
@@ -50,6 +51,7 @@ impl Finding {
 
 /// What is known about the period.
 struct Evidence {
+    api: ApiKey,
     at: PercentileBucket,
     /// The shortages that lasted long enough to affect the percentile.
     shortages: Shortages,
@@ -96,6 +98,7 @@ impl Evidence {
             .iter()
             .flat_map(|shard| serving.metrics.slowest.of_shard(*shard).0);
         Some(Self {
+            api,
             at: requests.at_percentile(percentile)?,
             shortages,
             slow: slow
@@ -105,7 +108,7 @@ impl Evidence {
     }
 
     fn diagnose(&self, state: &BrokerState, serving: &ServingState) -> Vec<Finding> {
-        let mut findings = Vec::from_iter(self.follower());
+        let mut findings = Vec::from_iter(self.requested_wait().or_else(|| self.follower()));
         findings.extend(self.disk_limits(serving));
         if let Some((shard, duration)) = self.worst_shard(serving, Shortage::Overloaded) {
             findings.push(Finding::new(
@@ -176,6 +179,30 @@ impl Evidence {
             "paused",
             summary,
             "check for a container CPU limit, swapping, SIGSTOP or a suspended virtual machine, and for stalls in the log",
+        ))
+    }
+
+    /// Explains the latency of an API whose requests wait by design.
+    fn requested_wait(&self) -> Option<Finding> {
+        let (event, setting) = match self.api {
+            ApiKey::Fetch => (
+                "new records",
+                "the consumers' fetch.max.wait.ms and fetch.min.bytes",
+            ),
+            ApiKey::JoinGroup | ApiKey::SyncGroup => (
+                "the other members",
+                "group.initial.rebalance.delay.ms and the consumers' max.poll.interval.ms",
+            ),
+            _ => return None,
+        };
+        let share = Some(self.share(&[Stage::Handle])).filter(|share| *share >= 0.9)?;
+        Some(Finding::new(
+            "long_poll",
+            format!(
+                "{:.0}% of the time is in `handle`, which includes waiting for {event}",
+                100.0 * share
+            ),
+            format!("such waits are normal, and depend on {setting}"),
         ))
     }
 

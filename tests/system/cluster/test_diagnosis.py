@@ -25,8 +25,8 @@ def broker(deploy):
         yield broker
 
 
-def findings(node):
-    with urlopen(f"http://{node.admin}/v1/diagnosis?api=Produce&percentile=99&last=10") as response:
+def findings(node, api="Produce"):
+    with urlopen(f"http://{node.admin}/v1/diagnosis?api={api}&percentile=99&last=10") as response:
         return {finding["cause"]: finding["summary"] for finding in json.load(response)["findings"]}
 
 
@@ -76,6 +76,12 @@ def test_pause(broker, engine):
 
     broker.wait("a request has waited in its socket", attempt)
     broker.cli.run("latency", says=r"diagnosis: a request waited .* in its socket.*\nremedy: .*SIGSTOP")
+
+
+def test_idle_consumer(broker):
+    broker.start()
+    with running("kcat", "-C", "-q", "-b", broker.bootstrap, "-t", broker.topic()):
+        broker.wait("the diagnosis names the long poll", lambda: "long_poll" in findings(broker.node, "Fetch"))
 
 
 def test_busy_process_on_the_cpu_of_a_shard(broker):
