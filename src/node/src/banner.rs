@@ -32,6 +32,9 @@ pub(crate) fn startup_banner(
         PollMode::Adaptive { spin } => format!("adaptive, {} us", spin.as_micros()),
         PollMode::Spin => "spin".to_owned(),
     };
+    let napi = info
+        .napi_busy_poll_us
+        .map_or_else(String::new, |us| format!(", NAPI busy polling {us} us"));
     let admin = admin.map_or_else(String::new, |at| format!("  admin     {at}\n"));
     let build = build_line();
     let services = service_lines(service_urls);
@@ -57,7 +60,7 @@ pub(crate) fn startup_banner(
         "tailwater {} on {first}\
          {others}  \
          shards    {} on CPUs {}\n  \
-         engine    {engine}, poll {poll}\n  \
+         engine    {engine}, poll {poll}{napi}\n  \
          {fallback_reason}\
          memory    {}\n  \
          data      {}{in_memory}{encrypted} (cluster {})\n  \

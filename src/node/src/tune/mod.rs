@@ -73,7 +73,7 @@ impl Tune {
                 round_trip(&voter.address.to_string()).inspect(|time| slowest = slowest.max(*time));
             network += &match measured {
                 Ok(time) => format!(
-                    "# A round trip to node {} takes {time:.1?}.\n",
+                    "# A round trip to the host of node {} takes {time:.1?}.\n",
                     voter.node_id
                 ),
                 Err(error) => format!("# Node {} is unreachable: {error}.\n", voter.node_id),
@@ -158,7 +158,10 @@ fn shards(wal: &DiskSpeed, cpus: usize) -> (usize, String) {
         ),
         _ => (
             cpus,
-            "The disk has enough IOPS for one shard on each CPU.".to_owned(),
+            format!(
+                "The disk has enough IOPS for one shard per CPU, and {} would be used.",
+                counted(cpus, "CPU")
+            ),
         ),
     }
 }

@@ -209,6 +209,8 @@ pub struct StartInfo {
     pub cpus: Vec<usize>,
     /// Whether idle shards sleep or busy-poll.
     pub poll: PollMode,
+    /// How long the kernel polls the network card before a shard sleeps.
+    pub napi_busy_poll_us: Option<u32>,
     /// The data directory.
     pub data_dir: PathBuf,
     /// The size limit of the data directory, if it is on tmpfs.
@@ -263,6 +265,7 @@ impl StartInfo {
             listeners: addrs.iter().zip(identities).enumerate().map(of).collect(),
             cpus: config.cpus.clone(),
             poll: config.poll,
+            napi_busy_poll_us: config.napi_busy_poll_us,
             data_dir: config.data_dir.clone(),
             in_memory_bytes: config.in_memory_bytes,
             is_encrypted: config.encryption.is_some(),
