@@ -33,6 +33,8 @@ pub(crate) enum Group {
     Targets,
     /// A steady producer beside other work, on the local disk and on emulated cloud volumes, for two engines. Needs root.
     Disks,
+    /// The charts in the documentation: `disks`, `workloads` on one node, and two sweeps of `tune`. Needs root.
+    Summary,
     /// Failover times, latency and cost of three nodes, beside Kafka.
     Cluster,
     /// Flushes, idle cost, startup, compaction, scrapes, groups, transactions and tiered storage.
@@ -66,7 +68,7 @@ impl Group {
             Self::Cluster | Self::Tune => (3, 2500),
             Self::Parts | Self::Tls => (3, 2000),
             Self::Services => (5, 2000),
-            Self::Analytics => (3, 3000),
+            Self::Analytics | Self::Summary => (3, 3000),
             Self::Workloads | Self::Targets | Self::Disks | Self::Through => (3, 5000),
             Self::Shadow => (3, 10_000),
         };

@@ -47,6 +47,14 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
         Group::Workloads => &[common_workloads],
         Group::Targets => &[large_batches],
         Group::Disks => &[local_disk, cloud_volumes],
+        Group::Summary => &[
+            common_workloads,
+            latency_knobs,
+            throughput_knobs,
+            only_documented,
+            local_disk,
+            cloud_volumes,
+        ],
         Group::Cluster => &[three_nodes],
         Group::Parts => &[components, coordinators, tiered_storage],
         Group::Tune => &[latency_knobs, throughput_knobs],
@@ -256,6 +264,11 @@ fn only_targets(t: &mut Table<'_>) {
     }
 }
 
+fn only_documented(t: &mut Table<'_>) {
+    let sections = ["workloads-1-node", "over-time-1-node", "poll", "batch"];
+    t.rows.retain(|it| sections.contains(&it.section()));
+}
+
 fn common_workloads(t: &mut Table<'_>) {
     // The Java producer has five requests in flight by default.
     let producers = |count| {
@@ -334,7 +347,7 @@ fn disturbed(
 }
 
 fn local_disk(t: &mut Table<'_>) {
-    use Disturbance::{Backlog, Bulk, Compaction, Deletion, Gzip, Retention};
+    use Disturbance::{Backlog, Bulk, Compaction, Deletion, Gzip, Rebalance, Retention, Topics};
     let with_engine = |t: &mut Table<'_>, engine| {
         t.defaults().nodes(1).chart(Bars).flags(&format!(
             "--engine={engine} --set=log.cleaner.backoff.ms=1000"
@@ -349,7 +362,9 @@ fn local_disk(t: &mut Table<'_>) {
             t,
             &format!("local/{engine}"),
             false,
-            &[Gzip, Retention, Compaction, Backlog, Bulk, Deletion],
+            &[
+                Gzip, Retention, Compaction, Backlog, Bulk, Deletion, Rebalance, Topics,
+            ],
             2.0,
         );
     }

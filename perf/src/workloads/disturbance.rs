@@ -11,7 +11,7 @@ use super::bulk::{SMALL_REQUESTS, history};
 use super::consumer::Consumer;
 use super::storage::keyed_batch;
 use super::traffic::{Traffic, fill, latencies};
-use crate::client::{BrokerClient, check};
+use crate::client::{BrokerClient, NewTopic, check};
 use crate::clock::unix_ms;
 use crate::deployment::{Deployment, Topic};
 use crate::machine::{alongside, on_cpu};
@@ -35,10 +35,14 @@ pub(crate) enum Disturbance {
     Retention,
     /// 5 MB/s to a compacted topic with 100,000 keys.
     Compaction,
+    /// A KIP-848 group with 1,000 partitions, which 100 members join every second.
+    Rebalance,
+    /// Creating and deleting topics of 100 partitions, up to five a second.
+    Topics,
 }
 
 /// Runs a disturbance for the given time.
-type Background = Box<dyn FnOnce(Duration) -> Result<()> + Send>;
+pub(super) type Background = Box<dyn FnOnce(Duration) -> Result<()> + Send>;
 
 impl Disturbance {
     /// Measures 2,000 unbatched records per second, with `write.caching` if `is_cached`.
@@ -103,6 +107,24 @@ impl Disturbance {
                         control.log_start(&topics[0].name)? > before,
                         "retention deleted no segment; measure for longer"
                     );
+                    Ok(())
+                })
+            }
+            Self::Rebalance => super::groups::churn(deployment)?,
+            Self::Topics => {
+                let mut control = deployment.control()?;
+                Box::new(move |duration| {
+                    let began = Instant::now();
+                    while began.elapsed() < duration {
+                        let name = &format!("short-lived-{}", unix_ms());
+                        control.create(&NewTopic {
+                            name,
+                            partitions: 100,
+                            configs: &[],
+                        })?;
+                        std::thread::sleep(Duration::from_millis(200));
+                        control.delete(name)?;
+                    }
                     Ok(())
                 })
             }

@@ -10,10 +10,12 @@ use anyhow::{Result, ensure};
 
 pub(crate) use self::member::Protocol;
 use self::member::{HEARTBEAT_INTERVAL, Member};
+use super::disturbance::Background;
 use crate::clock::{now_ns, timed};
 use crate::deployment::{Deployment, Topic};
 use crate::histogram::LatencyHistogram;
 use crate::load::{Poller, WaitMode};
+use crate::machine::on_cpu;
 use crate::sample::Sample;
 
 const MEMBERS: usize = 1000;
@@ -54,6 +56,26 @@ pub(crate) fn large_group(deployment: &mut Deployment, protocol: Protocol) -> Re
     })
 }
 
+/// Returns a KIP-848 group that keeps rebalancing, because it gains a member every 10 ms, up to 1,000.
+pub(super) fn churn(deployment: &mut Deployment) -> Result<Background> {
+    let topic = deployment
+        .create_topics(deployment.scaled(MEMBERS), &[])?
+        .remove(0);
+    deployment.client().wait_for_coordinator(&topic.name, 0)?;
+    Ok(Box::new(move |duration| {
+        on_cpu(topic.client_cpus[0], || {
+            let (mut swarm, began) = (Swarm::empty(&topic, Protocol::Consumer)?, Instant::now());
+            while began.elapsed() < duration {
+                if swarm.members.len() < MEMBERS.min(began.elapsed().as_millis() as usize / 10) {
+                    swarm.add(&topic.name)?;
+                }
+                swarm.poll()?;
+            }
+            Ok(())
+        })
+    }))
+}
+
 /// All members of one measurement. Those of a group are adjacent.
 struct Swarm<'a> {
     topic: &'a Topic,
@@ -69,12 +91,19 @@ impl<'a> Swarm<'a> {
     fn new(deployment: &Deployment, topic: &'a Topic, protocol: Protocol) -> Result<Self> {
         deployment.client().wait_for_coordinator("group-0", 0)?;
         Ok(Self {
+            initial_mb: deployment.memory_mb("VmRSS"),
+            ..Self::empty(topic, protocol)?
+        })
+    }
+
+    fn empty(topic: &'a Topic, protocol: Protocol) -> Result<Self> {
+        Ok(Self {
             topic,
             protocol,
             members: Vec::new(),
             poller: Poller::new(WaitMode::Park, MEMBERS)?,
             heartbeats: LatencyHistogram::default(),
-            initial_mb: deployment.memory_mb("VmRSS"),
+            initial_mb: 0.0,
         })
     }
 
