@@ -111,7 +111,8 @@ struct RunArgs {
     /// The same as --seconds, in milliseconds.
     #[arg(long, conflicts_with = "seconds", value_parser = value_parser!(u64).range(100..=3_600_000))]
     slice_ms: Option<u64>,
-    /// Duration of the load that warms up a JVM. 0 also skips Tailwater's first pass through its WAL.
+    /// Duration of one pass of the load that warms up a JVM. It is repeated, up to eight times, until the JIT
+    /// compilers are mostly idle. 0 also skips Tailwater's first pass through its WAL.
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     warm_up_seconds: u16,
     /// Size of the prepared data (records, partitions, groups), in percent. The targets are for the default.

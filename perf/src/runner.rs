@@ -121,10 +121,14 @@ impl Runner {
 
     /// Runs a workload. A failure discards the deployment, so that the next measurement gets a new one.
     fn measure(&mut self, scenario: &Scenario, system: System) -> Result<Sample> {
-        let key = match system {
+        let mut key = match system {
             System::Repeat => (System::Tailwater, scenario.setup.clone()),
             _ => (system, scenario.setup.clone()),
         };
+        if system.is_kafka() {
+            // Kafka ignores the other flags, so one warmed-up JVM serves them all.
+            key.1.flags.retain(|flag| flag.starts_with("--set="));
+        }
         let mut deployment = self.deploy(&key)?;
         self.testbed.sync()?;
         let outcome = match &scenario.workload {

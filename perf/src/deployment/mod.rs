@@ -3,6 +3,7 @@
 mod cloud_volume;
 mod delay;
 mod disk;
+mod jit;
 mod node;
 pub(crate) mod process;
 pub(crate) mod s3_server;
@@ -22,6 +23,7 @@ use tailwater_client::security::tls::{ClientTls, Keystore, Secret};
 use tempfile::TempDir;
 
 use self::disk::LoopDisk;
+pub(crate) use self::jit::JitCompilers;
 use self::node::{Listeners, Node, NodePlan};
 use self::process::Process;
 pub(crate) use self::setup::{Placement, Setup, System};
@@ -31,8 +33,9 @@ use crate::clock::{now_ns, retry, timed};
 use crate::load::ClientSecurity;
 use crate::{http, machine};
 
-/// The wait for brokers to remove the files of deleted topics.
-const DELETION_DELAY: Duration = Duration::from_millis(300);
+/// The interval at which brokers are checked for work that is left from deleted topics, and the most checks.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(300);
+const SETTLE_CHECKS_MAX: usize = 100;
 /// Slightly more than the time for which Tailwater reuses a page of metrics.
 pub(crate) const METRICS_REUSE: Duration = Duration::from_millis(1100);
 
@@ -340,15 +343,32 @@ impl Deployment {
             self.topics
                 .drain(..)
                 .try_for_each(|name| control.delete(&name))?;
-            std::thread::sleep(DELETION_DELAY);
+            self.wait_for_deletions()?;
         }
         Ok(())
     }
 
+    /// Waits until no more disk space is being freed, which would disturb the next measurement.
+    fn wait_for_deletions(&self) -> Result<()> {
+        let free_blocks = || rustix::fs::statvfs(self.dir()).map(|it| it.f_bfree);
+        for _ in 0..SETTLE_CHECKS_MAX {
+            let before = free_blocks()?;
+            std::thread::sleep(SETTLE_INTERVAL);
+            self.testbed.sync()?;
+            if free_blocks()? <= before {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn pids(&self) -> impl Iterator<Item = u32> {
+        self.nodes.iter().filter_map(|node| node.process.pid().ok())
+    }
+
     /// Sums a statistic of a process over all running nodes. Returns NaN if there are none.
     pub(crate) fn total(&self, statistic: impl Fn(u32) -> u64) -> f64 {
-        let pids = self.nodes.iter().filter_map(|node| node.process.pid().ok());
-        let values = pids.map(|pid| statistic(pid) as f64);
+        let values = self.pids().map(|pid| statistic(pid) as f64);
         values.reduce(|sum, value| sum + value).unwrap_or(f64::NAN)
     }
 

@@ -11,7 +11,8 @@ use super::process::{Process, command, cpu_list, free_addr, script};
 use super::{Placement, Setup, System, Testbed};
 
 /// Settings of Tailwater and Kafka, because a measurement is shorter than their default delays.
-const SETTINGS: [&str; 2] = [
+const SETTINGS: [&str; 3] = [
+    "log.cleaner.backoff.ms=1000",
     "log.retention.check.interval.ms=1000",
     "group.initial.rebalance.delay.ms=0",
 ];

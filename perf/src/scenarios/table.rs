@@ -338,20 +338,28 @@ fn disturbed(
     let alone = format!("{prefix}/alone");
     t.row(&alone, move |it| Disturbance::None.measure(it, is_cached));
     for &disturbance in disturbances {
-        t.row(
-            format!("{prefix}/{disturbance:?}").to_lowercase(),
-            move |it| disturbance.measure(it, is_cached),
-        )
-        .target(metric(P99).over(&alone).at_most(ratio_max));
+        let row = t
+            .row(
+                format!("{prefix}/{disturbance:?}").to_lowercase(),
+                move |it| disturbance.measure(it, is_cached),
+            )
+            .target(metric(P99).over(&alone).at_most(ratio_max));
+        // Kafka works on these partitions' files for so long that it would slow its next measurements.
+        if matches!(disturbance, Disturbance::Rebalance | Disturbance::Topics) {
+            row.on(Tailwater);
+        }
     }
 }
 
 fn local_disk(t: &mut Table<'_>) {
     use Disturbance::{Backlog, Bulk, Compaction, Deletion, Gzip, Rebalance, Retention, Topics};
+    t.row("disk/raw-2000", |it| host::group_commit(it, 2000))
+        .on(Host);
     let with_engine = |t: &mut Table<'_>, engine| {
-        t.defaults().nodes(1).chart(Bars).flags(&format!(
-            "--engine={engine} --set=log.cleaner.backoff.ms=1000"
-        ));
+        t.defaults()
+            .nodes(1)
+            .chart(Bars)
+            .flags(&format!("--engine={engine}"));
     };
     for engine in COMPARED_ENGINES {
         with_engine(t, engine);

@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
 use super::consumer::Consumer;
 use crate::clock::nanos;
-use crate::deployment::{Deployment, System, Topic, TopicConfigs};
+use crate::deployment::{Deployment, JitCompilers, System, Topic, TopicConfigs};
 use crate::histogram::LatencyHistogram;
 use crate::load::{self, Load, LoadMode, LoadResult, ReadMode, ReaderPlan, RequestShape, WaitMode};
 use crate::machine::{files_below, in_parallel};
@@ -405,21 +405,47 @@ pub(crate) fn warm_up(deployment: &mut Deployment) -> Result<()> {
         return Ok(());
     }
     if deployment.system.is_kafka() {
-        // The JVM compiles the code for long polls, small requests, large requests and fetches.
-        let topics = deployment.create_topics(6, &[])?;
-        let followed = Traffic::closed(4, 4).parked().consumers(1);
-        followed.run(&topics, duration.mul_f64(0.3))?;
-        for (connections, records, share) in [(8, 1, 0.3), (4, 64, 0.25)] {
-            let traffic = Traffic::closed(connections, 2).parked().records(records);
-            traffic.saturate_topics(deployment, &topics, duration.mul_f64(share))?;
-        }
-        Consumer::REREADING.run(&topics, duration.mul_f64(0.15).max(STEP))?;
+        warm_up_jvm(deployment, duration)?;
     } else if deployment.system.is_tailwater() {
         // This is more than a default WAL holds, in batches that go through the WAL.
         let traffic = Traffic::closed(4, 8).parked().records(32);
         traffic.write(&deployment.create_topics(3, &[])?, 300)?;
     }
     deployment.clean_up()
+}
+
+/// Repeats a load of about `duration` until the JIT compilers are mostly idle.
+fn warm_up_jvm(deployment: &mut Deployment, duration: Duration) -> Result<()> {
+    const PASSES_MAX: usize = 8;
+    const COMPILING_SHARE_MAX: f64 = 0.25;
+    let compilers = JitCompilers::unpin(deployment.pids())?;
+    for _ in 0..PASSES_MAX {
+        let (began, busy_before) = (Instant::now(), compilers.busy_time());
+        // Long polls, small requests, large requests and fetches.
+        let topics = deployment.create_topics(6, &[])?;
+        let followed = Traffic::closed(4, 4).parked().consumers(1);
+        followed.run(&topics, duration.mul_f64(0.3))?;
+        for (connections, records, share) in [(8, 1, 0.5), (4, 64, 0.1)] {
+            let traffic = Traffic::closed(connections, 2).parked().records(records);
+            traffic.saturate_topics(deployment, &topics, duration.mul_f64(share))?;
+        }
+        Consumer::REREADING.run(&topics, duration.mul_f64(0.1).max(STEP))?;
+        let share = compilers
+            .busy_time()
+            .saturating_sub(busy_before)
+            .div_duration_f64(began.elapsed())
+            / deployment.nodes.len() as f64;
+        eprintln!(
+            "    warm-up: the JIT compilers were busy for {:.0}% of the time",
+            100.0 * share
+        );
+        if share <= COMPILING_SHARE_MAX {
+            return Ok(());
+        }
+        deployment.clean_up()?;
+    }
+    eprintln!("    warning: Kafka is not fully warmed up; raise --warm-up-seconds");
+    Ok(())
 }
 
 #[cfg(test)]
