@@ -33,7 +33,7 @@ pub(crate) enum Group {
     Targets,
     /// A steady producer beside other work, on the local disk and on emulated cloud volumes, for two engines. Needs root.
     Disks,
-    /// The charts in the documentation: `disks`, `workloads` on one node, and two sweeps of `tune`. Needs root.
+    /// An overview: `disks`, `workloads` on one node, and two sweeps of `tune`. Needs root.
     Summary,
     /// Failover times, latency and cost of three nodes, beside Kafka.
     Cluster,

@@ -51,7 +51,7 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
             common_workloads,
             latency_knobs,
             throughput_knobs,
-            only_documented,
+            only_overview,
             local_disk,
             cloud_volumes,
         ],
@@ -264,7 +264,7 @@ fn only_targets(t: &mut Table<'_>) {
     }
 }
 
-fn only_documented(t: &mut Table<'_>) {
+fn only_overview(t: &mut Table<'_>) {
     let sections = ["workloads-1-node", "over-time-1-node", "poll", "batch"];
     t.rows.retain(|it| sections.contains(&it.section()));
 }
