@@ -4,8 +4,10 @@
 //! rate. That rate is the estimate. Like a TCP sender, the estimator then keeps testing it:
 //!
 //! - It first drains the queue at a lower rate. If that fails, the device is merely slow, and the estimate is dropped.
-//! - While operations wait for the limit, it is occasionally raised until the queue returns. Each confirmation makes
-//!   these probes rarer, because they cost tail latency.
+//! - While operations wait for the limit, it is raised until the queue returns. The first probe follows at once, because
+//!   a slow episode that ends looks like a queue that has drained. Each confirmation makes probes rarer, because they
+//!   cost tail latency.
+//! - A device that completes all that the limits allow is not at a limit of its own, however slow it is.
 
 use std::time::Duration;
 
@@ -16,6 +18,9 @@ const UTILIZATION: f64 = 0.96;
 
 /// The relative difference up to which a window confirms a known limit.
 const TOLERANCE: f64 = 0.04;
+
+/// The fraction of the allowed rate from which the scheduler, and not the device, determines the rate.
+const PACED_FROM: f64 = 0.98;
 
 /// A new limit needs consecutive saturated windows whose rates differ by at most this much for each after the first. A
 /// shard that is short of CPU time also sees slow operations, but not at so constant a rate.
@@ -128,14 +133,22 @@ impl Estimator {
         self.peaks = PerResource::from_fn(|of| self.peaks[of].max(window.rates[of]));
         let previous = std::mem::take(&mut self.run);
         self.ignored_windows_left = self.ignored_windows_left.saturating_sub(1);
+        let is_evidence = self.ignored_windows_left == 0 && !self.is_paced(window);
         match (self.drain.take(), window.is_saturated) {
             (Some(drain), true) => self.continue_drain(drain, window),
             (Some(_), false) => (self.refuted, self.backoff_windows) = (None, 0),
-            (None, true) if self.ignored_windows_left == 0 => self.measure(window, previous),
+            (None, true) if is_evidence => self.measure(window, previous),
             (None, _) => IoResource::ALL
                 .into_iter()
                 .for_each(|resource| self.probe(resource, window)),
         }
+    }
+
+    /// Returns whether the rate of the scarcest resource is constant only because the scheduler kept it so.
+    fn is_paced(&self, window: &Window) -> bool {
+        let resource = self.scarcest(window.rates);
+        let is_reached = |allowed: u64| window.rates[resource] >= PACED_FROM * allowed as f64;
+        window.is_throttled[resource] && self.rate(resource).is_some_and(is_reached)
     }
 
     /// Sets a limit if a saturated window agrees with the known limit, or with the `run` of windows before it.
@@ -146,20 +159,20 @@ impl Estimator {
         run.insert(0, window.rates);
         let measured = match known.map(|known| (known.saturated_at[resource], known.hold_windows)) {
             Some((limit, held)) if (rate - limit).abs() <= TOLERANCE * limit => {
-                Some(((3.0 * limit + rate) / 4.0, held))
+                Some(((3.0 * limit + rate) / 4.0, back_off(held)))
             }
             Some((limit, _)) if rate < limit => {
                 steady_rate(&run, resource, LOWERING_WINDOWS_MIN).zip(Some(0))
             }
             _ => steady_rate(&run, resource, 2).zip(Some(0)),
         };
-        let Some((limit, held)) =
+        let Some((limit, hold_windows)) =
             measured.filter(|(limit, _)| *limit >= resource.limit_min() as f64)
         else {
             self.run = run;
             return;
         };
-        let (hold_windows, mut saturated_at) = (back_off(held), window.rates);
+        let mut saturated_at = window.rates;
         saturated_at[resource] = limit;
         self.estimates[resource] = Some(Estimate {
             saturated_at,

@@ -1,5 +1,6 @@
 //! The scheduler's properties, on a simulated volume with limited IOPS and bandwidth.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -7,7 +8,7 @@ use futures_util::future::{join, join_all};
 
 use super::*;
 use crate::sim::{Simulation, VolumeLimits, VolumeModel};
-use crate::{sleep, sleep_until, timeout};
+use crate::{random_u64, sleep, sleep_until, timeout};
 
 const GP3: VolumeLimits = VolumeLimits::GP3;
 const MS: Duration = Duration::from_millis(1);
@@ -51,6 +52,8 @@ struct Fixture {
     devices: IoDevices,
     shards: Vec<IoScheduler>,
     volume: RefCell<VolumeModel>,
+    /// A delay of every operation that no limit causes, as on a busy host.
+    extra_latency: Cell<Duration>,
 }
 
 impl Fixture {
@@ -65,6 +68,7 @@ impl Fixture {
                 devices,
                 shards,
                 volume: VolumeModel::new(limits).into(),
+                extra_latency: Cell::default(),
             };
             sleep(1000 * MS).await;
             fixture.write(0, PRODUCER).await;
@@ -80,7 +84,7 @@ impl Fixture {
     }
 
     fn transfer(&self, bytes: usize) -> Duration {
-        self.volume.borrow_mut().transfer(now().as_nanos(), bytes)
+        self.volume.borrow_mut().transfer(now().as_nanos(), bytes) + self.extra_latency.get()
     }
 
     /// Returns the time in the device.
@@ -228,6 +232,46 @@ fn device_that_becomes_slow_without_a_limit_is_not_throttled() {
         let got = fixture.run(20, PRODUCERS).await;
         assert!(got.per_second > 32 * 48, "{got:?}");
     });
+}
+
+#[test]
+fn episodes_of_high_latency_do_not_lower_the_limit() {
+    let cases = [(8, 2_850), (25, 2_750), (80, 2_500)].map(|case| [(case, true), (case, false)]);
+    for ((noise_ms_max, per_second_min), is_configured) in cases.concat() {
+        Fixture::test(GP3, async move |fixture| {
+            if is_configured {
+                fixture.configure(3_000, 125);
+            }
+            let (quiet_time, quiet_writes) = (Cell::new(Duration::ZERO), Cell::new(0));
+            let end = now() + 60_000 * MS;
+            let client = async |client| {
+                while now() < end {
+                    fixture.write(client, PRODUCERS).await;
+                    let is_quiet = fixture.extra_latency.get().is_zero();
+                    quiet_writes.update(|count| count + u64::from(is_quiet));
+                }
+            };
+            let noise = async {
+                let millis =
+                    |min: u64, max: u64| Duration::from_millis(min + random_u64() % (max - min));
+                while now() < end {
+                    let quiet = millis(500, 3_000).min(end - now());
+                    sleep(quiet).await;
+                    quiet_time.update(|time| time + quiet);
+                    fixture.extra_latency.set(millis(1, 1 + noise_ms_max));
+                    sleep(millis(100, 1_200)).await;
+                    fixture.extra_latency.take();
+                }
+            };
+            join(join_all((0..PRODUCERS.clients).map(client)), noise).await;
+            let per_second = quiet_writes.get() as f64 / quiet_time.get().as_secs_f64();
+            let usage = fixture.devices.data.usage(IoResource::Operations);
+            assert!(
+                per_second > f64::from(per_second_min) && usage.limit.unwrap() > 2_900,
+                "episodes of up to {noise_ms_max} ms: {per_second} writes/s between them, {usage:?}"
+            );
+        });
+    }
 }
 
 #[test]
