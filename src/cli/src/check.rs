@@ -10,6 +10,7 @@ use tailwater_terminal::counted;
 use tailwater_terminal::table::Column;
 
 use crate::admin_api::{AdminApiClient, duration};
+use crate::cluster::check_health;
 use crate::latency::seconds;
 use crate::output::Output;
 use crate::unoptimized;
@@ -49,6 +50,14 @@ pub(crate) enum Check {
         #[command(flatten)]
         target: Target,
     },
+    /// Check the controller, all brokers and all partitions
+    ///
+    /// CRITICAL means no active controller, a bucket conflict, or a partition that is damaged, offline or below
+    /// min.insync.replicas. WARNING means a fenced broker, an under-replicated partition or a detached bucket.
+    Cluster {
+        #[command(flatten)]
+        target: Target,
+    },
     /// Check that the broker is ready to serve clients
     Ready {
         /// Also require that the node's replicas are back in sync, so that the next node can be restarted
@@ -78,9 +87,9 @@ const COLUMNS: [Column; 2] = [
     ),
 ];
 
-const OK: u8 = 0;
-const WARNING: u8 = 1;
-const CRITICAL: u8 = 2;
+pub(crate) const OK: u8 = 0;
+pub(crate) const WARNING: u8 = 1;
+pub(crate) const CRITICAL: u8 = 2;
 /// Exit code when the state cannot be determined, including after a usage error.
 pub const UNKNOWN: u8 = 3;
 
@@ -178,6 +187,7 @@ impl Check {
                     ),
                 ))
             }
+            Check::Cluster { target } => check_health(target),
             Check::Ready { in_sync, admin_api } => {
                 let path = if *in_sync {
                     "/readyz/in-sync"

@@ -92,12 +92,29 @@ def test_log_levels_and_discovery_need_permissions(deploy):
         broker.enable_acls().start()
         reader, nobody = (["-b", broker.sasl_bootstrap, "-F", broker.properties(broker.user(*it))] for it in (["reader", "cluster=describe-configs"], ["nobody"]))
         assert broker.cli.rows("log-level", *reader) and broker.cli.rows("top", "--once", *reader)
-        for words, status in ((["log-level", "debug", *reader], 1), (["log-level", *nobody], 1), (["top", "--once", *nobody], 3)):
+        for words, status in ((["log-level", "debug", *reader], 1), (["log-level", *nobody], 1), (["top", "--once", *nobody], 3), (["check", "cluster", *nobody], 3)):
             broker.cli.run(*words, status=status, says="CLUSTER_AUTHORIZATION_FAILED")
 
 
 def test_kafka_features_shows_the_metadata_version(cluster):
     assert re.search(r"Feature: metadata.version\s.*FinalizedVersionLevel: 4.0-IV3", cluster.tool("FeatureCommand", "describe"))
+
+
+def test_check_cluster_follows_failures(deploy):
+    with deploy("health", StableCluster) as cluster:
+        cluster.start().create_topic("checked", 1, 3)
+        cluster.wait_until_replicated()
+        cluster.cli.run("check", "cluster")
+        survivor = cluster.controller()
+        stages = [(1, "1 under-replicated partition, 1 fenced broker"), (2, "CRITICAL - no active controller")]
+        for node, (status, finding) in zip(cluster.others(survivor), stages):
+            node.kill()
+
+            def is_reported(status=status, finding=finding):
+                check = cluster.cli.start("check", "cluster", "-b", survivor.address)
+                return finding in check.communicate()[0].decode() and check.returncode == status
+
+            cluster.wait(f"the check reports {finding!r}", is_reported)
 
 
 def test_commands_cover_all_nodes(cluster):

@@ -110,6 +110,7 @@ def test_status_names_a_damaged_last_replica(cluster, replicas):
         cluster.cli.run("cluster", "recover", "--data-dir", survivor.data, "--skip-verify", "--yes")
     survivor.start_and_wait()
     cluster.wait("the status shows the damage", lambda: "damaged" in cluster.command("cluster", "status", at=survivor))
+    assert "1 damaged partition" in cluster.cli.text("check", "cluster", "-b", survivor.address, status=2)
 
 
 def test_copy_beside_the_original(cluster):

@@ -154,6 +154,7 @@ def start_from_snapshots(deployment):
     deployment.wait_until_replicated()
     deployment.cli.run("produce", "events", "rejected", status=1, says="cluster bucket --help")
     deployment.cli.run("cluster", "status", says="another copy of this cluster")
+    assert "has written to the bucket" in deployment.cli.text("check", "cluster", status=2)
     return objects
 
 

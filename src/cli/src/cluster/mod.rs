@@ -2,6 +2,7 @@
 
 mod brokers;
 mod bucket;
+mod health;
 mod mover;
 mod planner;
 mod snapshot;
@@ -14,6 +15,7 @@ use clap::{Args, Subcommand};
 use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::notice;
 
+pub(crate) use self::health::check_health;
 use self::mover::{MoveOptions, Moves};
 use self::planner::Goal;
 use self::snapshot::Snapshot;

@@ -102,7 +102,7 @@ const REASSIGNMENTS: [Column; 6] = [
 
 /// A partition's problem, worst first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Problem {
+pub(super) enum Problem {
     /// The leader's replica is damaged, or there is no leader and any replica is.
     Damaged,
     Offline,
@@ -111,7 +111,7 @@ enum Problem {
 }
 
 impl Problem {
-    fn name(self) -> &'static str {
+    pub(super) fn name(self) -> &'static str {
         match self {
             Problem::Damaged => "damaged",
             Problem::Offline => "offline",
@@ -122,18 +122,25 @@ impl Problem {
 }
 
 /// What a broker reports about itself.
-struct Probe {
+pub(super) struct Probe {
     state: &'static str,
-    bucket_warning: Option<&'static str>,
+    /// Whether the broker has responded to every request, and for every partition that it leads.
+    pub(super) is_complete: bool,
+    /// The value of [`bucket::CONFLICT`].
+    pub(super) bucket_conflict: Option<String>,
     /// `None` for a damaged replica.
     end_offsets: BTreeMap<Position, Option<i64>>,
 }
 
 /// Everything that `status` has found out.
-struct Report {
-    snapshot: Snapshot,
+pub(super) struct Report {
+    pub(super) snapshot: Snapshot,
     quorum: Option<Quorum>,
-    probes: BTreeMap<i32, Probe>,
+    /// Whether the quorum is unknown because no controller responded.
+    pub(super) lacks_controller: bool,
+    /// Whether the quorum, the reassignments and `min_isr` could all be read.
+    pub(super) is_complete: bool,
+    pub(super) probes: BTreeMap<i32, Probe>,
     /// `min.insync.replicas` of the topics that have a replica outside the ISR.
     min_isr: BTreeMap<String, String>,
 }
@@ -142,7 +149,7 @@ impl Status {
     pub(super) fn run(&self) -> anyhow::Result<()> {
         let report = match self.output.is_help() {
             true => None,
-            false => Some(Report::read(&self.config()?)?),
+            false => Some(Report::read(&self.target)?),
         };
         let rows = |rows: fn(&Report) -> Vec<Row>| report.as_ref().map_or(Vec::new(), rows);
         let summary = rows(|report| vec![report.summary()]);
@@ -182,21 +189,21 @@ impl Status {
         }
         Ok(())
     }
+}
 
-    /// Returns the client configuration, with short timeouts unless the user has set them.
-    fn config(&self) -> anyhow::Result<Config> {
-        let (mut config, defaults) = (self.target.config()?, Config::new(Vec::new()));
-        for (timeout, default) in [
-            (&mut config.connect_timeout, defaults.connect_timeout),
-            (&mut config.request_timeout, defaults.request_timeout),
-            (&mut config.timeout, defaults.timeout),
-        ] {
-            if *timeout == default {
-                *timeout = TIMEOUT;
-            }
+/// Returns the client configuration, with short timeouts unless the user has set them.
+fn config(target: &Target) -> anyhow::Result<Config> {
+    let (mut config, defaults) = (target.config()?, Config::new(Vec::new()));
+    for (timeout, default) in [
+        (&mut config.connect_timeout, defaults.connect_timeout),
+        (&mut config.request_timeout, defaults.request_timeout),
+        (&mut config.timeout, defaults.timeout),
+    ] {
+        if *timeout == default {
+            *timeout = TIMEOUT;
         }
-        Ok(config)
     }
+    Ok(config)
 }
 
 /// Returns the value of `result`, or prints a warning that `what` is unknown.
@@ -217,7 +224,8 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
     let Ok(mut client) = block_on(Client::connect(Thread::default(), config)) else {
         return Probe {
             state: "unreachable",
-            bucket_warning: None,
+            is_complete: false,
+            bucket_conflict: None,
             end_offsets: BTreeMap::new(),
         };
     };
@@ -236,20 +244,23 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
     let hosted = hosted
         .filter(|(_, it)| it.leader == Some(id) || is_incomplete(it) && it.replicas.contains(&id));
     let names: Vec<Position> = hosted.map(|(name, _)| name).collect();
+    let end_offsets = or_warn(
+        block_on(client.replica_end_offsets(id, &names)),
+        &format!("the state of the replicas on broker {id} is unknown"),
+    );
+    let has_all_leaders = |ends: &BTreeMap<Position, _>| {
+        let mut all = snapshot.partitions();
+        all.all(|(name, it)| it.leader != Some(id) || ends.contains_key(&name))
+    };
     Probe {
         state: match (has(MAINTENANCE, "true"), has(CORDONED, "*")) {
             (true, _) => "maintenance",
             (false, true) => "cordoned",
             (false, false) => "active",
         },
-        bucket_warning: configs
-            .as_ref()
-            .and_then(|it| bucket::warning(it.get(bucket::CONFLICT)?)),
-        end_offsets: or_warn(
-            block_on(client.replica_end_offsets(id, &names)),
-            &format!("the state of the replicas on broker {id} is unknown"),
-        )
-        .unwrap_or_default(),
+        is_complete: configs.is_some() && end_offsets.as_ref().is_some_and(has_all_leaders),
+        bucket_conflict: configs.and_then(|mut it| it.remove(bucket::CONFLICT)),
+        end_offsets: end_offsets.unwrap_or_default(),
     }
 }
 
@@ -267,45 +278,60 @@ fn probe_all(config: &Config, snapshot: &Snapshot) -> BTreeMap<i32, Probe> {
     probes
 }
 
-fn read_min_isr(client: &mut BlockingClient, snapshot: &Snapshot) -> BTreeMap<String, String> {
+fn read_min_isr(
+    client: &mut BlockingClient,
+    snapshot: &Snapshot,
+) -> Option<BTreeMap<String, String>> {
     let topics = snapshot.cluster.topics.values();
     let topics = topics.filter(|topic| topic.partitions.iter().any(is_incomplete));
     let names: Vec<&str> = topics.map(|topic| &*topic.name).collect();
     let values = block_on(client.topic_config_values(&names, "min.insync.replicas"));
-    or_warn(values, "min.insync.replicas is unknown").unwrap_or_default()
+    or_warn(values, "min.insync.replicas is unknown")
 }
 
 impl Report {
-    fn read(config: &Config) -> anyhow::Result<Self> {
+    pub(super) fn read(target: &Target) -> anyhow::Result<Self> {
+        let config = config(target)?;
         let mut client = block_on(Client::connect(Thread::default(), config.clone()))?;
+        let (cluster, fenced) = (
+            block_on(client.describe(None))?,
+            block_on(client.fenced_brokers())?,
+        );
+        let reassignments = or_warn(
+            block_on(client.reassignments()),
+            "reassignments are unknown",
+        );
+        let has_reassignments = reassignments.is_some();
         let snapshot = Snapshot {
-            cluster: block_on(client.describe(None))?,
-            fenced: block_on(client.fenced_brokers())?,
-            reassignments: or_warn(
-                block_on(client.reassignments()),
-                "reassignments are unknown",
-            )
-            .unwrap_or_default(),
+            cluster,
+            fenced,
+            reassignments: reassignments.unwrap_or_default(),
         };
         let min_isr = read_min_isr(&mut client, &snapshot);
         let (quorum, probes) = std::thread::scope(|scope| {
-            let probes = scope.spawn(|| probe_all(config, &snapshot));
+            let probes = scope.spawn(|| probe_all(&config, &snapshot));
             (block_on(client.quorum()), probes.join().unwrap_or_default())
         });
-        if let Some(warning) = probes.values().find_map(|probe| probe.bucket_warning) {
+        let mut conflicts = probes
+            .values()
+            .filter_map(|probe| probe.bucket_conflict.as_deref());
+        if let Some(warning) = conflicts.find_map(bucket::warning) {
             notice!("warning: {warning}");
         }
-        let problem = match &quorum {
-            Err(error) if error.is_retriable() => {
+        let lacks_controller = quorum.as_ref().is_err_and(Error::is_retriable);
+        let problem = match lacks_controller {
+            true => {
                 "no active controller, so leaders and ISRs may be stale and acks=all may block; start a majority of the voters, or see `tailwater cluster recover --help`"
             }
-            _ => "the controller is unknown",
+            false => "the controller is unknown",
         };
         let report = Self {
+            lacks_controller,
+            is_complete: quorum.is_ok() && has_reassignments && min_isr.is_some(),
             quorum: or_warn(quorum, problem),
             snapshot,
             probes,
-            min_isr,
+            min_isr: min_isr.unwrap_or_default(),
         };
         if let Some((Problem::Damaged, ..)) = report.problems().first() {
             notice!(
@@ -344,7 +370,7 @@ impl Report {
     }
 
     /// Returns the unhealthy partitions, worst first.
-    fn problems(&self) -> Vec<(Problem, Position, &Partition)> {
+    pub(super) fn problems(&self) -> Vec<(Problem, Position, &Partition)> {
         let all = self.snapshot.partitions();
         let found = all.filter_map(|(name, it)| Some((self.problem(&name, it)?, name, it)));
         let mut found: Vec<_> = found.collect();
