@@ -6,15 +6,18 @@ import contextlib
 import json
 import os
 import subprocess
+import tempfile
 import time
 from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
+from metrics_cases import Scrape
 
 from system.harness.cluster import StableCluster, Standalone
 from system.harness.process import CHILD
 
+KERNEL = tuple(map(int, os.uname().release.split(".")[:2]))
 UNBATCHED = {"batch.num.messages": 1, "linger.ms": 0, "enable.idempotence": False}
 
 
@@ -58,6 +61,25 @@ def test_capped_disk(broker, cause, limit, record_bytes):
     with flood(broker, record_bytes):
         assert f"set by --disk-{cause}" in wait_for(broker, f"disk_{cause}")
     assert broker.node.metric("io_throttled_seconds_total") > 0
+
+
+@pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
+def test_wal_on_a_second_device_has_its_own_limits(broker, cleanup, engine):
+    if KERNEL < (6, 6):
+        pytest.skip("tmpfs does not support direct I/O")
+    wal = cleanup.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm"))
+    flags, values = ["--wal-dir", wal, "--disk-iops", 100], [str(number) for number in range(1000)]
+    broker.node.engine = engine
+    broker.start(*flags)
+    topic = broker.topic()
+    broker.produce(topic, values)
+    limits = Scrape(broker.node.admin)
+    assert limits.values("io_rate_limit", volume="data", resource="operations") == [100]
+    assert limits.values("io_rate_limit", volume="wal", resource="operations") == [0]
+    broker.node.kill()
+    broker.start()
+    assert [message.value().decode() for message in broker.consume(topic)] == values
+    broker.node.stop()
 
 
 @pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
@@ -130,7 +152,7 @@ def test_broker_starts_with_the_settings_of_tune(broker):
 
 @pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
 def test_napi_busy_polling(broker, engine):
-    if tuple(map(int, os.uname().release.split(".")[:2])) < (6, 13) or not Path("/proc/sys/net/core/busy_poll").exists():
+    if KERNEL < (6, 13) or not Path("/proc/sys/net/core/busy_poll").exists():
         pytest.skip("the kernel does not report NAPI busy polling")
     broker.node.engine = engine
     broker.node.start_and_wait("--napi-busy-poll-us", 20)
