@@ -30,6 +30,9 @@ const SPREAD_PER_WINDOW: f64 = 0.015;
 const RUN_WINDOWS_MAX: usize = 10;
 const LOWERING_WINDOWS_MIN: usize = 5;
 
+/// The fewest windows that give a limit although their rates are uneven.
+const UNEVEN_WINDOWS_MIN: usize = 8;
+
 /// The fraction of its highest rate from which the other resource may be the one that keeps a queue from draining.
 const SUSPECT_FROM: f64 = 0.8;
 
@@ -93,8 +96,9 @@ pub(super) struct Estimator {
     /// Upper bounds from the operator.
     pub(super) configured: IoLimits,
     estimates: PerResource<Option<Estimate>>,
-    /// The highest rates seen.
+    /// The highest rates of two windows in a row. A single one can include the device's burst credit.
     peaks: PerResource<f64>,
+    last_rates: PerResource<f64>,
     /// The rates of the latest consecutive saturated windows, newest first.
     run: Vec<PerResource<f64>>,
     drain: Option<Drain>,
@@ -130,30 +134,38 @@ impl Estimator {
 
     /// Updates the estimates.
     pub(super) fn observe(&mut self, window: &Window) {
-        self.peaks = PerResource::from_fn(|of| self.peaks[of].max(window.rates[of]));
+        let last = std::mem::replace(&mut self.last_rates, window.rates);
+        self.peaks = PerResource::from_fn(|of| self.peaks[of].max(window.rates[of].min(last[of])));
         let previous = std::mem::take(&mut self.run);
         self.ignored_windows_left = self.ignored_windows_left.saturating_sub(1);
-        let is_evidence = self.ignored_windows_left == 0 && !self.is_paced(window);
-        match (self.drain.take(), window.is_saturated) {
-            (Some(drain), true) => self.continue_drain(drain, window),
-            (Some(_), false) => (self.refuted, self.backoff_windows) = (None, 0),
-            (None, true) if is_evidence => self.measure(window, previous),
-            (None, _) => IoResource::ALL
+        let is_evidence = window.is_saturated && self.ignored_windows_left == 0;
+        let suspect = self.suspect(window).filter(|_| is_evidence);
+        match (self.drain.take(), suspect) {
+            (Some(drain), _) if window.is_saturated => self.continue_drain(drain, window),
+            (Some(_), _) => (self.refuted, self.backoff_windows) = (None, 0),
+            (None, Some(resource)) => self.measure(resource, window, previous),
+            (None, None) => IoResource::ALL
                 .into_iter()
                 .for_each(|resource| self.probe(resource, window)),
         }
     }
 
-    /// Returns whether the rate of the scarcest resource is constant only because the scheduler kept it so.
-    fn is_paced(&self, window: &Window) -> bool {
-        let resource = self.scarcest(window.rates);
-        let is_reached = |allowed: u64| window.rates[resource] >= PACED_FROM * allowed as f64;
-        window.is_throttled[resource] && self.rate(resource).is_some_and(is_reached)
+    /// Returns the resource that explains a saturated window. That is none whose rate the scheduler has kept constant.
+    fn suspect(&self, window: &Window) -> Option<IoResource> {
+        let is_paced = |of: IoResource| {
+            let is_reached = |allowed: u64| window.rates[of] >= PACED_FROM * allowed as f64;
+            window.is_throttled[of] && self.rate(of).is_some_and(is_reached)
+        };
+        let (scarcest, used) = (self.scarcest(window.rates), self.utilization(window.rates));
+        let other = Some(scarcest.other()).filter(|other| used[*other] >= SUSPECT_FROM);
+        [scarcest]
+            .into_iter()
+            .chain(other)
+            .find(|of| !is_paced(*of))
     }
 
     /// Sets a limit if a saturated window agrees with the known limit, or with the `run` of windows before it.
-    fn measure(&mut self, window: &Window, mut run: Vec<PerResource<f64>>) {
-        let resource = self.scarcest(window.rates);
+    fn measure(&mut self, resource: IoResource, window: &Window, mut run: Vec<PerResource<f64>>) {
         let (rate, known) = (window.rates[resource], self.estimates[resource]);
         run.truncate(RUN_WINDOWS_MAX - 1);
         run.insert(0, window.rates);
@@ -253,16 +265,79 @@ impl Estimator {
     }
 }
 
-/// Returns the mean rate of the first windows of `run`, at least `windows_min`, if they agree.
+/// Returns the mean rate of the first windows of `run`, at least `windows_min`, if they agree. Large operations make
+/// single windows uneven, so the two halves of a long run may agree instead.
 fn steady_rate(run: &[PerResource<f64>], resource: IoResource, windows_min: usize) -> Option<f64> {
-    (windows_min..=run.len()).rev().find_map(|count| {
-        let rates = || run[..count].iter().map(|rates| rates[resource]);
-        let mean = rates().sum::<f64>() / count as f64;
+    let mean = |windows: &[PerResource<f64>]| {
+        windows.iter().map(|rates| rates[resource]).sum::<f64>() / windows.len() as f64
+    };
+    let count = (windows_min..=run.len()).rev().find(|&count| {
+        let windows = &run[..count];
+        let rates = || windows.iter().map(|rates| rates[resource]);
         let spread = rates().fold(0.0, f64::max) - rates().fold(f64::MAX, f64::min);
-        (spread <= mean * SPREAD_PER_WINDOW * (count - 1) as f64).then_some(mean)
-    })
+        let (newer, older) = windows.split_at(count / 2);
+        spread <= mean(windows) * SPREAD_PER_WINDOW * (count - 1) as f64
+            || count >= UNEVEN_WINDOWS_MIN
+                && (mean(newer) - mean(older)).abs() <= mean(windows) * TOLERANCE
+    })?;
+    Some(mean(&run[..count]))
 }
 
 fn back_off(windows: u32) -> u32 {
     (8 * windows).clamp(BACKOFF_WINDOWS_MIN, BACKOFF_WINDOWS_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Shows the estimator saturated windows with these operations and MiB per second, as measured on a gp3 volume.
+    fn observe(estimator: &mut Estimator, rates: &[(u32, u32)], is_bandwidth_throttled: bool) {
+        for (operations, mib) in rates {
+            estimator.observe(&Window {
+                rates: PerResource {
+                    operations: f64::from(*operations),
+                    bytes: f64::from(mib << 20),
+                },
+                is_throttled: PerResource {
+                    operations: false,
+                    bytes: is_bandwidth_throttled,
+                },
+                is_saturated: true,
+                mean_latency: Duration::from_millis(20),
+            });
+        }
+    }
+
+    #[test]
+    fn uneven_windows_give_a_limit_unless_they_drift() {
+        let uneven = [100, 156, 137, 117, 121, 147, 114, 122];
+        let drifting = [156, 147, 137, 128, 120, 112, 105, 98];
+        for (mibs, limit_mib) in [(uneven, Some(126)), (drifting, None)] {
+            let mut estimator = Estimator::default();
+            observe(&mut estimator, &mibs.map(|mib| (1_000, mib)), false);
+            let limit = estimator.limit(IoResource::Bytes);
+            assert_eq!(limit.map(|bytes| bytes >> 20), limit_mib);
+        }
+    }
+
+    #[test]
+    fn queue_despite_paced_bandwidth_gives_the_iops_limit() {
+        let mut estimator = Estimator::default();
+        estimator.configured.bytes = Some(125 << 20);
+        // The first window includes the volume's burst credit.
+        observe(
+            &mut estimator,
+            &[
+                (4_048, 85),
+                (2_950, 120),
+                (2_900, 121),
+                (2_910, 125),
+                (2_905, 125),
+            ],
+            true,
+        );
+        let limits = IoResource::ALL.map(|resource| estimator.limit(resource));
+        assert_eq!(limits.map(|it| it.unwrap() / 100), [29, (125 << 20) / 100]);
+    }
 }
