@@ -45,6 +45,12 @@ impl WriteStep {
         pause: Duration::ZERO,
     };
 
+    /// A moderate write, with no pause. All shards zero a WAL file at startup, and the WAL queues behind one step of each.
+    pub(crate) const AT_STARTUP: Self = Self {
+        bytes: 256 << 10,
+        pause: Duration::ZERO,
+    };
+
     /// Returns the step for `backlog` bytes, when `headroom` more bytes can be appended before appends block.
     pub(crate) fn of(backlog: u64, headroom: u64) -> Self {
         match headroom < HEADROOM_BYTES_MIN {

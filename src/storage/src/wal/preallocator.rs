@@ -77,10 +77,12 @@ impl Wal {
     /// Returns the pacing for zero-filling the next WAL file, with `left` bytes to go. Appends block if that file is
     /// not ready in time. `had` is the number of bytes that could still be appended at `began`, when filling started.
     fn fill_step(&self, left: u64, began: Instant, had: u64) -> WriteStep {
-        // Skip pacing if appends are blocked, the shard is stopping, or the first WAL file is still current. That file
-        // is small, and many clients may reconnect at once after startup.
-        if self.is_starved() || self.stopping.get() || self.ring.borrow().is_first() {
+        if self.is_starved() || self.stopping.get() {
             return WriteStep::URGENT;
+        }
+        // The first WAL file is small, and many clients may reconnect at once after startup.
+        if self.ring.borrow().is_first() {
+            return WriteStep::AT_STARTUP;
         }
         let ahead = self.ring.borrow().left_without_next();
         let took = u64::try_from((now() - began).as_millis()).unwrap_or(u64::MAX);
