@@ -178,10 +178,11 @@ fn gzip_batch() -> Bytes {
     builder.build()
 }
 
-/// Measures the latency of an open loop, after as long a run in which the broker can find the volume's limits.
+/// Measures the latency of an open loop, after a longer run in which the broker zeroes its WAL files and finds the
+/// volume's limits.
 pub(crate) fn settled(deployment: &mut Deployment, traffic: Traffic) -> Result<Sample> {
     let topics = traffic.create_topics(deployment)?;
-    traffic.run(&topics, deployment.duration)?;
+    traffic.run(&topics, 3 * deployment.duration)?;
     Ok(latencies(&traffic.run(&topics, deployment.duration)?))
 }
 
