@@ -154,7 +154,7 @@ def start_from_snapshots(deployment):
     deployment.wait_until_replicated()
     deployment.cli.run("produce", "events", "rejected", status=1, says="cluster bucket --help")
     deployment.cli.run("cluster", "status", says="another copy of this cluster")
-    assert "has written to the bucket" in deployment.cli.text("check", "cluster", status=2)
+    assert "bucket conflict" in deployment.cli.text("check", "cluster", status=2)
     return objects
 
 
@@ -213,6 +213,30 @@ def test_current_copy_leaves_the_bucket_to_the_running_original(deployment, is_c
     deployment.command("topics", "delete", "events", "--yes", at=copies[0])
     events.write(1)
     deployment.wait_until_offloaded("events")
+    events.check()
+    deployment.verify()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+def test_new_node_of_a_copy_leaves_the_bucket_to_the_running_original(deployment):
+    flags = [flag.replace("=200ms", "=3s") for flag in deployment.remote_flags]
+    original = deployment.add(2, *flags)
+    original.start_and_wait("--voters", original.voter)
+    deployment.create_tiered("events", 1)
+    events = Sequence(original.address, "events", [0])
+    events.write(1)
+    deployment.wait_until_offloaded("events")
+    # The node with the lowest ID writes the metadata backups, and this one does not wait for its first check.
+    copy, newcomer = Node(deployment, 2, flags, host=5), Node(deployment, 1, deployment.remote_flags, host=4)
+    with original.paused():
+        shutil.copytree(original.data, copy.data)
+    backups = deployment.objects("/metadata/")
+    newcomer.start("--voters", copy.voter, "--cluster-advertise", newcomer.cluster_address)
+    copy.start_and_wait("--voters", copy.voter)
+    deployment.command("topics", "delete", "events", "--yes", at=copy)
+    newcomer.wait_for_log("copied cluster")
+    assert deployment.objects("/metadata/") == backups
     events.check()
     deployment.verify()
 

@@ -5,6 +5,9 @@
 //! another ID appears there, it puts its own back and names the other as rejected. Only a process that has read an ID can
 //! reject it, so a late put of a stopped process is harmless. If neither claim has lasted long enough, either process
 //! can be the restarted original, and each rejects the other.
+//!
+//! A node that has joined a copy under a new ID has no rival. It waits as long as the copied nodes do, whose rejection
+//! stops their whole cluster.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -74,9 +77,12 @@ struct Claimant {
 
 /// Claims the bucket for this node, and keeps the claim until the generation ends. Returns `false` if the node may not
 /// write, for example because a running process has rejected the claim.
+///
+/// `last_writer` is the node that wrote the newest metadata backup, unless that process is known to be in this cluster.
 pub(super) async fn acquire(
     broker: &Rc<BrokerShard>,
     bucket: &Bucket,
+    last_writer: Option<i32>,
 ) -> Result<bool, RemoteError> {
     let claimant = Claimant {
         broker: Rc::clone(broker),
@@ -85,7 +91,10 @@ pub(super) async fn acquire(
         generation: broker.bucket_generation(),
         is_established: false,
     };
-    let previous = claimant.load().await?;
+    let previous = match (claimant.load(broker.broker_id()).await?, last_writer) {
+        (None, Some(node_id)) => claimant.load(node_id).await?,
+        (own, _) => own,
+    };
     let wait = previous.map_or(Duration::ZERO, |previous| {
         previous.poll_interval.max(claimant.interval()) * UNCHANGED_POLLS
     });
@@ -110,6 +119,10 @@ pub(super) async fn acquire(
     Ok(is_held)
 }
 
+fn object_name(node_id: i32) -> String {
+    format!("claims/{node_id}")
+}
+
 impl Claimant {
     fn is_current(&self) -> bool {
         !self.broker.is_stopping() && self.broker.bucket_generation() == self.generation
@@ -117,10 +130,6 @@ impl Claimant {
 
     fn may_write(&self) -> bool {
         self.is_current() && !self.broker.is_remote_halted()
-    }
-
-    fn object_name(&self) -> String {
-        format!("claims/{}", self.broker.broker_id())
     }
 
     async fn keep(mut self) {
@@ -140,7 +149,10 @@ impl Claimant {
     /// Waits for one interval, reads the object, and rejects another process's claim.
     async fn poll(&self) -> Result<ClaimState, RemoteError> {
         sleep(self.interval()).await;
-        let found = self.load().await?.unwrap_or_default();
+        let found = self
+            .load(self.broker.broker_id())
+            .await?
+            .unwrap_or_default();
         // After a takeover, the metadata backups stop this process.
         if found.id == self.id || self.generation < found.rival_generation_min {
             return Ok(ClaimState::Held);
@@ -189,8 +201,8 @@ impl Claimant {
         }
     }
 
-    async fn load(&self) -> Result<Option<Claim>, RemoteError> {
-        match self.bucket.get_cluster_object(&self.object_name()).await {
+    async fn load(&self, node_id: i32) -> Result<Option<Claim>, RemoteError> {
+        match self.bucket.get_cluster_object(&object_name(node_id)).await {
             Err(RemoteError::Corrupt { .. }) => Ok(Some(Claim::default())),
             result => Ok(result?.map(|bytes| Claim::decode(&bytes).unwrap_or_default())),
         }
@@ -213,7 +225,7 @@ impl Claimant {
         out.u8(self.is_established.into());
         self.bucket
             .put_cluster_object(
-                &self.object_name(),
+                &object_name(self.broker.broker_id()),
                 out.into_vec().into(),
                 PutMode::Overwrite,
             )

@@ -313,7 +313,8 @@ impl BackupTask {
         }
         let generation = self.broker.bucket_generation();
         if !self.is_fenced && self.claimed_in != Some(generation) {
-            self.is_fenced = !Box::pin(claim::acquire(&self.broker, bucket)).await?;
+            let last_writer = latest.as_ref().and_then(|it| self.unknown_writer(it));
+            self.is_fenced = !Box::pin(claim::acquire(&self.broker, bucket, last_writer)).await?;
             self.claimed_in = Some(generation);
         }
         if !is_known || self.is_fenced {
@@ -321,6 +322,14 @@ impl BackupTask {
         }
         self.next_refresh = now() + Duration::from_millis(bucket.config().backup_interval_ms);
         Ok(())
+    }
+
+    /// Returns the node that wrote `backup`, unless that process is registered in this cluster.
+    fn unknown_writer(&self, backup: &MetadataBackup) -> Option<i32> {
+        let (image, writer) = (self.broker.image(), backup.provenance);
+        let registered = image.cluster()?.broker(writer.node_id);
+        let is_known = registered.is_some_and(|it| it.identity.incarnation == writer.incarnation);
+        (!is_known).then_some(writer.node_id)
     }
 
     /// Returns whether a restore, or a copy of this cluster, wrote `backup`.
