@@ -14,6 +14,7 @@ use tailwater_shards::{
 use tailwater_wire::ApiKey;
 
 use crate::broker_state::{BrokerState, ServingState};
+use crate::history::kind_of;
 use crate::latency::LatencyQuery;
 use crate::pressure::{PAUSE_MIN, Shortage, Shortages};
 use crate::rates::{self, RateSubject};
@@ -128,10 +129,9 @@ impl Evidence {
         // A pause explains only the requests that are slow enough to have met it.
         let pause = self.pause();
         let may_be_paused = pause.is_some() && Duration::from_nanos(self.at.below_ns) > PAUSE_MIN;
-        if findings.is_empty() && !may_be_paused {
-            findings.push(self.longest_stages());
-        }
+        let needs_stages = findings.is_empty() && !may_be_paused;
         findings.extend(pause);
+        findings.extend(needs_stages.then(|| self.longest_stages()));
         findings
     }
 
@@ -159,6 +159,8 @@ impl Evidence {
         let waits = self
             .slow
             .iter()
+            // The first request of a connection also waits while the node is starting.
+            .filter(|slow| Some(slow.kind) == kind_of(self.api))
             .filter_map(|slow| slow.times.of(Stage::SocketQueue));
         let wait = waits
             .chain([self.at.stages_ns[Stage::SocketQueue as usize]])
@@ -171,7 +173,7 @@ impl Evidence {
                 "a request waited {wait:.1?} in its socket, because the process was paused or its shard did not get to it"
             ),
             None => format!(
-                "the process was paused for at least {:.1?}",
+                "the process was paused for at least {:.1?}; requests that arrived meanwhile took longer than these figures show",
                 self.shortages.get(&Shortage::Paused)?
             ),
         };

@@ -122,7 +122,7 @@ pub(crate) fn response(serving: &ServingState, requested: &LatencyQuery) -> Resu
         let Some((all, covered)) = requested.snapshot(serving, *api, &shards) else {
             continue;
         };
-        since = since.or(covered.map(|covered| covered.as_secs()));
+        since = since.or(covered.map(|covered| covered.as_secs().max(1)));
         let at = requested.percentiles.iter();
         let at: Vec<_> = at.filter_map(|percent| row(&all, *percent)).collect();
         apis.push(json!({
