@@ -92,6 +92,7 @@ impl Node {
         }
         panic_hook::abort_on_panic();
         logging::log_warnings(&self.settings);
+        warn_of_dirs_in_memory(&self.config);
         secure::exclude_secrets_from_core_dump(&self.settings, &self.config, &self.admin_auth);
         let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
         remote_storage::check_before_first_startup(&self.config)?;
@@ -226,6 +227,16 @@ fn listen(
 }
 
 /// Logs the counter totals as one multi-line event.
+/// Warns if the data directory or the WAL is in memory without `--in-memory`.
+fn warn_of_dirs_in_memory(config: &ServerConfig) {
+    let data_dir = config.in_memory_bytes.is_none().then_some(&config.data_dir);
+    for dir in data_dir.into_iter().chain(&config.wal_dir) {
+        if crate::doctor::is_in_memory(dir) {
+            tracing::warn!(dir = %dir.display(), "directory is on an in-memory file system, so a reboot loses records that were acknowledged with acks=all");
+        }
+    }
+}
+
 fn log_counters(counters: &Counters) {
     tracing::info!(target: COUNTERS_TARGET, "counters since startup:\n{counters}");
 }

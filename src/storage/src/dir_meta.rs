@@ -20,7 +20,8 @@ use crate::wal::staging::StagingLocation;
 const NAME: &str = "root";
 const KAFKA_META_NAME: &str = "meta.properties";
 const NEW_NAME: &str = "root.new";
-pub(crate) const LOCK_NAME: &str = "lock";
+/// The file in a data directory that the running broker locks with flock(2).
+pub const LOCK_NAME: &str = "lock";
 const WAL_DIR_NAME: &str = "wal-dir";
 /// The files that are read before the keys are known. They hold no user data.
 pub(crate) const UNENCRYPTED_NAMES: [&str; 3] = [NAME, LOCK_NAME, WAL_DIR_NAME];

@@ -58,7 +58,7 @@ mod verify;
 mod wal;
 
 pub use config::{Compaction, LogConfig, StorageConfig};
-pub use dir_meta::{CLUSTER_DIR_NAME, SECURE_DIR_NAME, STAGING_DIR_NAME};
+pub use dir_meta::{CLUSTER_DIR_NAME, LOCK_NAME, SECURE_DIR_NAME, STAGING_DIR_NAME};
 pub use encryption::{check_keys, rotate_keys};
 pub use error::{Corrupt, ReadError, StorageError};
 pub use ids::{Generation, Timeline, TopicPartition, owner};

@@ -3,6 +3,7 @@
 A busy machine adds true causes of its own, so these tests only wait for the planted one to appear.
 """
 import contextlib
+import itertools
 import json
 import os
 import subprocess
@@ -71,6 +72,7 @@ def test_wal_on_a_second_device_has_its_own_limits(broker, cleanup, engine):
     flags, values = ["--wal-dir", wal, "--disk-iops", 100], [str(number) for number in range(1000)]
     broker.node.engine = engine
     broker.start(*flags)
+    broker.node.wait_for_log(f"in-memory file system.*{wal}")
     topic = broker.topic()
     broker.produce(topic, values)
     limits = Scrape(broker.node.admin)
@@ -98,6 +100,23 @@ def test_pause(broker, engine):
 
     broker.wait("a request has waited in its socket", attempt)
     broker.cli.run("latency", says=r"diagnosis: a request waited .* in its socket.*\nremedy: .*SIGSTOP")
+
+
+def test_pause_is_named_before_the_disk_while_a_client_keeps_sending(broker):
+    broker.start()
+    topic, producer = broker.topic(), broker.producer(UNBATCHED)
+
+    def attempt():
+        broker.produce(topic, ["before"])
+        with broker.node.paused():
+            for _ in range(100):
+                producer.produce(topic, "x")
+                time.sleep(0.01)
+        assert producer.flush(120) == 0
+        return "paused" in findings(broker.node)
+
+    broker.wait("the diagnosis includes the pause", attempt)
+    assert "disk_latency" not in itertools.takewhile(lambda cause: cause != "paused", findings(broker.node))
 
 
 def test_idle_consumer(broker):
@@ -148,6 +167,7 @@ def test_broker_starts_with_the_settings_of_tune(broker):
     file.write_bytes(broker.cli.run("tune", "--seconds", 1, "--data-dir", broker.node.data))
     assert "\nshards = " in file.read_text() and not broker.node.data.exists()
     broker.start("--config", file)
+    broker.cli.run("tune", "--data-dir", broker.node.data, status=1, says="stop it first")
 
 
 @pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])

@@ -43,6 +43,10 @@ impl Mount {
         })
     }
 
+    fn is_in_memory(&self) -> bool {
+        matches!(self.kind.as_str(), "tmpfs" | "ramfs")
+    }
+
     fn has(&self, option: &str) -> bool {
         self.options.iter().any(|it| it == option)
     }
@@ -55,6 +59,12 @@ pub(crate) fn mount_of(system: &System, path: &Path) -> Option<Mount> {
     mounts
         .filter(|mount| path.starts_with(&mount.at))
         .max_by_key(|mount| mount.at.components().count())
+}
+
+/// Returns whether a directory is on a file system that loses its contents at a reboot.
+pub(crate) fn is_in_memory(dir: &Path) -> bool {
+    mount_of(&System::this(), &super::nearest_existing_dir(dir))
+        .is_some_and(|mount| mount.is_in_memory())
 }
 
 /// Returns the mount that contains the WAL.
@@ -132,16 +142,16 @@ fn file_system(mount: &Mount) -> Finding {
     );
     match mount.kind.as_str() {
         "ext4" | "xfs" => Finding::ok(FILE_SYSTEM, observed),
-        "tmpfs" | "ramfs" => Finding::problem(
+        _ if mount.is_in_memory() => Finding::problem(
             FILE_SYSTEM,
             observed,
-            "--data-dir on ext4 or xfs",
+            "a directory on ext4 or xfs",
             "data in an in-memory file system is lost on power loss or reboot",
         ),
         _ => Finding::advice(
             FILE_SYSTEM,
             observed,
-            "--data-dir on ext4 or xfs",
+            "a directory on ext4 or xfs",
             "the broker is tested on ext4 and xfs; other file systems may use copy-on-write or have different fsync behaviour",
         ),
     }
@@ -272,7 +282,7 @@ fn direct(device: Option<&Device>, works: Option<bool>) -> Finding {
         (Some(false), _) => Finding::problem(
             DIRECT,
             "not supported by this file system",
-            "--data-dir on ext4 or xfs",
+            "a directory on ext4 or xfs",
             reason,
         ),
         (Some(true), Some(bytes)) if bytes > BLOCK_BYTES => Finding::problem(

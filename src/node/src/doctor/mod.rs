@@ -28,6 +28,7 @@ use tailwater_shards as shards;
 use tailwater_terminal::counted;
 
 use crate::boot;
+pub(crate) use disk::is_in_memory;
 use finding::{CheckStatus, Finding};
 use system::System;
 

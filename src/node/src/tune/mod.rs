@@ -3,8 +3,9 @@
 mod disk;
 mod host;
 
+use std::fs::TryLockError;
 use std::net::ToSocketAddrs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -49,6 +50,12 @@ impl Tune {
         }
         let settings = boot::settings(line).map_err(to_message)?;
         let config = boot::server_config(&settings).map_err(to_message)?;
+        if is_in_use(&config.data_dir) {
+            return Err(format!(
+                "a broker is using {}; stop it first, because the measurement saturates its disk",
+                config.data_dir.display()
+            ));
+        }
         let measure = |dir| {
             let dir = nearest_existing_dir(dir);
             eprintln!(
@@ -99,6 +106,12 @@ impl Tune {
     }
 }
 
+/// Returns whether a process holds the lock of a data directory.
+fn is_in_use(data_dir: &Path) -> bool {
+    std::fs::File::open(data_dir.join(tailwater_storage::LOCK_NAME))
+        .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
 /// Returns the median time of a TCP handshake. A refusal takes as long, so the other node need not be running.
 #[expect(clippy::disallowed_types, reason = "this runs outside the shards")]
 fn round_trip(address: &str) -> std::io::Result<Duration> {
@@ -134,7 +147,7 @@ fn limits(disk: &DiskSpeed) -> String {
         let setting = match (disk.limit(resource), resource) {
             (None, _) => {
                 return format!(
-                    "{measured}. That is no fixed limit, so the broker estimates it.\n"
+                    "{measured}. That is no fixed limit, so leave it to the broker's estimate.\n"
                 );
             }
             (Some(limit), IoResource::Operations) => format!("disk-iops = {limit}"),
@@ -159,7 +172,7 @@ fn shards(wal: &DiskSpeed, cpus: usize) -> (usize, String) {
         _ => (
             cpus,
             format!(
-                "The disk has enough IOPS for one shard per CPU, and {} would be used.",
+                "The disk has enough IOPS for one shard per CPU. The given or default --cpus, --shards and --poll use {}.",
                 counted(cpus, "CPU")
             ),
         ),

@@ -293,9 +293,9 @@ pub(super) async fn check_wal_dir(
             Some(_) => {
                 foreign("the WAL directory belongs to another data directory; check --wal-dir")
             }
-            None => {
-                foreign("this is not the WAL directory of this data directory; check --wal-dir")
-            }
+            None => foreign(
+                "this is not the WAL directory of this data directory; check --wal-dir and that its disk is mounted. If the WAL is lost, replace the node or restore both directories from a backup",
+            ),
         },
     }
 }
