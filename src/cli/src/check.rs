@@ -12,6 +12,7 @@ use tailwater_terminal::table::Column;
 use crate::admin_api::{AdminApiClient, duration};
 use crate::cluster::check_health;
 use crate::latency::seconds;
+use crate::nodes::NodeArgs;
 use crate::output::Output;
 use crate::unoptimized;
 
@@ -27,7 +28,7 @@ pub(crate) enum Check {
         #[command(flatten)]
         target: Target,
     },
-    /// Check request latency at a percentile, in milliseconds
+    /// Check the request latency of the slowest broker at a percentile, in milliseconds
     Latency {
         /// Percentile, such as p99.9
         #[arg(default_value = "p99.9")]
@@ -41,7 +42,9 @@ pub(crate) enum Check {
         #[command(flatten)]
         bounds: Thresholds,
         #[command(flatten)]
-        admin_api: AdminApiClient,
+        node_args: NodeArgs,
+        #[command(flatten)]
+        target: Target,
     },
     /// Check the disk usage of the fullest log directory, in percent
     Disk {
@@ -52,8 +55,13 @@ pub(crate) enum Check {
     },
     /// Check the controller, all brokers and all partitions
     ///
-    /// CRITICAL means no active controller, a bucket conflict, or a partition that is damaged, offline or below
-    /// min.insync.replicas. WARNING means a fenced broker, an under-replicated partition or a detached bucket.
+    /// CRITICAL: no response, no active controller, a full disk, a bucket conflict, or a partition that is damaged, offline
+    /// or below min.insync.replicas.
+    ///
+    /// WARNING: a fenced or unreachable broker, an under-replicated partition, bucket errors in the last minute, a
+    /// detached bucket, fewer brokers than default.replication.factor, or fewer than three voters among three brokers.
+    ///
+    /// UNKNOWN: something could not be checked, as without Describe and DescribeConfigs on the cluster.
     Cluster {
         #[command(flatten)]
         target: Target,
@@ -152,21 +160,29 @@ impl Check {
                 api,
                 last,
                 bounds,
-                admin_api,
+                node_args,
+                target,
             } => {
-                let percentile = percentile.trim_start_matches('p');
-                let last = seconds(last)?;
+                let (percentile, last) = (percentile.trim_start_matches('p'), seconds(last)?);
                 let path = format!("/v1/latency?api={api}&percentile={percentile}&last={last}");
-                let response = admin_api.json(&path)?;
-                unoptimized::warn_if_reported(&response);
-                let Some(nanos) = response["apis"][0]["percentiles"][0]["upper_bound_ns"].as_u64()
-                else {
-                    return Ok((OK, format!("no {api} requests in this period")));
+                let nodes = node_args.find(target).inspect(unoptimized::warn_of_nodes)?;
+                let latencies = nodes.query(|node| {
+                    Ok(
+                        node.api.json(&path)?["apis"][0]["percentiles"][0]["upper_bound_ns"]
+                            .as_u64(),
+                    )
+                })?;
+                let partial = match latencies.missing.is_empty() {
+                    true => String::new(),
+                    false => format!(" (partial data: {})", latencies.missing.join("; ")),
                 };
-                let ms = nanos as f64 / 1e6;
-                let shown = duration(nanos);
-                let line =
-                    format!("p{percentile} of {api} is below {shown} | p{percentile}={ms}ms");
+                let Some(nanos) = latencies.found.into_iter().flatten().max() else {
+                    return Ok((OK, format!("no {api} requests in this period{partial}")));
+                };
+                let (ms, shown) = (nanos as f64 / 1e6, duration(nanos));
+                let line = format!(
+                    "p{percentile} of {api} is below {shown}{partial} | p{percentile}={ms}ms"
+                );
                 Ok((bounds.exit_code(ms), line))
             }
             Check::Disk { bounds, target } => {

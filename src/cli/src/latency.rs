@@ -202,8 +202,12 @@ impl Latency {
     }
 
     fn stages(&self) -> anyhow::Result<()> {
-        let percentile = self.percentile.trim_start_matches('p');
-        let api_name = self.api.as_deref().unwrap_or("Produce");
+        let is_percentile = |text: &str| text.trim_start_matches('p').parse::<f64>().is_ok();
+        let (api_name, percentile) = match self.api.as_deref() {
+            Some(percentile) if is_percentile(percentile) => ("Produce", percentile),
+            api => (api.unwrap_or("Produce"), self.percentile.as_str()),
+        };
+        let percentile = percentile.trim_start_matches('p');
         let mut query = format!("api={api_name}&percentile={percentile}");
         if let Some(last) = &self.last {
             query += &format!("&last={}", seconds(last)?);

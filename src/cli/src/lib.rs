@@ -275,6 +275,7 @@ pub fn finish(done: anyhow::Result<()>) -> u8 {
 /// Returns a hint on how to fix the error, if one is known.
 fn hint(error: &anyhow::Error) -> Option<&'static str> {
     const NO_LEADER: i16 = 5;
+    const REQUEST_TIMED_OUT: i16 = 7;
     const MESSAGE_TOO_LARGE: i16 = 10;
     const TOPIC_EXISTS: i16 = 36;
     const INVALID_CONFIG: i16 = 40;
@@ -319,6 +320,9 @@ fn hint(error: &anyhow::Error) -> Option<&'static str> {
             Some(TOPIC_UNKNOWN) => "list the existing topics with `tailwater topics list`",
             Some(NO_LEADER) => {
                 "check the partition leaders with `tailwater topics describe`, or select other partitions with -p"
+            }
+            Some(REQUEST_TIMED_OUT) => {
+                "the request may still take effect; `tailwater cluster status` shows whether the controller or a replica is missing"
             }
             Some(SASL_AUTHENTICATION_FAILED) => {
                 "check the credentials; the broker's log has the reason"

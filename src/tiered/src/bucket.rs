@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{LocalBoxFuture, join};
@@ -76,6 +77,12 @@ impl Bucket {
     /// Returns the ID of the cluster.
     pub fn cluster_id(&self) -> Uuid {
         self.client().names.cluster_id
+    }
+
+    /// Returns whether, within `period`, a request has failed despite retries or an object was missing or corrupt.
+    pub fn has_failed_within(&self, period: Duration) -> bool {
+        let failed_at = self.client().failed_at.get();
+        failed_at.is_some_and(|at| at.elapsed() < period)
     }
 
     /// Lists the clusters that have objects in a store, in order.

@@ -31,6 +31,8 @@ pub(crate) struct Client {
     pub(crate) names: Names,
     has_passed_probe: Cell<bool>,
     last_logged: RefCell<BTreeMap<Counter, Instant>>,
+    /// The time of the last error that no retry hid.
+    pub(crate) failed_at: Cell<Option<Instant>>,
 }
 
 impl Client {
@@ -40,6 +42,7 @@ impl Client {
             names,
             has_passed_probe: Cell::new(false),
             last_logged: RefCell::default(),
+            failed_at: Cell::new(None),
         }
     }
 
@@ -58,14 +61,18 @@ impl Client {
 
     /// Counts and logs an error where it is detected, and returns it.
     pub(crate) fn report(&self, error: RemoteError) -> RemoteError {
+        let is_transient = matches!(
+            error,
+            RemoteError::Unavailable { .. } | RemoteError::Conflict { .. }
+        );
+        if !is_transient {
+            self.failed_at.set(Some(now()));
+        }
         if let Some((counter, message)) = error.condition()
             && self.count_condition(counter)
         {
             let url = &self.config.url;
-            if matches!(
-                error,
-                RemoteError::Unavailable { .. } | RemoteError::Conflict { .. }
-            ) {
+            if is_transient {
                 tracing::warn!(%url, %error, "{message}");
             } else {
                 tracing::error!(%url, %error, "{message}");
@@ -120,7 +127,10 @@ impl Client {
             };
             match (&error, backoffs.next()) {
                 (RemoteError::Unavailable { .. }, Some(backoff)) => sleep(*backoff).await,
-                _ => return Err(error),
+                _ => {
+                    self.failed_at.set(Some(now()));
+                    return Err(error);
+                }
             }
         }
     }

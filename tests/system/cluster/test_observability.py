@@ -106,7 +106,7 @@ def test_check_cluster_follows_failures(deploy):
         cluster.wait_until_replicated()
         cluster.cli.run("check", "cluster")
         survivor = cluster.controller()
-        stages = [(1, "1 under-replicated partition, 1 fenced broker"), (2, "CRITICAL - no active controller")]
+        stages = [(1, "1 under-replicated partition, 1 fenced broker"), (2, "no active controller, 1 under-min-isr partition")]
         for node, (status, finding) in zip(cluster.others(survivor), stages):
             node.kill()
 
@@ -115,6 +115,22 @@ def test_check_cluster_follows_failures(deploy):
                 return finding in check.communicate()[0].decode() and check.returncode == status
 
             cluster.wait(f"the check reports {finding!r}", is_reported)
+        survivor.kill()
+        cluster.cli.run("check", "cluster", status=2)
+
+
+def test_check_cluster_reports_what_metadata_does_not_show(deploy):
+    with deploy("problems", Standalone) as broker:
+        broker.start().cli.run("produce", "kept", stdin=b"x" * 500_000)
+        broker.node.stop()
+        bucket = ["--remote-storage", f"file://{broker.work}/bucket", "--set", "remote.storage.conflict=detach"]
+        broker.node.start_and_wait(*bucket)
+        assert "detached bucket on broker 1" in broker.cli.text("check", "cluster", status=1)
+        broker.node.stop()
+        max(broker.node.data.glob("*-*/*/*.log"), key=lambda path: path.stat().st_size).unlink()
+        broker.node.start_and_wait("--disk-reserve", "1000000GiB")
+        for finding in ("1 damaged partition", "full disk on broker 1"):
+            broker.wait(finding, lambda finding=finding: finding in broker.cli.start("check", "cluster").communicate()[0].decode())
 
 
 def test_commands_cover_all_nodes(cluster):

@@ -137,6 +137,7 @@ def test_outage(deployment):
         check_failing_bucket(deployment, node, events, "unavailable", "unavailable")
         reader = deployment.cli.start("consume", "events", "-b", node.address, "-p", 0, "-n", 1, "-f", "%k")
         deployment.wait("a download has failed", lambda: node.metric("remote_fetch_errors_total"))
+        assert "bucket errors on broker 1" in deployment.cli.text("check", "cluster", status=1)
     assert reader.communicate(timeout=TIMEOUT_S)[0].strip() == record(0, 0)[0], "a consumer must outlast the outage"
     deployment.wait_until_offloaded("events")
     events.check()
@@ -155,6 +156,7 @@ def test_unmounted(deployment):
     node.start_and_wait()
     events.write(1)
     deployment.wait("the alarm is raised", lambda: node.metric("remote_conflicted_partitions") == 2)
+    assert "2 damaged partitions" in deployment.cli.text("check", "cluster", status=2)
     with node.paused():
         root.rename(deployment.work / "mount-point")
         mounted.rename(root)

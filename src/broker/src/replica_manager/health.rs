@@ -1,8 +1,10 @@
 //! A broker's health as its heartbeats report it, its contact with other brokers, and its controlled shutdown.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use tailwater_metadata::config::{BrokerProblem, BucketConflict};
 use tailwater_metadata::{BrokerIds, PartitionState};
 use tailwater_shards::{now, poll_began, sleep};
 
@@ -16,6 +18,8 @@ const FETCH_GAP_MAX: Duration = Duration::from_millis(500);
 /// The longest wait for followers before a controlled shutdown, and the interval between checks.
 const HANDOVER_WAIT_MAX: Duration = Duration::from_millis(100);
 const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_millis(2);
+/// How long a failure of the bucket counts as a problem.
+const BUCKET_FAILURE_PERIOD: Duration = Duration::from_secs(60);
 
 impl Broker {
     /// Makes a round trip to every shard, so it returns only while all of them make progress. `has_controller` tells them
@@ -43,6 +47,25 @@ impl Broker {
         BrokerHealth {
             is_degraded: results.contains(&Ok(true)),
         }
+    }
+
+    /// Returns the problems that any shard has.
+    pub async fn problems(&self) -> Vec<BrokerProblem> {
+        let find = async |broker: &Rc<BrokerShard>| {
+            let is_detached = broker.settings().bucket_conflict == BucketConflict::Detached;
+            let bucket = broker.bucket();
+            let is_failing = bucket.is_some_and(|it| it.has_failed_within(BUCKET_FAILURE_PERIOD));
+            [
+                broker.storage.is_full().then_some(BrokerProblem::DiskFull),
+                is_failing.then_some(BrokerProblem::BucketFailing),
+                broker.is_remote_halted().then_some(match is_detached {
+                    true => BrokerProblem::BucketDetached,
+                    false => BrokerProblem::BucketConflict,
+                }),
+            ]
+        };
+        let found = self.inner.broadcast(find).await.into_iter();
+        Vec::from_iter(BTreeSet::from_iter(found.flatten().flatten().flatten()))
     }
 
     /// Returns whether `state` names this broker as the leader, although it hears from neither the controller nor an

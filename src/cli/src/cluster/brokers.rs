@@ -215,6 +215,14 @@ impl Maintenance {
             );
         }
         notice!("broker {id} is in maintenance and leads no partitions");
+        if let Some(other) = block_on(client.fenced_brokers())?
+            .into_keys()
+            .find(|it| *it != id)
+        {
+            notice!(
+                "warning: broker {other} is fenced, so stopping broker {id} too may cause an outage; see `tailwater check cluster`"
+            );
+        }
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use super::Confirmation;
 use crate::output::ClusterArgs;
 
 /// The cluster-wide configuration key that holds the conflict.
-pub(super) const CONFLICT: &str = "remote.storage.conflict";
+const CONFLICT: &str = "remote.storage.conflict";
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Resolution {
@@ -68,16 +68,5 @@ impl ResolveConflict {
             notice!("done; `tailwater cluster status` shows when all replicas are in sync");
             Ok(true)
         })
-    }
-}
-
-/// Returns the warning for a value of [`CONFLICT`].
-pub(super) fn warning(value: &str) -> Option<&'static str> {
-    match value {
-        "detected" => Some(
-            "another copy of this cluster has written to the bucket, so nothing is uploaded, and partitions that are behind it reject writes; see `tailwater cluster bucket --help`",
-        ),
-        "detach" => Some("the cluster is detached from its bucket, so nothing is uploaded"),
-        _ => None,
     }
 }

@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
 use tailwater_client::{Client, Config, Error, Partition, Position, Quorum, Thread, block_on};
+use tailwater_metadata::config::BrokerProblem;
 use tailwater_settings::client::{BlockingClient, Target};
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{TerminalSafe, notice};
 
-use super::bucket;
 use super::snapshot::{CORDONED, MAINTENANCE, Snapshot, without};
 use crate::output::Output;
 
@@ -21,6 +22,27 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const PROBES_MAX: usize = 64;
 /// The most partitions in a table, unless `--all` is given.
 const TABLE_ROWS_MAX: usize = 20;
+const REPLICATION_FACTOR: &str = "default.replication.factor";
+
+/// What each problem of a broker means.
+const WARNINGS: [(BrokerProblem, &str); 4] = [
+    (
+        BrokerProblem::DiskFull,
+        "free disk space is below --disk-reserve, so writes are rejected",
+    ),
+    (
+        BrokerProblem::BucketFailing,
+        "requests to the bucket fail, or an object is missing or corrupt; the log has details",
+    ),
+    (
+        BrokerProblem::BucketConflict,
+        "another copy of this cluster has written to the bucket, so nothing is uploaded, and partitions that are behind it reject writes; see `tailwater cluster bucket --help`",
+    ),
+    (
+        BrokerProblem::BucketDetached,
+        "the cluster is detached from its bucket, so nothing is uploaded",
+    ),
+];
 
 /// Arguments of `cluster status`.
 #[derive(Debug, Args)]
@@ -121,13 +143,33 @@ impl Problem {
     }
 }
 
+/// The state of an unfenced broker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Active,
+    Maintenance,
+    Cordoned,
+    Unreachable,
+}
+
+impl State {
+    fn name(self) -> &'static str {
+        match self {
+            State::Active => "active",
+            State::Maintenance => "maintenance",
+            State::Cordoned => "cordoned",
+            State::Unreachable => "unreachable",
+        }
+    }
+}
+
 /// What a broker reports about itself.
 pub(super) struct Probe {
-    state: &'static str,
+    pub(super) state: State,
     /// Whether the broker has responded to every request, and for every partition that it leads.
     pub(super) is_complete: bool,
-    /// The value of [`bucket::CONFLICT`].
-    pub(super) bucket_conflict: Option<String>,
+    /// The values of the keys that were requested.
+    configs: BTreeMap<String, String>,
     /// `None` for a damaged replica.
     end_offsets: BTreeMap<Position, Option<i64>>,
 }
@@ -135,7 +177,7 @@ pub(super) struct Probe {
 /// Everything that `status` has found out.
 pub(super) struct Report {
     pub(super) snapshot: Snapshot,
-    quorum: Option<Quorum>,
+    pub(super) quorum: Option<Quorum>,
     /// Whether the quorum is unknown because no controller responded.
     pub(super) lacks_controller: bool,
     /// Whether the quorum, the reassignments and `min_isr` could all be read.
@@ -223,13 +265,17 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
     config.bootstrap = vec![snapshot.cluster.brokers[&id].addr.clone()];
     let Ok(mut client) = block_on(Client::connect(Thread::default(), config)) else {
         return Probe {
-            state: "unreachable",
+            state: State::Unreachable,
             is_complete: false,
-            bucket_conflict: None,
+            configs: BTreeMap::new(),
             end_offsets: BTreeMap::new(),
         };
     };
-    let configs = block_on(client.broker_configs(id, &[MAINTENANCE, CORDONED, bucket::CONFLICT]));
+    let mut read = |keys: &[&str]| block_on(client.broker_configs(id, keys));
+    let configs = read(&[MAINTENANCE, CORDONED, REPLICATION_FACTOR]).and_then(|mut configs| {
+        configs.extend(read(&[BrokerProblem::CONFIG])?);
+        Ok(configs)
+    });
     let configs = or_warn(
         configs,
         &format!("the configuration of broker {id} is unknown"),
@@ -254,12 +300,12 @@ fn probe(config: &Config, snapshot: &Snapshot, id: i32) -> Probe {
     };
     Probe {
         state: match (has(MAINTENANCE, "true"), has(CORDONED, "*")) {
-            (true, _) => "maintenance",
-            (false, true) => "cordoned",
-            (false, false) => "active",
+            (true, _) => State::Maintenance,
+            (false, true) => State::Cordoned,
+            (false, false) => State::Active,
         },
         is_complete: configs.is_some() && end_offsets.as_ref().is_some_and(has_all_leaders),
-        bucket_conflict: configs.and_then(|mut it| it.remove(bucket::CONFLICT)),
+        configs: configs.unwrap_or_default(),
         end_offsets: end_offsets.unwrap_or_default(),
     }
 }
@@ -276,6 +322,21 @@ fn probe_all(config: &Config, snapshot: &Snapshot) -> BTreeMap<i32, Probe> {
         });
     }
     probes
+}
+
+/// Removes unreachable brokers from the leaders and ISRs, as a controller would have done.
+fn discount_unreachable(snapshot: &mut Snapshot, probes: &BTreeMap<i32, Probe>) {
+    let is_reachable = |id: &i32| {
+        probes
+            .get(id)
+            .is_some_and(|it| it.state != State::Unreachable)
+    };
+    for topic in snapshot.cluster.topics.values_mut() {
+        for partition in &mut Arc::make_mut(topic).partitions {
+            partition.leader = partition.leader.filter(is_reachable);
+            partition.isr.retain(is_reachable);
+        }
+    }
 }
 
 fn read_min_isr(
@@ -302,26 +363,23 @@ impl Report {
             "reassignments are unknown",
         );
         let has_reassignments = reassignments.is_some();
-        let snapshot = Snapshot {
+        let mut snapshot = Snapshot {
             cluster,
             fenced,
             reassignments: reassignments.unwrap_or_default(),
         };
-        let min_isr = read_min_isr(&mut client, &snapshot);
         let (quorum, probes) = std::thread::scope(|scope| {
             let probes = scope.spawn(|| probe_all(&config, &snapshot));
             (block_on(client.quorum()), probes.join().unwrap_or_default())
         });
-        let mut conflicts = probes
-            .values()
-            .filter_map(|probe| probe.bucket_conflict.as_deref());
-        if let Some(warning) = conflicts.find_map(bucket::warning) {
-            notice!("warning: {warning}");
-        }
         let lacks_controller = quorum.as_ref().is_err_and(Error::is_retriable);
+        if lacks_controller {
+            discount_unreachable(&mut snapshot, &probes);
+        }
+        let min_isr = read_min_isr(&mut client, &snapshot);
         let problem = match lacks_controller {
             true => {
-                "no active controller, so leaders and ISRs may be stale and acks=all may block; start a majority of the voters, or see `tailwater cluster recover --help`"
+                "no active controller, so acks=all may block, and LEADER may be a replica that only serves reads; start a majority of the voters, or see `tailwater cluster recover --help`"
             }
             false => "the controller is unknown",
         };
@@ -333,12 +391,38 @@ impl Report {
             probes,
             min_isr: min_isr.unwrap_or_default(),
         };
+        for (problem, warning) in WARNINGS {
+            if let Some(brokers) = report.brokers_with(problem) {
+                notice!("warning: {brokers}: {warning}");
+            }
+        }
         if let Some((Problem::Damaged, ..)) = report.problems().first() {
             notice!(
                 "warning: a partition is damaged and has no intact replica in sync; its broker's log says what is missing, and \"Damaged partitions\" in docs/cluster.md says what to do"
             );
         }
         Ok(report)
+    }
+
+    /// Names the brokers that report `problem`, as in "brokers 1, 3".
+    pub(super) fn brokers_with(&self, problem: BrokerProblem) -> Option<String> {
+        let affected = self.probes.iter().filter(|(_, probe)| {
+            let names = probe.configs.get(BrokerProblem::CONFIG);
+            names.is_some_and(|names| names.split(',').any(|name| name == problem.name()))
+        });
+        match &*Vec::from_iter(affected.map(|(id, _)| id.to_string())) {
+            [] => None,
+            [id] => Some(format!("broker {id}")),
+            ids => Some(format!("brokers {}", ids.join(", "))),
+        }
+    }
+
+    /// Returns the highest default replication factor that a broker reports.
+    pub(super) fn default_replication_factor(&self) -> Option<usize> {
+        let probes = self.probes.values();
+        probes
+            .filter_map(|probe| probe.configs.get(REPLICATION_FACTOR)?.parse().ok())
+            .max()
     }
 
     fn problem(&self, name: &Position, partition: &Partition) -> Option<Problem> {
@@ -385,24 +469,31 @@ impl Report {
         replicas.iter().map(lag).collect()
     }
 
-    fn summary(&self) -> Row {
+    /// Returns the summary's numbers of unhealthy partitions, by column. As in Kafka, one partition can count in several.
+    pub(super) fn counts(&self) -> [(&'static str, usize); 4] {
         let problems = self.problems();
         let count = |problem| problems.iter().filter(|(it, ..)| *it == problem).count();
-        vec![
+        let offline = problems.iter().filter(|(.., it)| it.leader.is_none());
+        [
+            (
+                "under_replicated",
+                count(Problem::UnderReplicated) + count(Problem::UnderMinIsr),
+            ),
+            ("under_min_isr", count(Problem::UnderMinIsr)),
+            ("offline", offline.count()),
+            ("damaged", count(Problem::Damaged)),
+        ]
+    }
+
+    fn summary(&self) -> Row {
+        let mut row = vec![
             json!(self.snapshot.cluster.id),
             json!(self.quorum.as_ref().map(|quorum| quorum.leader)),
             json!(self.quorum.as_ref().map(|quorum| quorum.epoch)),
             json!(self.snapshot.partitions().count()),
-            json!(count(Problem::UnderReplicated) + count(Problem::UnderMinIsr)),
-            json!(count(Problem::UnderMinIsr)),
-            json!(
-                problems
-                    .iter()
-                    .filter(|(.., it)| it.leader.is_none())
-                    .count()
-            ),
-            json!(count(Problem::Damaged)),
-        ]
+        ];
+        row.extend(self.counts().map(|(_, count)| json!(count)));
+        row
     }
 
     fn brokers(&self) -> Vec<Row> {
@@ -421,7 +512,7 @@ impl Report {
         let row = |id: i32| {
             let broker = registered.get(&id);
             let is_broker = broker.is_some() || counts.contains_key(&id);
-            let state = self.probes.get(&id).map(|probe| probe.state);
+            let state = self.probes.get(&id).map(|probe| probe.state.name());
             let member = self.quorum.as_ref().and_then(|quorum| quorum.member(id));
             let is_controller = self.quorum.as_ref().is_some_and(|it| it.leader == id);
             let (replicas, leaders) = counts.get(&id).copied().unwrap_or_default();

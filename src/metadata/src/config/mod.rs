@@ -3,6 +3,7 @@
 mod access;
 mod alter;
 mod broker_keys;
+mod broker_problem;
 mod broker_settings;
 mod controller_keys;
 mod describe;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 pub use alter::{Alteration, DELETE, Overrides, SET, alter_topic};
 pub(crate) use alter::{check_stored_broker, check_stored_topic, topic_overrides};
+pub use broker_problem::BrokerProblem;
 pub use broker_settings::{BrokerScope, BrokerSettings};
 pub use describe::{Listing, broker_entries, topic_entries};
 pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};

@@ -3,8 +3,8 @@
 use tailwater_broker::{BrokerError, ResponseBudget};
 use tailwater_client::AdminListener;
 use tailwater_metadata::config::{
-    ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType, OPTIMIZED_CONFIG,
-    ResourceKind,
+    BrokerProblem, ConfigEntry, ConfigQuery, ConfigResource, ConfigSource, ConfigType,
+    OPTIMIZED_CONFIG, ResourceKind,
 };
 use tailwater_metadata::{MetadataError, error_code};
 use tailwater_security::Operation;
@@ -44,6 +44,7 @@ pub(crate) async fn handle(
         YieldBudget::default(),
     );
     let mut results = Vec::with_capacity(request.resources.len());
+    let mut problems: Option<ConfigEntry> = None;
     for resource in request.resources {
         if budget.is_exceeded() {
             results.push(too_large(resource.resource_type, resource.resource_name));
@@ -66,6 +67,14 @@ pub(crate) async fn handle(
                 None if requests_only(&query, ResourceKind::Broker, OPTIMIZED_CONFIG) => {
                     let entry = read_only(OPTIMIZED_CONFIG, (!cfg!(debug_assertions)).to_string());
                     vec![(query.resource, Ok(vec![entry]))]
+                }
+                None if requests_only(&query, ResourceKind::Broker, BrokerProblem::CONFIG) => {
+                    // One round trip to the shards, however often a request repeats the resource.
+                    let entry = match &problems {
+                        Some(entry) => entry,
+                        None => problems.insert(Box::pin(broker_problems(shard)).await),
+                    };
+                    vec![(query.resource, Ok(vec![entry.clone()]))]
                 }
                 None if requests_only(&query, ResourceKind::Broker, AdminListener::CONFIG) => {
                     let admin = shard.process.admin.iter();
@@ -106,6 +115,12 @@ fn shadow_status(shard: &Shard) -> ConfigEntry {
     let status = status_of(&shard.broker.image(), shard.shadow.as_deref());
     let json = serde_json::to_string(&status).expect("it is plain data");
     read_only(STATUS_CONFIG, json)
+}
+
+async fn broker_problems(shard: &Shard) -> ConfigEntry {
+    let problems = shard.broker.problems().await;
+    let names = Vec::from_iter(problems.into_iter().map(BrokerProblem::name));
+    read_only(BrokerProblem::CONFIG, names.join(","))
 }
 
 fn read_only(name: &str, value: String) -> ConfigEntry {

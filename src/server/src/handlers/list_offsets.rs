@@ -65,7 +65,7 @@ pub(crate) async fn handle(
         });
     }
     let (broker, isolation) = (&shard.broker, isolation(request.isolation_level));
-    let is_for_replica = request.replica_id.0 == DEBUGGING_REPLICA_ID && broker.is_cluster_node();
+    let is_for_replica = request.replica_id.0 == DEBUGGING_REPLICA_ID;
     let timeout_ms = u64::try_from(request.timeout_ms).ok().filter(|ms| *ms > 0);
     let (isolation, wait_max) = (
         (!is_for_replica).then_some(isolation),

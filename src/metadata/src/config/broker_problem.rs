@@ -1,0 +1,30 @@
+//! The conditions of a broker that its metadata does not show.
+
+/// A condition that an operator must know of, as listed in [`BrokerProblem::CONFIG`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum BrokerProblem {
+    /// Free space is below `--disk-reserve`, so appends are rejected.
+    DiskFull,
+    /// Within the last minute, a request to the bucket failed despite retries, or an object was missing or corrupt.
+    BucketFailing,
+    /// Another copy of the cluster has written to the bucket.
+    BucketConflict,
+    /// The operator has left the bucket to another copy of the cluster.
+    BucketDetached,
+}
+
+impl BrokerProblem {
+    /// A read-only broker config with the comma-separated names of the responding broker's problems. DescribeConfigs
+    /// returns it only if it is the only key requested.
+    pub const CONFIG: &str = "broker.problems";
+
+    /// Returns the name in [`Self::CONFIG`].
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::DiskFull => "disk_full",
+            Self::BucketFailing => "bucket_failing",
+            Self::BucketConflict => "bucket_conflict",
+            Self::BucketDetached => "bucket_detached",
+        }
+    }
+}
