@@ -128,7 +128,8 @@ def test_check_cluster_reports_what_metadata_does_not_show(deploy):
         assert "detached bucket on broker 1" in broker.cli.text("check", "cluster", status=1)
         broker.node.stop()
         max(broker.node.data.glob("*-*/*/*.log"), key=lambda path: path.stat().st_size).unlink()
-        broker.node.start_and_wait("--disk-reserve", "1000000GiB")
+        broker.disk_reserve = "1000000GiB"
+        broker.start()
         for finding in ("1 damaged partition", "full disk on broker 1"):
             broker.wait(finding, lambda finding=finding: finding in broker.cli.start("check", "cluster").communicate()[0].decode())
 

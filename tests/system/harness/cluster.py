@@ -25,6 +25,7 @@ class Cluster(Deployment):
     # The engines and shard counts, which the nodes take in turn. None is the default engine.
     shapes = (("uring", 2), ("glommio", 1), ("epoll", 3))
     memory, wal_size = "512MiB", "64MiB"
+    disk_reserve = "64MiB"
 
     def __init__(self, work):
         super().__init__(work)
@@ -32,7 +33,7 @@ class Cluster(Deployment):
 
     def node_flags(self):
         """Returns the flags that all nodes have."""
-        sizes = ["--memory", self.memory, "--wal-size", self.wal_size, "--disk-reserve", "64MiB"]
+        sizes = ["--memory", self.memory, "--wal-size", self.wal_size, "--disk-reserve", self.disk_reserve]
         return [*sizes, *(word for line in self.setting_lines() for word in ("--set", line))]
 
     def add(self, node_id, *flags):
