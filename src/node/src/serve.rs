@@ -1,6 +1,7 @@
 //! Runs a broker that has the process to itself: it sets up logging, signal handlers and the panic hook.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -17,7 +18,7 @@ use tailwater_terminal::{print_banner, to_message};
 
 use crate::diagnostics::{self, ProcessLoggers};
 use crate::monitoring::Monitoring;
-use crate::{admin_views, banner, boot, panic_hook, remote_storage, secure};
+use crate::{admin_views, banner, boot, doctor, panic_hook, remote_storage, secure};
 
 /// A broker with a valid configuration, before it starts.
 pub struct Node {
@@ -92,7 +93,6 @@ impl Node {
         }
         panic_hook::abort_on_panic();
         logging::log_warnings(&self.settings);
-        warn_of_dirs_in_memory(&self.config);
         secure::exclude_secrets_from_core_dump(&self.settings, &self.config, &self.admin_auth);
         let is_starting = exit_on_signal_during_startup().map_err(to_message)?;
         remote_storage::check_before_first_startup(&self.config)?;
@@ -105,7 +105,11 @@ impl Node {
             let collector = diagnostics::collector(&self.settings, &self.config, log.recent);
             diagnostics::advertise(admin, uses_tls, Some(collector), &mut self.config);
         }
+        let dirs_in_memory = dirs_in_memory(&self.config);
         let server = Server::start(self.config).map_err(to_message)?;
+        for dir in dirs_in_memory {
+            tracing::warn!(dir = %dir.display(), "directory is on an in-memory file system, so a reboot loses records that were acknowledged with acks=all");
+        }
         if self.stops_on_hangup {
             signals.handle().add_signal(SIGHUP).map_err(to_message)?;
         }
@@ -227,14 +231,13 @@ fn listen(
 }
 
 /// Logs the counter totals as one multi-line event.
-/// Warns if the data directory or the WAL is in memory without `--in-memory`.
-fn warn_of_dirs_in_memory(config: &ServerConfig) {
+/// Returns the data directory and the WAL directory, as far as they are in memory without `--in-memory`.
+fn dirs_in_memory(config: &ServerConfig) -> Vec<PathBuf> {
     let data_dir = config.in_memory_bytes.is_none().then_some(&config.data_dir);
-    for dir in data_dir.into_iter().chain(&config.wal_dir) {
-        if crate::doctor::is_in_memory(dir) {
-            tracing::warn!(dir = %dir.display(), "directory is on an in-memory file system, so a reboot loses records that were acknowledged with acks=all");
-        }
-    }
+    let dirs = data_dir.into_iter().chain(&config.wal_dir);
+    dirs.filter(|dir| doctor::is_in_memory(dir))
+        .cloned()
+        .collect()
 }
 
 fn log_counters(counters: &Counters) {
