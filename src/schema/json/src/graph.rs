@@ -59,7 +59,8 @@ pub(crate) struct Node {
     pub(crate) property_names: Option<NodeId>,
     pub(crate) required: BTreeSet<String>,
     pub(crate) dependent_required: BTreeMap<String, BTreeSet<String>>,
-    pub(crate) dependent_schemas: BTreeMap<String, NodeId>,
+    /// A property has two schemas if both `dependencies` and `dependentSchemas` name it.
+    pub(crate) dependent_schemas: BTreeMap<String, Vec<NodeId>>,
     /// The schema of every item of an array that is not a tuple.
     pub(crate) items: Option<NodeId>,
     /// `prefixItems`, or before 2020-12 the array form of `items`.
@@ -78,7 +79,7 @@ impl Node {
         let several = lists
             .into_iter()
             .flatten()
-            .chain(self.dependent_schemas.values());
+            .chain(self.dependent_schemas.values().flatten());
         several.copied().chain(single.into_iter().flatten())
     }
 

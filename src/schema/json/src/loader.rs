@@ -422,9 +422,9 @@ fn set_subschemas(node: &mut Node, children: &Children<'_>) {
     node.additional_properties = one("additionalProperties");
     node.unevaluated_properties = one("unevaluatedProperties");
     node.property_names = one("propertyNames");
-    node.dependent_schemas = named("dependencies")
-        .chain(named("dependentSchemas"))
-        .collect();
+    for (name, id) in named("dependencies").chain(named("dependentSchemas")) {
+        node.dependent_schemas.entry(name).or_default().push(id);
+    }
     (node.contains, node.unevaluated_items) = (one("contains"), one("unevaluatedItems"));
     if one("prefixItems").is_some() {
         (node.tuple, node.additional_items) = (list("prefixItems"), one("items"));

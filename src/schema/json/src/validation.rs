@@ -285,9 +285,11 @@ impl Validation<'_> {
             }
         }
         if let Value::Object(members) = value {
-            for (trigger, &id) in &node.dependent_schemas {
+            for (trigger, ids) in &node.dependent_schemas {
                 if self.has_member(members, trigger)? {
-                    self.apply(id, value, evaluated)?;
+                    for &id in ids {
+                        self.apply(id, value, evaluated)?;
+                    }
                 }
             }
         }

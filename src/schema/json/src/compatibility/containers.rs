@@ -298,12 +298,15 @@ impl Comparison {
                 description,
             );
         }
-        for (name, &read) in &reader.node.dependent_schemas {
+        for (name, reads) in &reader.node.dependent_schemas {
             self.steps.spend(1 + name.len() / 64)?;
             let path = format!("/dependencies{}", segment(name));
             match writer.node.dependent_schemas.get(name) {
-                Some(&written) => {
-                    report.nest(&path, self.compare(writer.at(written), reader.at(read))?)
+                Some(writes) => {
+                    // Written records match all of the writer's schemas, so any pairing is safe.
+                    for (&written, &read) in writes.iter().cycle().zip(reads) {
+                        report.nest(&path, self.compare(writer.at(written), reader.at(read))?);
+                    }
                 }
                 None => {
                     let description = format!(
