@@ -1,6 +1,7 @@
 //! Reads a previous generation's WAL file in large chunks, tolerating unreadable blocks.
 #![deny(clippy::indexing_slicing)]
 
+use std::ops::Range;
 use std::path::PathBuf;
 
 use bytes::Bytes;
@@ -26,6 +27,8 @@ pub(crate) struct OldFile {
     /// Why the header is invalid, if it is. The LSN range was then derived from the first batch.
     pub(crate) header_corruption: Option<&'static str>,
     window: Option<(u64, Bytes)>,
+    /// The last window that could not be read. Reading ahead from within it would meet the same block again.
+    failed_window: Range<u64>,
     read_retry: ReadRetry,
 }
 
@@ -49,6 +52,7 @@ impl OldFile {
             file,
             header_corruption: None,
             window: None,
+            failed_window: 0..0,
             read_retry: ReadRetry::default(),
         }
     }
@@ -95,9 +99,12 @@ impl OldFile {
         }
         let want = WINDOW_BYTES.max(len as u64).min(rest);
         let want = usize::try_from(want).ok()?.next_multiple_of(BLOCK_BYTES);
-        if let Ok(bytes) = self.file.read(IoClass::Maintenance, position, want).await {
-            self.window = Some((position, bytes.clone()));
-            return (bytes.len() >= len).then(|| bytes.slice(..len));
+        if !self.failed_window.contains(&position) {
+            if let Ok(bytes) = self.file.read(IoClass::Maintenance, position, want).await {
+                self.window = Some((position, bytes.clone()));
+                return (bytes.len() >= len).then(|| bytes.slice(..len));
+            }
+            self.failed_window = position..position + want as u64;
         }
         // Some block in the window is unreadable. Retry with only the requested blocks.
         let exact = len.next_multiple_of(BLOCK_BYTES);

@@ -178,6 +178,22 @@ fn unreadable_block_is_reported_as_corruption() {
 }
 
 #[test]
+fn unreadable_block_does_not_fail_the_read_ahead_for_each_block_before_it() {
+    let mut sim = Simulation::new(3);
+    write_three(&mut sim);
+    sim.faults().unreadable(&wal(1, 1), 4096 * 200).unwrap();
+    sim.faults()
+        .volume_limits(Some(tailwater_shards::sim::VolumeLimits::GP3));
+    let began = sim.now();
+    solo(&mut sim, &large_wal(), |started| async move {
+        assert_eq!(read_all(&started.log(0)).await.len(), 3);
+    });
+    // Each failed read-ahead takes 8 ms of simulated time.
+    let took = sim.now() - began;
+    assert!(took.as_millis() < 1_000, "{took:?}");
+}
+
+#[test]
 fn transient_read_errors_lose_no_data() {
     for first in 0..12 {
         let mut sim = Simulation::new(3);
