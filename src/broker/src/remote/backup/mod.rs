@@ -120,6 +120,10 @@ impl BackupTask {
                         tracing::warn!(%error, "failed to back up the metadata; new partitions are not uploaded until this succeeds");
                     }
                 }
+                // A shutdown also ends the wait for the claim, which is no conflict.
+                if self.broker.is_stopping() {
+                    return;
+                }
                 if self.is_fenced && generation == self.broker.bucket_generation() {
                     self.broker
                         .broadcast(async |broker: &Rc<BrokerShard>| broker.halt_remote())

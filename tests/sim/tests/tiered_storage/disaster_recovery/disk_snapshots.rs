@@ -296,6 +296,22 @@ fn current_copy_leaves_the_bucket_to_the_running_original() {
 }
 
 #[test]
+fn shutdown_during_the_wait_for_the_claim_records_no_conflict() {
+    let mut tiered = Tiered::standalone();
+    populate(&mut tiered, &[BROKER]);
+    for delay_ms in 0..60 {
+        tiered.restart(BROKER);
+        tiered.run_for(ms(2 * delay_ms));
+        // The next poll of the claim then falls within the shutdown.
+        tiered.stall_disk(BROKER, Some(ms(delay_ms % 4 * 20)));
+        tiered.stop(BROKER);
+    }
+    tiered.restart(BROKER);
+    tiered.run_for(ms(3000));
+    tiered.check_no_alarm();
+}
+
+#[test]
 fn copy_with_a_shorter_interval_and_many_restarts_is_rejected_too() {
     let (mut tiered, copy) = prepare_current_copy();
     tiered
