@@ -265,8 +265,9 @@ impl Broker {
                 Ok(()) => return Ok(self.started.elapsed()),
                 Err(_) if self.started.elapsed() < START_MAX => std::thread::park_timeout(PAUSE),
                 Err(error) => {
+                    let seen = self.watch.end().unwrap_or_default();
                     return fail(format!(
-                        "the broker did not respond within {START_MAX:?}: {error}"
+                        "the broker did not respond within {START_MAX:?}: {error}; {seen}"
                     ));
                 }
             }
