@@ -256,6 +256,8 @@ impl Run {
                 .read_replica(node, &replica.topic, replica.partition)
             {
                 self.cluster.note(format!("cannot read {replica}: {error}"));
+                // The node repeats a failed read before it gives up the replica.
+                self.wait(Duration::from_secs(1), |_| false);
             }
         }
         self.wait_until_recovered();
