@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tailwater_group::GroupCoordinatorShard;
-use tailwater_metadata::{MetadataImage, MetadataRecord, PartitionState, Topic};
+use tailwater_metadata::{
+    MetadataImage, MetadataRecord, OFFSETS_TOPIC, PartitionState, TRANSACTIONS_TOPIC, Topic,
+};
 use tailwater_partition::{Partition, PartitionError, Role, Truncation, log_config};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{YieldBudget, spawn, wall_clock_ms};
@@ -19,6 +21,9 @@ use super::LostReplica;
 use super::update::MetadataUpdate;
 use crate::broker::BrokerShard;
 use crate::{BrokerError, coordinator, state_log};
+
+/// The replicas that are updated between two chances to yield.
+const REPLICAS_PER_STEP: usize = 32;
 
 /// Whether the publication of metadata waits until the logs of the replicas that it closes are dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,8 +81,10 @@ impl BrokerShard {
         self.broadcast(apply).await;
     }
 
-    /// Applies new metadata. The image, the roles and the coordinators change in one step, without an await. New
-    /// replicas are opened before that step. Never waits for the disk.
+    /// Applies new metadata. New replicas are opened first. The image, the coordinators and their partitions then
+    /// change in one step, without an await. The other replicas follow in that step too, unless they are so many that
+    /// the shard must yield. A replica whose turn has not come acts as on a node that has yet to receive the update.
+    /// Never waits for the disk.
     async fn apply_metadata(self: &Rc<Self>, update: &MetadataUpdate) {
         let (image, mut configs) = (&update.image, LogConfigs::default());
         let mut work = YieldBudget::default();
@@ -91,24 +98,47 @@ impl BrokerShard {
         if update.affects_all_leaders {
             self.replica_manager.failovers.update(&self.image(), image);
         }
-        self.image.replace(Arc::clone(image));
+        let before = self.image.replace(Arc::clone(image));
         self.replica_manager.context.set_image(Arc::clone(image));
-        let mut partitions = affected;
-        match &update.reconfigured_topics {
+        let reconfigured: Vec<_> = match &update.reconfigured_topics {
             Some(ids) => {
                 let topics = ids.iter().filter_map(|id| image.topic_by_id(*id));
-                partitions.extend(topics.flat_map(|topic| self.own_partitions(topic)));
+                topics
+                    .flat_map(|topic| self.own_partitions(topic))
+                    .collect()
             }
-            None => partitions.extend(self.partitions.borrow().all().iter().map(|of| of.tp())),
-        }
-        self.reconcile_all(partitions);
-        if update.affects_all_leaders {
-            self.refresh_leaders();
-        }
+            None => self
+                .partitions
+                .borrow()
+                .all()
+                .iter()
+                .map(|of| of.tp())
+                .collect(),
+        };
+        // An election reads the settings from the image, so it must not see new settings with an old state.
+        let has_new_settings = update.reconfigured_topics.is_none();
+        let internal_ids: Vec<_> = [&before, image]
+            .into_iter()
+            .flat_map(|image| [OFFSETS_TOPIC, TRANSACTIONS_TOPIC].map(|name| image.topic(name)))
+            .filter_map(|topic| Some(topic?.id))
+            .collect();
+        let (at_once, others): (Vec<_>, Vec<_>) =
+            affected.iter().chain(&reconfigured).partition(|tp| {
+                internal_ids.contains(&tp.topic) || has_new_settings && affected.contains(tp)
+            });
+        self.reconcile_all(at_once);
         for id in &update.deleted_topics {
             self.traffic.remove(*id);
         }
         self.update_coordinators(&update.deleted_topics);
+        let mut work = YieldBudget::default();
+        for step in others.chunks(REPLICAS_PER_STEP) {
+            self.reconcile_all(step.iter().copied());
+            work.spend(step.len()).await;
+        }
+        if update.affects_all_leaders {
+            self.refresh_leaders().await;
+        }
     }
 
     /// Returns this shard's partitions whose replica may have to be opened, dropped or given a new role.

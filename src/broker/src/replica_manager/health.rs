@@ -39,7 +39,7 @@ impl Broker {
         let is_degraded = async move |broker: &Rc<BrokerShard>| {
             let context = &broker.replica_manager.context;
             if context.set_reachable_peers(reachable_peers) {
-                broker.refresh_leaders();
+                broker.refresh_leaders().await;
             }
             broker.storage.is_full() || broker.storage.wal_stall() >= WAL_STALL_MAX
         };

@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use tailwater_partition::{Partition, PartitionQueue, ReplicaContext};
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{Instant, Task, sleep, spawn};
+use tailwater_shards::{Instant, Task, YieldBudget, sleep, spawn};
 use tailwater_storage::TopicPartition;
 
 use crate::broker::BrokerShard;
@@ -109,9 +109,12 @@ impl BrokerShard {
     }
 
     /// Makes every leader take a change of the [`ReplicaContext`] into account.
-    fn refresh_leaders(&self) {
-        let all = self.partitions.borrow().all();
-        all.iter().for_each(|partition| partition.refresh());
+    async fn refresh_leaders(&self) {
+        let (all, mut work) = (self.partitions.borrow().all(), YieldBudget::default());
+        for partition in all {
+            partition.refresh();
+            work.spend(1).await;
+        }
     }
 }
 

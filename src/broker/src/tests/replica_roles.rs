@@ -1,15 +1,17 @@
 //! Role changes, and the opening and dropping of replicas, as cluster metadata directs them.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::rc::Rc;
 
 use futures_util::FutureExt;
 use tailwater_metadata::{
-    ControllerRequest, ControllerResponse, MetadataRecord, error_code as code,
+    ControllerRequest, ControllerResponse, MetadataRecord, PartitionState, error_code as code,
 };
 use tailwater_partition::{Acks, FollowerFetch, Partition, PartitionError, Truncation};
 use tailwater_shards::mutant::Mutant;
-use tailwater_shards::{sleep, spawn};
+use tailwater_shards::{sleep, spawn, yield_now};
+use uuid::Uuid;
 
 use super::cluster_node::*;
 use super::harness::*;
@@ -258,4 +260,40 @@ fn cluster_node_opens_no_partition_without_a_state() {
             .on(shard, async |broker| broker.partition_stats().len())
     };
     assert_eq!((0..2).map(open_on).sum::<usize>(), 1);
+}
+
+#[test]
+fn shard_runs_other_tasks_while_many_replicas_change_their_roles() {
+    const PARTITIONS: i32 = 2_000;
+    let (mut node, id) = (ClusterNode::new(1, &[2, 1, 3]), Uuid::from_u128(2));
+    let led_by = |isr: &[i32], epoch| {
+        let mut state = PartitionState::new([1, 2, 3][..].into(), isr.into(), epoch);
+        state.partition_epoch = epoch;
+        let states = (0..PARTITIONS).map(|index| (index, state.clone()));
+        MetadataRecord::SetPartitionStates {
+            id,
+            states: states.collect(),
+        }
+    };
+    node.publish(MetadataRecord::CreateTopic {
+        id,
+        name: "wide".into(),
+        partitions: PARTITIONS,
+        created_generation: 0,
+        overrides: Default::default(),
+    });
+    node.publish(led_by(&[2, 1, 3], 0));
+    let observer = node.machine.begin(0, async move |broker| {
+        let mut replicas = broker.inner.partitions.borrow().all();
+        replicas.retain(|replica| replica.tp().topic == id);
+        let mut leader_counts = BTreeSet::new();
+        while !leader_counts.contains(&replicas.len()) {
+            leader_counts.insert(replicas.iter().filter(|it| it.is_leader()).count());
+            yield_now().await;
+        }
+        leader_counts
+    });
+    node.publish(led_by(&[1, 3], 1));
+    let leader_counts = node.machine.finish(observer);
+    assert!(leader_counts.len() > 2, "{leader_counts:?}");
 }
