@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tailwater_storage::TopicPartition;
 
-use super::topics::{COMPACTED, PLAIN, TRANSACTIONAL};
+use super::topics::{ALL, COMPACTED, PLAIN, TRANSACTIONAL};
 use super::{Run, verify};
 use crate::cluster::{Election, Isolation};
 
@@ -122,7 +122,7 @@ impl Run {
     /// where the damaged node leads. The clients must have stopped.
     pub(super) fn check_healthy_means_readable(&mut self) {
         self.wait_until_recovered();
-        for tp in [PLAIN, TRANSACTIONAL[0], TRANSACTIONAL[1]] {
+        for tp in ALL {
             let state = self
                 .cluster
                 .partition_state(tp.0, tp.1)
@@ -136,21 +136,11 @@ impl Run {
                     .cluster
                     .run(async move |client| client.elect(node, tp, Election::Preferred).await);
             }
-            let confirmed = self
-                .ledger
-                .borrow()
-                .confirmed
-                .get(&tp)
-                .cloned()
-                .unwrap_or_default();
             let log = verify::read(&mut self.cluster, tp, Isolation::ReadUncommitted);
-            if let Some((offset, _)) = confirmed
-                .iter()
-                .find(|(offset, id)| log.get(offset) != Some(id))
-            {
-                self.cluster.fail(&format!(
-                    "healthy means readable: offset {offset} of {tp:?} is not served"
-                ));
+            let checked = verify::check_nothing_lost(&self.ledger.borrow(), tp, &log);
+            if let Err(violation) = checked {
+                self.cluster
+                    .fail(&format!("healthy means readable: {violation}"));
             }
         }
     }

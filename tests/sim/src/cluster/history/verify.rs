@@ -74,7 +74,7 @@ fn committed_offset(cluster: &mut SimCluster, group: &str) -> i64 {
     )
 }
 
-fn check_nothing_lost(ledger: &Ledger, tp: Tp, log: &Log) -> Result<(), String> {
+pub(super) fn check_nothing_lost(ledger: &Ledger, tp: Tp, log: &Log) -> Result<(), String> {
     for (offset, id) in ledger.confirmed.get(&tp).into_iter().flatten() {
         let is_superseded = || {
             log.range(offset..)
