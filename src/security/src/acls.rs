@@ -67,10 +67,15 @@ impl<T> ByResource<T> {
 
     /// Returns the values that apply to the named resource: those of its literal name, of `*`, and of each prefix.
     fn holding<'a>(&'a self, resource: ResourceType, name: &'a str) -> impl Iterator<Item = &'a T> {
-        let literal = self.of(resource, NamePattern::Literal);
-        let any = literal.get(ANY_NAME).filter(|_| name != ANY_NAME);
-        let exact = literal.get(name).into_iter().chain(any);
-        exact.chain(Prefixes {
+        let any = self.of(resource, NamePattern::Literal).get(ANY_NAME);
+        self.naming(resource, name)
+            .chain(any.filter(|_| name != ANY_NAME))
+    }
+
+    /// Returns the values of the resource's literal name and of each prefix.
+    fn naming<'a>(&'a self, resource: ResourceType, name: &'a str) -> impl Iterator<Item = &'a T> {
+        let exact = self.of(resource, NamePattern::Literal).get(name);
+        exact.into_iter().chain(Prefixes {
             map: self.of(resource, NamePattern::Prefixed),
             name,
             upto: Some(Bound::Included(name)),
@@ -299,6 +304,23 @@ impl Acls {
     /// Returns the ACLs that match the filter.
     pub fn matching(&self, filter: &AclFilter) -> Vec<Acl> {
         self.iter().filter(|acl| filter.matches(acl)).collect()
+    }
+
+    /// Returns whether an ACL for a resource other than `*` allows the operation. Ignores the ACLs that deny it.
+    pub(crate) fn allows_by_name(
+        &self,
+        requester: &Requester,
+        operation: Operation,
+        resource: ResourceType,
+        name: &str,
+    ) -> bool {
+        let names = requester.names.iter();
+        names
+            .filter_map(|name| self.of_principals.get(name))
+            .flat_map(|by_resource| by_resource.naming(resource, name))
+            .flat_map(|rules| rules.iter())
+            .filter(|rule| rule.is_from(requester.host))
+            .any(|rule| rule.permission_for(operation) == Some(Permission::Allow))
     }
 
     /// Decides whether the requester may perform the operation on the named resource.

@@ -16,6 +16,13 @@ use crate::principal::{Principal, roles_of};
 /// topics occasionally repeats its ACL lookups.
 const CACHE_BYTES_MAX: usize = 16 * 1024;
 
+/// The name of the cluster resource.
+pub const CLUSTER_NAME: &str = "kafka-cluster";
+
+/// The topics whose records the services trust. Whoever can change them can act as other users, so an ACL on `topic:*`
+/// allows that only to a principal that may also create ACLs. Kafka has no such exception.
+const SERVICE_TOPICS: [&str; 2] = ["_schemas", "_tailwater_jobs"];
+
 /// The cluster-wide authorizer settings that apply in addition to the ACLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
@@ -93,11 +100,7 @@ impl CachingAuthorizer {
         if let Some(decision) = self.decisions.find(hash, is_it) {
             return decision.is_allowed;
         }
-        let is_allowed = match acls.decide(&self.requester, operation, resource, name) {
-            AclDecision::Allowed => true,
-            AclDecision::Denied => false,
-            AclDecision::NoAclFound => rules.allow_if_no_acl_found,
-        };
+        let is_allowed = self.decide((rules, acls), operation, resource, name);
         if self.cached_bytes + name.len() > CACHE_BYTES_MAX {
             self.clear_cache();
         }
@@ -112,6 +115,28 @@ impl CachingAuthorizer {
         self.decisions
             .insert_unique(hash, decision, |decision| decision.hash);
         is_allowed
+    }
+
+    fn decide(
+        &self,
+        (rules, acls): (&Rules, &Acls),
+        operation: Operation,
+        resource: ResourceType,
+        name: &str,
+    ) -> bool {
+        use Operation::{Alter, AlterConfigs, Delete, Write};
+        let changes_service_topic = resource == ResourceType::Topic
+            && matches!(operation, Write | Delete | Alter | AlterConfigs)
+            && SERVICE_TOPICS.contains(&name);
+        match acls.decide(&self.requester, operation, resource, name) {
+            AclDecision::Allowed if changes_service_topic => {
+                acls.allows_by_name(&self.requester, operation, resource, name)
+                    || self.decide((rules, acls), Alter, ResourceType::Cluster, CLUSTER_NAME)
+            }
+            AclDecision::Allowed => true,
+            AclDecision::Denied => false,
+            AclDecision::NoAclFound => rules.allow_if_no_acl_found,
+        }
     }
 
     /// Returns whether the principal may perform the operation on at least one resource of this type.
@@ -241,6 +266,38 @@ mod tests {
         assert!(!reads(&mut alice, 0, &rules, &acls, "t"));
         rules.allow_if_no_acl_found = true;
         assert!(reads(&mut alice, 1, &rules, &acls, "t"));
+    }
+
+    #[test]
+    fn wildcard_alone_allows_no_change_to_the_topics_of_services() {
+        use NamePattern::{Literal, Prefixed};
+        use ResourceType::{Cluster, Topic};
+        let is_allowed = |operation, topic, grants: &[(ResourceType, NamePattern, &str)]| {
+            let mut acls = Acls::default();
+            for &(resource, pattern, name) in grants {
+                acls.insert(&Acl {
+                    resource,
+                    pattern,
+                    name: name.into(),
+                    operation: Operation::All,
+                    ..allows("User:alice")
+                });
+            }
+            let mut authorizer = CachingAuthorizer::new(Principal::user("alice").unwrap(), HOST);
+            authorizer.is_allowed(0, (&Rules::default(), &acls), operation, Topic, topic)
+        };
+        let (any, cluster) = ((Topic, Literal, "*"), (Cluster, Literal, CLUSTER_NAME));
+        assert!(is_allowed(Operation::Write, "_other", &[any]));
+        for topic in SERVICE_TOPICS {
+            assert!(is_allowed(Operation::Read, topic, &[any]));
+            for change in [Operation::Write, Operation::Delete, Operation::AlterConfigs] {
+                assert!(!is_allowed(change, topic, &[any]));
+                assert!(!is_allowed(change, topic, &[cluster]));
+                assert!(is_allowed(change, topic, &[any, cluster]));
+                assert!(is_allowed(change, topic, &[(Topic, Literal, topic)]));
+                assert!(is_allowed(change, topic, &[(Topic, Prefixed, &topic[..4])]));
+            }
+        }
     }
 
     #[test]

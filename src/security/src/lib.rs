@@ -34,7 +34,7 @@ pub use acl::{
     ResourceType,
 };
 pub use acls::{AclDecision, Acls};
-pub use authorizer::{CachingAuthorizer, Rules};
+pub use authorizer::{CLUSTER_NAME, CachingAuthorizer, Rules};
 pub use mapping::Mapping;
 pub use oauth_bearer::{Bearer, client_first_bearer, parse_bearer};
 pub use principal::{ANONYMOUS, Principal, roles_of};

@@ -8,7 +8,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tailwater_metadata::{MetadataImage, TopicTarget};
-use tailwater_security::{CachingAuthorizer, Operation, Principal, ResourceType, Rules};
+use tailwater_security::{
+    CLUSTER_NAME, CachingAuthorizer, Operation, Principal, ResourceType, Rules,
+};
 use tailwater_shards::{Counter, count};
 use tailwater_wire::TopicRef;
 
@@ -16,9 +18,6 @@ use super::{Action, Audit, Change, Event};
 use crate::request::RequestContext;
 use crate::request::api_table::Api;
 use crate::shard::Shard;
-
-/// The name of the cluster resource.
-const CLUSTER: &str = "kafka-cluster";
 
 /// The `authorized_operations` value of a response when the client did not request it.
 pub(crate) const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
@@ -209,12 +208,12 @@ impl Authorizer<'_> {
 
     /// Calls [`Authorizer::authorize`] for the cluster.
     pub(crate) fn authorize_cluster(&self, operation: Operation) -> bool {
-        self.authorize(operation, ResourceType::Cluster, CLUSTER)
+        self.authorize(operation, ResourceType::Cluster, CLUSTER_NAME)
     }
 
     /// Calls [`Authorizer::is_allowed`] for the cluster.
     pub(crate) fn is_allowed_on_cluster(&self, operation: Operation) -> bool {
-        self.is_allowed(operation, ResourceType::Cluster, CLUSTER)
+        self.is_allowed(operation, ResourceType::Cluster, CLUSTER_NAME)
     }
 
     /// Returns the metadata image that this authorizer's decisions are based on.
@@ -289,7 +288,7 @@ impl Authorizer<'_> {
         match is_requested {
             false => AUTHORIZED_OPERATIONS_OMITTED,
             true if !self.authorize_cluster(Operation::Describe) => 0,
-            true => self.operations(ResourceType::Cluster, CLUSTER),
+            true => self.operations(ResourceType::Cluster, CLUSTER_NAME),
         }
     }
 }
