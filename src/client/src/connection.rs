@@ -43,6 +43,8 @@ pub struct Connection<S> {
 
     /// The SASL credentials, and when re-authentication is due.
     sasl: Option<(SaslCredentials, Option<Duration>)>,
+    /// The owner of the delegation token that authenticated the connection, if the broker has named one.
+    pub(crate) token_owner: Option<String>,
 }
 
 #[derive(Debug)]
@@ -117,6 +119,7 @@ impl<S: Stream> Connection<S> {
             sent: VecDeque::new(),
             is_mid_frame: false,
             sasl: None,
+            token_owner: None,
         };
         // Every broker supports ApiVersions version 0.
         let versions = connection.call(0, &ApiVersionsRequest::default()).await;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use kafka_protocol::messages::{SaslAuthenticateRequest, SaslHandshakeRequest};
 use tailwater_security::tls::Secret;
 use tailwater_security::{ClientExchange, SaltedPassword, Scram, client_first_bearer};
+use tailwater_wire::token_owner::token_owner;
 
 use crate::client::text;
 use crate::{Connection, Error, Stream};
@@ -162,6 +163,7 @@ impl<S: Stream> Connection<S> {
         Error::check(response.error_code, error_message, || {
             format!("authenticating to {}", self.addr())
         })?;
+        self.token_owner = token_owner(&response).map(str::to_owned);
         let lifetime = u64::try_from(response.session_lifetime_ms).unwrap_or(0);
         let lifetime = (lifetime > 0).then(|| Duration::from_millis(lifetime));
         Ok((response.auth_bytes.to_vec(), lifetime))

@@ -32,6 +32,7 @@ pub mod produce;
 pub mod remote_status;
 mod request;
 pub mod response;
+pub mod token_owner;
 
 #[cfg(test)]
 mod testing;

@@ -9,6 +9,7 @@ use tailwater_shards::{Counter, count, sleep};
 use tailwater_wire::messages::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
+use tailwater_wire::token_owner::with_token_owner;
 use tailwater_wire::{ApiKey, Encoded, Request, RequestHeader, Response};
 
 use super::common::text;
@@ -112,13 +113,17 @@ async fn authenticate(
         Step::Authenticated(last, lifetime) => {
             // Re-authenticating with an OAuth token that lists different groups changes the client's permissions, so
             // the fetch session must be authorized again.
-            if session.access.principal() != previous {
+            let principal = session.access.principal();
+            if principal != previous {
                 session.fetches_at.set(None);
             }
             session.on_authenticated();
             report_success(shard, context);
             let lifetime_ms = i64::try_from(lifetime.as_millis()).unwrap_or(i64::MAX);
-            let response = response.with_auth_bytes(last.into());
+            let mut response = response.with_auth_bytes(last.into());
+            if principal.by_token {
+                response = with_token_owner(response, principal.name());
+            }
             return (response.with_session_lifetime_ms(lifetime_ms), false);
         }
         // Report the failure now, because the client may disconnect instead of acknowledging the rejection.

@@ -5,6 +5,7 @@ use tailwater_codec::{DecodeError, MalformedReason};
 
 use super::schema::{Array, Schema, Struct};
 use crate::remote_status::REMOTE_STATUS_TAG;
+use crate::token_owner::TOKEN_OWNER_TAG;
 
 /// Validates a body. Returns false if it is valid but must be canonicalized before `kafka-protocol` decodes it.
 pub(super) fn is_canonical(schema: &Schema, reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
@@ -91,9 +92,12 @@ fn struct_is_canonical(fields: &Struct, reader: &mut Reader<'_>) -> Result<bool,
     if let Some(known) = &fields.tagged {
         reader.tagged(|reader, tag| {
             let Some((_, schema)) = known.iter().find(|(known, _)| *known == tag) else {
-                // `kafka-protocol` keeps this private field as bytes, in a node of a `BTreeMap`.
+                // `kafka-protocol` keeps a private field as bytes, in a node of a `BTreeMap`.
                 const MAP_NODE_BYTES: usize = 512;
-                match tag == u32::from(REMOTE_STATUS_TAG) {
+                match [REMOTE_STATUS_TAG, TOKEN_OWNER_TAG]
+                    .map(u32::from)
+                    .contains(&tag)
+                {
                     true => reader.charge(MAP_NODE_BYTES)?,
                     false => canonical = false,
                 }
