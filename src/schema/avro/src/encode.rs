@@ -297,7 +297,7 @@ fn fit(kind: &Kind, value: &Json) -> Option<Fit> {
 }
 
 /// Returns an integer, also if it is written as `1.0` or `1e3` and small enough to be exact.
-fn integer(value: &Json) -> Option<i64> {
+pub(crate) fn integer(value: &Json) -> Option<i64> {
     let Json::Number(number) = value else {
         return None;
     };
@@ -305,7 +305,7 @@ fn integer(value: &Json) -> Option<i64> {
     (number.as_i64()).or_else(|| number.as_f64().filter(is_exact).map(|double| double as i64))
 }
 
-fn double(value: &Json) -> Option<f64> {
+pub(crate) fn double(value: &Json) -> Option<f64> {
     match (value, value.as_str()) {
         (Json::Number(number), _) => number.as_f64(),
         (_, Some("NaN")) => Some(f64::NAN),

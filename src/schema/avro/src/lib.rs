@@ -17,6 +17,7 @@
 
 mod compatibility;
 mod decode;
+mod defaults;
 mod encode;
 mod logical;
 mod parse;
@@ -60,8 +61,8 @@ pub struct AvroSchema {
 impl AvroSchema {
     /// Parses a schema. `dependencies` has every schema after those that it references.
     ///
-    /// As in Confluent's registry, defaults and logical types are not validated. An invalid default fails the
-    /// encoding of a record that needs it.
+    /// Defaults and logical types are not validated, because a registry may already store such a schema. An invalid
+    /// default fails the encoding of a record that needs it.
     ///
     /// # Errors
     /// The schema or a dependency is invalid, or exceeds a limit.
@@ -92,6 +93,14 @@ impl AvroSchema {
             })?;
         }
         Ok(schema)
+    }
+
+    /// Checks that each field's default is a value of the field's type, as a registry does for a new schema.
+    ///
+    /// # Errors
+    /// A default is invalid, or the check exceeds its work limit.
+    pub fn check_defaults(&self) -> Result<(), SchemaError> {
+        defaults::check(self)
     }
 
     /// Returns the text of Java's `Schema.toString()`, with the types of dependencies left as names.

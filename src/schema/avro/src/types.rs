@@ -23,6 +23,10 @@ impl TypeTable {
         &self.0[..end.0]
     }
 
+    pub(crate) fn starting_at(&self, first: TypeId) -> &[Type] {
+        &self.0[first.0..]
+    }
+
     pub(crate) fn push(&mut self, kind: Kind, properties: Properties) -> TypeId {
         let id = self.next_id();
         self.0.push(Type {

@@ -18,6 +18,10 @@ impl Budget {
         }
     }
 
+    pub(crate) fn spent(&self) -> usize {
+        self.spent
+    }
+
     pub(crate) fn spend(&mut self, cost: usize) -> Result<(), SchemaError> {
         self.spent = self.spent.saturating_add(cost);
         check_limit(self.what, self.spent, self.limit)

@@ -21,6 +21,8 @@ const CHAIN_LENGTH_MAX: usize = 100;
 #[derive(Debug)]
 pub(crate) struct Graph {
     pub(crate) nodes: Vec<Node>,
+    /// An upper bound of the compiled patterns' size.
+    pub(crate) pattern_bytes: usize,
 }
 
 /// One subschema.

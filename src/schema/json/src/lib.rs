@@ -81,6 +81,11 @@ impl JsonSchema {
         value.to_string()
     }
 
+    /// Returns an estimate of the bytes that the subschemas and their compiled patterns take.
+    pub fn memory_bytes(&self) -> usize {
+        size_of_val(&self.graph.nodes[..]) + self.graph.pattern_bytes
+    }
+
     /// Returns the schema's `title`.
     pub fn record_name(&self) -> Option<String> {
         let title = self.graph.nodes[ROOT].keywords.get("title")?;

@@ -76,6 +76,7 @@ pub(crate) fn load(documents: &[(&str, Value)]) -> Result<Graph, SchemaError> {
     }
     let graph = Graph {
         nodes: loader.nodes,
+        pattern_bytes: loader.pattern_memory.spent(),
     };
     graph.check_chains()?;
     Ok(graph)

@@ -15,6 +15,7 @@ use tailwater_schema_format::{Dependency, SchemaError, check_limit};
 use crate::node::Node;
 use crate::prepare::Preparation;
 use crate::printer::{Order, print};
+use crate::undeclared::UndeclaredOptions;
 use crate::{ProtobufSchema, builtin, invalid_schema, scanner};
 
 /// Maximum number of named definitions in a schema and its dependencies together.
@@ -41,6 +42,7 @@ pub(crate) struct Compiler {
 struct CompiledFile {
     file: FileDescriptor,
     imports: FileDescriptorProto,
+    undeclared: UndeclaredOptions,
 }
 
 impl Compiler {
@@ -84,17 +86,24 @@ impl Compiler {
     }
 
     fn compile_text(&self, text: &str) -> Result<ProtobufSchema, SchemaError> {
-        let CompiledFile { file, imports } = self.clone().add_text(ROOT_NAME, text)?;
+        let CompiledFile {
+            file,
+            imports,
+            undeclared,
+        } = self.clone().add_text(ROOT_NAME, text)?;
         let mut descriptor = decode_descriptor(file.parent_pool(), &file.encode_to_vec())?;
         descriptor.clear_field_by_name("dependency");
         descriptor
             .merge(imports.encode_to_vec().as_slice())
             .map_err(invalid_schema)?;
         descriptor.set_field_by_name("name", Value::String(SERIALIZED_NAME.to_owned()));
+        let serialized = descriptor.encode_to_vec();
+        undeclared.restore(&mut descriptor)?;
         let canonical = print(&descriptor, Order::Declared)?;
         Ok(ProtobufSchema {
             file,
             descriptor: descriptor.encode_to_vec(),
+            serialized,
             canonical,
         })
     }
@@ -146,13 +155,15 @@ impl Compiler {
             }
             self.require(import)?;
         }
+        let preparation = Preparation::run(&self.pool, &mut file)?;
+        let undeclared = UndeclaredOptions::take(&mut file, &preparation.undeclared_options())?;
         let Preparation {
             definitions,
             enum_defaults,
             largest_enum,
             uses_confluent_meta,
             ..
-        } = Preparation::run(&self.pool, &mut file)?;
+        } = preparation;
         self.definitions += definitions;
         check_limit(
             "the number of definitions",
@@ -180,7 +191,11 @@ impl Compiler {
             .pool
             .get_file_by_name(name)
             .expect("the file was just added");
-        Ok(CompiledFile { file, imports })
+        Ok(CompiledFile {
+            file,
+            imports,
+            undeclared,
+        })
     }
 
     fn sees_confluent_meta(&self, file: &FileDescriptorProto) -> bool {

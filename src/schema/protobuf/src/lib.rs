@@ -26,6 +26,7 @@ mod record;
 mod scanner;
 #[cfg(test)]
 mod tests;
+mod undeclared;
 mod value_type;
 
 use std::fmt::{self, Display};
@@ -40,6 +41,7 @@ use tailwater_schema_format::{
 
 use crate::compiler::Compiler;
 use crate::printer::Order;
+use crate::record::FieldNames;
 
 /// Maximum length of an error message, which may quote its input.
 const ERROR_CHARS_MAX: usize = 500;
@@ -49,6 +51,8 @@ pub struct ProtobufSchema {
     file: FileDescriptor,
     /// The encoded `FileDescriptorProto` of `canonical`.
     descriptor: Vec<u8>,
+    /// The same without undeclared options, which a client's descriptor pool would reject.
+    serialized: Vec<u8>,
     canonical: String,
 }
 
@@ -57,7 +61,7 @@ impl ProtobufSchema {
     ///
     /// `dependencies` is the transitive closure of the imports in either form, each after those it imports. The
     /// well-known types, `google/type/*`, `confluent/meta.proto` and `confluent/type/decimal.proto` are built in.
-    /// A descriptor's options that none of these files declares are dropped, because they have no name to print.
+    /// Options that none of these files declares are kept in text, and dropped from a descriptor, which lacks their names.
     ///
     /// # Errors
     /// The schema is malformed, uses editions, imports a file that is not given, or exceeds a limit.
@@ -92,7 +96,7 @@ impl ProtobufSchema {
 
     /// Returns the `FileDescriptorProto` in Base64. Its file name is `default`, as in Confluent's registry.
     pub fn serialized(&self) -> String {
-        BASE64_STANDARD.encode(&self.descriptor)
+        BASE64_STANDARD.encode(&self.serialized)
     }
 
     /// Returns the full name of the first message.
@@ -127,7 +131,15 @@ impl ProtobufSchema {
     /// # Errors
     /// The payload is malformed or exceeds a limit.
     pub fn decode(&self, payload: &[u8]) -> Result<String, SchemaError> {
-        record::decode(&self.file, payload)
+        record::decode(&self.file, payload, FieldNames::Proto)
+    }
+
+    /// Converts a payload like [`ProtobufSchema::decode`], but with the fields' JSON names, such as `orderId`.
+    ///
+    /// # Errors
+    /// The payload is malformed or exceeds a limit.
+    pub fn decode_with_json_names(&self, payload: &[u8]) -> Result<String, SchemaError> {
+        record::decode(&self.file, payload, FieldNames::Json)
     }
 
     /// Returns the type of the message that a payload's indexes select, or without a payload of the first message.

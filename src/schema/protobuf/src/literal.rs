@@ -160,7 +160,8 @@ impl EnumNames {
     }
 }
 
-/// Returns the names and values of a definition's options: the standard ones and then the custom ones, by number.
+/// Returns the names and values of a definition's options: the standard ones and then the custom ones, by number, and
+/// last the undeclared ones.
 pub(crate) fn options(
     definition: Node<'_>,
     names: &mut EnumNames,
@@ -168,14 +169,10 @@ pub(crate) fn options(
     let Some(options) = definition.options() else {
         return Ok(Vec::new());
     };
-    if options.get("uninterpreted_option").is_some() {
-        return Err(invalid_schema(
-            "the descriptor has uninterpreted options; compile it with protoc",
-        ));
-    }
     let standard = options
         .0
         .fields()
+        .filter(|(field, _)| field.name() != "uninterpreted_option")
         .map(|(field, value)| (field.name().to_owned(), field.kind(), value));
     let custom = options.0.extensions().map(|(extension, value)| {
         // Names that `Preparation` makes absolute are printed as Confluent's clients expect them, without a dot.
@@ -196,7 +193,39 @@ pub(crate) fn options(
             printed.push((name.clone(), element));
         }
     }
+    for option in options.nodes("uninterpreted_option") {
+        printed.push(uninterpreted(option, names)?);
+    }
     Ok(printed)
+}
+
+/// Returns the name and value of an [undeclared](crate::undeclared) option.
+fn uninterpreted(option: Node<'_>, names: &mut EnumNames) -> Result<(String, String), SchemaError> {
+    let part = |part: Node<'_>| {
+        let name = part.string("name_part");
+        dotted_name(name.strip_prefix('.').unwrap_or(name))?;
+        Ok(match part.flag("is_extension") {
+            true => format!("({name})"),
+            false => name.to_owned(),
+        })
+    };
+    let parts: Vec<_> = option
+        .nodes("name")
+        .map(part)
+        .collect::<Result<_, SchemaError>>()?;
+    let value = match option.0.fields().find(|(field, _)| field.name() != "name") {
+        // This text is checked when the printed schema is compiled.
+        Some((field, Value::String(text))) if field.name() == "aggregate_value" => {
+            format!("{{ {} }}", text.trim())
+        }
+        Some((_, Value::String(word))) => {
+            identifier(word.strip_prefix('-').unwrap_or(word))?;
+            word.clone()
+        }
+        Some((field, value)) => single(value, &field.kind(), names)?,
+        None => return Err(invalid_schema("an option has no value")),
+    };
+    Ok((parts.join("."), value))
 }
 
 /// Returns each element of a repeated field or map, or the one value of another field, in the text format.

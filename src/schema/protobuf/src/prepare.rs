@@ -2,6 +2,8 @@
 //!
 //! The pool stores every full name, compares every field with every range, and assumes that map entries are well formed.
 
+use std::collections::HashSet;
+
 use prost_reflect::DescriptorPool;
 use prost_reflect::prost_types::field_descriptor_proto::{Label, Type};
 use prost_reflect::prost_types::{
@@ -10,10 +12,11 @@ use prost_reflect::prost_types::{
 };
 use tailwater_schema_format::{SchemaError, check_limit};
 
+use crate::undeclared::last_part;
 use crate::{invalid_schema, literal};
 
 /// Maximum length of a definition's full name.
-const FULL_NAME_BYTES_MAX: usize = 512;
+pub(crate) const FULL_NAME_BYTES_MAX: usize = 512;
 /// Maximum number of reserved ranges and extension ranges in one message or enum.
 const RANGES_MAX: usize = 1_000;
 /// Maximum size of a string field's default. The decoder allocates a copy for every value of the field, also in options.
@@ -40,6 +43,10 @@ pub(crate) struct Preparation<'a> {
     pub(crate) largest_enum: usize,
     /// Whether an option of `confluent/meta.proto` is used.
     pub(crate) uses_confluent_meta: bool,
+    /// The last parts of the names of the custom options that are used, other than those of `confluent/meta.proto`.
+    custom_options: HashSet<String>,
+    /// The names of the file's extensions, without their scopes.
+    extensions: HashSet<String>,
 }
 
 impl<'a> Preparation<'a> {
@@ -54,6 +61,8 @@ impl<'a> Preparation<'a> {
             enum_defaults: 0,
             largest_enum: 0,
             uses_confluent_meta: false,
+            custom_options: HashSet::new(),
+            extensions: HashSet::new(),
         };
         let scope = pass.define(0, file.package())?;
         pass.qualify(options!(file));
@@ -69,6 +78,15 @@ impl<'a> Preparation<'a> {
             }
         }
         Ok(pass)
+    }
+
+    /// Returns the last parts of the names of the custom options that no extension in any scope can match.
+    pub(crate) fn undeclared_options(&self) -> HashSet<String> {
+        let mut names = &self.custom_options - &self.extensions;
+        for extension in self.pool.all_extensions() {
+            names.remove(extension.name());
+        }
+        names
     }
 
     /// Counts a definition in a scope whose name has `scope` bytes, and returns the length of its own scope's name.
@@ -102,6 +120,8 @@ impl<'a> Preparation<'a> {
             self.uses_confluent_meta |= is_meta;
             if is_imported || is_meta {
                 part.name_part = format!(".{name}");
+            } else {
+                self.custom_options.insert(last_part(name).to_owned());
             }
         }
     }
@@ -148,6 +168,9 @@ impl<'a> Preparation<'a> {
     ) -> Result<(), SchemaError> {
         for field in fields {
             self.define(scope, field.name())?;
+            if field.extendee.is_some() {
+                self.extensions.insert(field.name().to_owned());
+            }
             self.qualify(options!(field));
             if field.type_name.is_some() {
                 self.enum_defaults += usize::from(field.default_value.is_some());

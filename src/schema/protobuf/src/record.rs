@@ -61,12 +61,25 @@ pub(crate) fn encode(
     Ok(payload)
 }
 
-pub(crate) fn decode(file: &FileDescriptor, mut payload: &[u8]) -> Result<String, SchemaError> {
+/// The names that fields have in JSON.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum FieldNames {
+    /// As in the `.proto` file.
+    Proto,
+    /// In lower camel case, or as `json_name` says.
+    Json,
+}
+
+pub(crate) fn decode(
+    file: &FileDescriptor,
+    mut payload: &[u8],
+    names: FieldNames,
+) -> Result<String, SchemaError> {
     check_limit(RECORD_SIZE, payload.len(), RECORD_BYTES_MAX)?;
     let kind = read_indexes(file, &mut payload)?;
     let message = Reader::default().read(&kind, payload, 1)?;
     let options = SerializeOptions::new()
-        .use_proto_field_name(true)
+        .use_proto_field_name(names == FieldNames::Proto)
         .skip_default_fields(false);
     let mut output = BoundedOutput(Vec::new());
     match message.serialize_with_options(&mut serde_json::Serializer::new(&mut output), &options) {

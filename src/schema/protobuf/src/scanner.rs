@@ -5,6 +5,7 @@ use std::fmt::Write;
 use tailwater_schema_format::{SCHEMA_BYTES_MAX, SchemaError, check_limit};
 
 use crate::invalid_schema;
+use crate::prepare::FULL_NAME_BYTES_MAX;
 
 /// Maximum nesting of brackets. The parser itself allows about 30 levels of messages, as protoc does.
 pub(crate) const NESTING_MAX: usize = 40;
@@ -60,6 +61,9 @@ struct Scanner {
     /// The closing brackets that are expected, innermost last.
     brackets: Vec<char>,
     name_dots: usize,
+    /// The length of the last dotted name. The parser copies the name in an `extend` to each of its fields.
+    name_bytes: usize,
+    is_after_dot: bool,
     extensions: Option<ExtensionsStatement>,
     /// The parser copies the options of an `extensions` statement to each of its ranges.
     copied_option_bytes: usize,
@@ -91,9 +95,17 @@ impl Scanner {
                 options_start: None,
             });
         }
+        if !std::mem::take(&mut self.is_after_dot) {
+            self.name_bytes = 0;
+        }
+        self.name_bytes += word.len();
         self.has_words = true;
         self.output.push_str(word);
-        Ok(())
+        check_limit(
+            "the length of a full name",
+            self.name_bytes,
+            FULL_NAME_BYTES_MAX,
+        )
     }
 
     fn symbol(&mut self, symbol: char) -> Result<(), SchemaError> {
@@ -109,6 +121,13 @@ impl Scanner {
             '.' => self.name_dots += 1,
             '=' | ';' | ',' | ':' | '-' | '+' | '/' | ' ' | '\t'..='\r' => {}
             _ => return Err(self.error(&format!("unexpected character {symbol:?}"))),
+        }
+        if symbol == '.' {
+            // In `optional .a.B`, the keyword is not part of the name.
+            if !self.output.ends_with(is_word) && self.name_dots == 1 {
+                self.name_bytes = 0;
+            }
+            self.is_after_dot = true;
         }
         if matches!(symbol, '=' | ';' | ',' | ':' | '{') {
             self.name_dots = 0;

@@ -91,3 +91,30 @@ fn rejects_invalid_schemas() {
         assert_fails(AvroSchema::parse(text, &[]), expected);
     }
 }
+
+#[test]
+fn checks_defaults_against_their_types() {
+    let inner = record(
+        "I",
+        r#"{"name":"a","type":"int"},{"name":"b","type":"int","default":1}"#,
+    );
+    for (field_type, valid, invalid) in [
+        (r#""int""#, "1", r#""none""#),
+        (r#""int""#, "-1", "2147483648"),
+        (r#""string""#, r#""""#, "null"),
+        (r#"["string","null"]"#, "null", "0"),
+        (r#"{"type":"array","items":"double"}"#, "[1]", "[true]"),
+        (r#"{"type":"map","values":"boolean"}"#, "{}", r#"{"a":0}"#),
+        (&inner, r#"{"a":1}"#, r#"{"b":1}"#),
+    ] {
+        let check = |default| {
+            let field = format!(r#"{{"name":"f","type":{field_type},"default":{default}}}"#);
+            schema(&record("R", &field)).check_defaults()
+        };
+        assert_eq!(check(valid), Ok(()), "{field_type}");
+        assert_fails(
+            check(invalid),
+            r#"the default of the field "f" of record R"#,
+        );
+    }
+}

@@ -54,6 +54,20 @@ pub(super) const ARRAY_BOUNDS: [Bound; 2] = [
         "MIN_ITEMS_INCREASED",
     ),
 ];
+pub(super) const CONTAINS_BOUNDS: [Bound; 2] = [
+    (
+        "maxContains",
+        Less,
+        "MAX_CONTAINS_ADDED",
+        "MAX_CONTAINS_DECREASED",
+    ),
+    (
+        "minContains",
+        Greater,
+        "MIN_CONTAINS_ADDED",
+        "MIN_CONTAINS_INCREASED",
+    ),
+];
 pub(super) const OBJECT_BOUNDS: [Bound; 2] = [
     (
         "maxProperties",

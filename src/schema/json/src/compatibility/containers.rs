@@ -2,7 +2,7 @@
 
 use tailwater_schema_format::SchemaError;
 
-use super::constraints::{ARRAY_BOUNDS, OBJECT_BOUNDS, bounds};
+use super::constraints::{ARRAY_BOUNDS, CONTAINS_BOUNDS, OBJECT_BOUNDS, bounds};
 use super::view::{Facet, View};
 use super::{Comparison, Report};
 use crate::graph::NodeId;
@@ -17,7 +17,22 @@ enum ContentModel<'a> {
 }
 
 impl<'a> ContentModel<'a> {
-    /// Classifies `additionalProperties` or `additionalItems`.
+    /// Classifies `additionalProperties`, or else `unevaluatedProperties`.
+    fn of_object(object: View<'a>) -> Self {
+        let node = object.node;
+        Self::new(
+            object,
+            node.additional_properties.or(node.unevaluated_properties),
+        )
+    }
+
+    /// Classifies `additionalItems`, or else `unevaluatedItems` unless `items` evaluates them all.
+    fn of_array(array: View<'a>) -> Self {
+        let node = array.node;
+        let unevaluated = node.unevaluated_items.filter(|_| node.items.is_none());
+        Self::new(array, node.additional_items.or(unevaluated))
+    }
+
     fn new(parent: View<'a>, additional: Option<NodeId>) -> Self {
         match additional.map(|id| (id, parent.graph.nodes[id].boolean)) {
             None | Some((_, Some(true))) => Self::Open,
@@ -61,6 +76,20 @@ const ITEMS: Rules = Rules {
     additional_narrowed: "ADDITIONAL_ITEMS_NARROWED",
 };
 
+const UNEVALUATED_PROPERTIES: Rules = Rules {
+    additional: "unevaluatedProperties",
+    additional_removed: "UNEVALUATED_PROPERTIES_REMOVED",
+    additional_narrowed: "UNEVALUATED_PROPERTIES_NARROWED",
+    ..PROPERTIES
+};
+
+const UNEVALUATED_ITEMS: Rules = Rules {
+    additional: "unevaluatedItems",
+    additional_removed: "UNEVALUATED_ITEMS_REMOVED",
+    additional_narrowed: "UNEVALUATED_ITEMS_NARROWED",
+    ..ITEMS
+};
+
 impl Comparison {
     pub(super) fn objects(
         &mut self,
@@ -89,12 +118,14 @@ impl Comparison {
             }
         }
         self.dependencies(writer, reader, report)?;
-        let written = ContentModel::new(writer, writer.node.additional_properties);
-        let read = ContentModel::new(reader, reader.node.additional_properties);
-        report.nest(
-            "/additionalProperties",
-            self.additional(&PROPERTIES, written, read)?,
-        );
+        let rules = match reader.node.additional_properties {
+            Some(_) => &PROPERTIES,
+            None => &UNEVALUATED_PROPERTIES,
+        };
+        let [written, read] = [writer, reader].map(ContentModel::of_object);
+        let found = self.additional(rules, written, read)?;
+        report.nest(&segment(rules.additional), found);
+        self.property_names(writer, reader, report)?;
         bounds(&OBJECT_BOUNDS, writer.node, reader.node, report);
         Ok(())
     }
@@ -118,8 +149,7 @@ impl Comparison {
             }
             _ => {}
         }
-        let writer_model = ContentModel::new(writer, writer.node.additional_items);
-        let reader_model = ContentModel::new(reader, reader.node.additional_items);
+        let [writer_model, reader_model] = [writer, reader].map(ContentModel::of_array);
         for index in 0.. {
             self.steps.spend(1)?;
             let found = match (writer.node.tuple.get(index), reader.node.tuple.get(index)) {
@@ -132,10 +162,13 @@ impl Comparison {
             };
             report.nest(&format!("/items/{index}"), found);
         }
-        report.nest(
-            "/additionalItems",
-            self.additional(&ITEMS, writer_model, reader_model)?,
-        );
+        let rules = match reader.node.additional_items {
+            Some(_) => &ITEMS,
+            None => &UNEVALUATED_ITEMS,
+        };
+        let found = self.additional(rules, writer_model, reader_model)?;
+        report.nest(&segment(rules.additional), found);
+        self.contains(writer, reader, report)?;
         bounds(&ARRAY_BOUNDS, writer.node, reader.node, report);
         if reader.node.has_unique_items() && !writer.node.has_unique_items() {
             report.add(
@@ -143,6 +176,53 @@ impl Comparison {
                 "/uniqueItems",
                 "the reader requires unique items, and the writer does not",
             );
+        }
+        Ok(())
+    }
+
+    fn contains(
+        &mut self,
+        writer: View<'_>,
+        reader: View<'_>,
+        report: &mut Report,
+    ) -> Result<(), SchemaError> {
+        let Some(read) = reader.node.contains.map(|id| reader.at(id)) else {
+            return Ok(());
+        };
+        let Some(written) = writer.node.contains.map(|id| writer.at(id)) else {
+            let description = "the reader has contains, and the writer does not";
+            report.add("CONTAINS_ADDED", "/contains", description);
+            return Ok(());
+        };
+        report.nest("/contains", self.compare(written, read)?);
+        if reader.node.keywords.contains_key("maxContains")
+            && !self.compare(read, written)?.is_empty()
+        {
+            let description =
+                "more items count towards the reader's maxContains than towards the writer's";
+            report.add("CONTAINS_EXTENDED", "/contains", description);
+        }
+        bounds(&CONTAINS_BOUNDS, writer.node, reader.node, report);
+        Ok(())
+    }
+
+    fn property_names(
+        &mut self,
+        writer: View<'_>,
+        reader: View<'_>,
+        report: &mut Report,
+    ) -> Result<(), SchemaError> {
+        match (writer.node.property_names, reader.node.property_names) {
+            (Some(written), Some(read)) => {
+                let found = self.compare(writer.at(written), reader.at(read))?;
+                report.nest("/propertyNames", found);
+            }
+            (None, Some(read)) if reader.at(read).facet != Facet::Anything => {
+                let description =
+                    "the reader constrains the names of properties, and the writer does not";
+                report.add("PROPERTY_NAMES_ADDED", "/propertyNames", description);
+            }
+            _ => {}
         }
         Ok(())
     }
@@ -159,14 +239,12 @@ impl Comparison {
                 return Ok(ContentModel::PartiallyOpen(object.at(*id)));
             }
         }
-        Ok(
-            match ContentModel::new(object, object.node.additional_properties) {
-                ContentModel::Open if !object.node.pattern_properties.is_empty() => {
-                    ContentModel::Closed
-                }
-                model => model,
-            },
-        )
+        Ok(match ContentModel::of_object(object) {
+            ContentModel::Open if !object.node.pattern_properties.is_empty() => {
+                ContentModel::Closed
+            }
+            model => model,
+        })
     }
 
     /// Checks a property or item that only the reader declares.
@@ -338,10 +416,7 @@ fn check_required(
         return;
     }
     let is_open = writer.node.pattern_properties.is_empty()
-        && matches!(
-            ContentModel::new(writer, writer.node.additional_properties),
-            ContentModel::Open
-        );
+        && matches!(ContentModel::of_object(writer), ContentModel::Open);
     let (kind, keyword) = match writer.node.properties.contains_key(name) {
         true if !writer.node.required.contains(name) => ("REQUIRED_ATTRIBUTE_ADDED", "required"),
         false if !is_open => (

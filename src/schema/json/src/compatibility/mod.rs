@@ -1,8 +1,8 @@
 //! Compatibility of two schemas by the rules of Confluent's registry, under its default (strict) policy.
 //!
 //! The rules compare structure, and are not a proof that one schema accepts all values of another. As in Confluent's
-//! registry, changes to `format`, `if`, `contains`, `propertyNames`, `unevaluated*` and the schemas under
-//! `patternProperties` are not reported, nor is a new `required` name that has no entry in `properties`.
+//! registry, changes to `format`, `if` and the schemas under `patternProperties` are not reported, nor is a new
+//! `required` name that has no entry in `properties`.
 
 mod combined;
 mod constraints;

@@ -21,6 +21,7 @@ const IMPLIED_TYPES: [(JsonType, &[&str]); 4] = [
             "maxItems",
             "uniqueItems",
             "contains",
+            "unevaluatedItems",
         ],
     ),
     (
@@ -29,6 +30,7 @@ const IMPLIED_TYPES: [(JsonType, &[&str]); 4] = [
             "properties",
             "patternProperties",
             "additionalProperties",
+            "unevaluatedProperties",
             "propertyNames",
             "required",
             "minProperties",

@@ -116,8 +116,22 @@ fn long_tokens_do_not_overflow_the_stack() {
     parse(&format!(
         "option (confluent.file_meta) = {{ doc: '{long}{digits}' }};"
     ));
-    assert_rejected(&format!("option a = {digits}.{digits};"), "invalid schema");
+    assert_rejected(
+        &format!("option a = {digits}.{digits};"),
+        "length of a full name",
+    );
     assert_rejected(&format!("message M{digits} {{}}"), "length of a full name");
+}
+
+#[test]
+fn rejects_a_long_extendee_before_it_is_copied_to_each_field() {
+    let fields: String = (1..20_000).map(|n| format!("int32 f{n}={n};")).collect();
+    for name in ["a".repeat(200_000), vec!["a".repeat(500); 40].join(" . ")] {
+        assert_rejected(
+            &proto3(&format!("extend {name} {{ {fields} }}")),
+            "length of a full name",
+        );
+    }
 }
 
 #[test]
@@ -260,7 +274,9 @@ const RECORD: &str = r#"{"order_id": 5, "lines_by_sku": {"a": {}}, "created": "2
 fn exercise(text: &str) {
     // `parse` would hide a panic.
     if let Ok(schema) = Compiler::default().compile_schema(text) {
-        assert_eq!(parse(&schema.serialized()).canonical(), schema.canonical());
+        let has_undeclared_options = schema.descriptor != schema.serialized;
+        let is_same = parse(&schema.serialized()).canonical() == schema.canonical();
+        assert_eq!(is_same, !has_undeclared_options, "{}", schema.canonical());
         assert_eq!(
             parse(&schema.normalized()).normalized(),
             schema.normalized()

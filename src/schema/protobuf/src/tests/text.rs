@@ -195,3 +195,37 @@ fn errors_say_where_and_what() {
     );
     assert_fails(parse_with(" ", &[]), "empty");
 }
+
+#[test]
+fn keeps_undeclared_options_in_text_only() {
+    let body = |options: [&str; 3]| {
+        let [file, message, field] = options;
+        proto3(&format!(
+            "{file} message M {{ {message} message N {{ string a = 1 {field}; }} }}"
+        ))
+    };
+    let schema = parse(&body([
+        "option (acme.owner) = 'é'; option (acme.rank) = -1.5;",
+        "option (rules) = { in: ['a', 'b'] limits { max: 3 } }; option (rules).min = -2;",
+        "[(pii) = true, deprecated = true]",
+    ]));
+    for expected in [
+        "option (acme.owner) = \"é\";",
+        "(rules).min = -2;",
+        "[deprecated = true, (pii) = true]",
+    ] {
+        assert!(
+            schema.canonical().contains(expected),
+            "{}",
+            schema.canonical()
+        );
+        assert!(schema.normalized().contains(expected));
+    }
+    assert_eq!(parse(schema.canonical()).canonical(), schema.canonical());
+    let declared = parse(&body(["", "", "[deprecated = true]"]));
+    assert_eq!(
+        parse(&schema.serialized()).canonical(),
+        declared.canonical()
+    );
+    assert_eq!(schema.incompatibilities(&declared), Ok(Vec::new()));
+}

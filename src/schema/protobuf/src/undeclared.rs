@@ -1,0 +1,101 @@
+//! Custom options that no file declares, such as `[(pii) = true]`.
+//!
+//! protoc rejects them, but Confluent's registry keeps them as written. They have no effect on records, so they are taken
+//! out of a file while it is compiled, and put back before it is printed.
+
+use std::collections::HashSet;
+
+use prost_reflect::prost::Message;
+use prost_reflect::prost_types::FileDescriptorProto;
+use prost_reflect::{DynamicMessage, ReflectMessage, Value};
+use tailwater_schema_format::SchemaError;
+
+use crate::invalid_schema;
+use crate::node::Node;
+
+/// The field numbers and list indexes that lead from a file's descriptor to a definition.
+type DefinitionPath = Vec<(u32, usize)>;
+
+/// For each definition that had undeclared options, an encoded options message with only those.
+#[derive(Default)]
+pub(crate) struct UndeclaredOptions(Vec<(DefinitionPath, Vec<u8>)>);
+
+/// Returns a name without its scope.
+pub(crate) fn last_part(name: &str) -> &str {
+    name.rsplit('.').next().unwrap_or(name)
+}
+
+impl UndeclaredOptions {
+    /// Removes the custom options whose [`last_part`] is among `names`.
+    pub(crate) fn take(
+        file: &mut FileDescriptorProto,
+        names: &HashSet<String>,
+    ) -> Result<Self, SchemaError> {
+        let mut taken = Self::default();
+        if !names.is_empty() {
+            let mut descriptor = file.transcode_to_dynamic();
+            taken.take_from(&mut descriptor, names, &mut Vec::new());
+            *file = descriptor.transcode_to().map_err(invalid_schema)?;
+        }
+        Ok(taken)
+    }
+
+    fn take_from(
+        &mut self,
+        definition: &mut DynamicMessage,
+        names: &HashSet<String>,
+        path: &mut DefinitionPath,
+    ) {
+        for (field, value) in definition.fields_mut() {
+            match value {
+                Value::Message(options) if field.name() == "options" => {
+                    self.0
+                        .extend(split_off(options, names).map(|it| (path.clone(), it)));
+                }
+                Value::List(children) => {
+                    let children = children.iter_mut().filter_map(Value::as_message_mut);
+                    for (index, child) in children.enumerate() {
+                        path.push((field.number(), index));
+                        self.take_from(child, names, path);
+                        path.pop();
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Adds the options to the descriptor of the compiled file, as uninterpreted ones.
+    pub(crate) fn restore(&self, file: &mut DynamicMessage) -> Result<(), SchemaError> {
+        for (path, encoded) in &self.0 {
+            let definition = path
+                .iter()
+                .try_fold(&mut *file, |parent, &(number, index)| {
+                    let children = parent.get_field_by_number_mut(number)?.as_list_mut()?;
+                    children.get_mut(index)?.as_message_mut()
+                });
+            let options = definition
+                .and_then(|it| it.get_field_by_name_mut("options")?.as_message_mut())
+                .ok_or_else(|| invalid_schema("its definitions are inconsistent"))?;
+            options.merge(encoded.as_slice()).map_err(invalid_schema)?;
+        }
+        Ok(())
+    }
+}
+
+fn split_off(options: &mut DynamicMessage, names: &HashSet<String>) -> Option<Vec<u8>> {
+    const FIELD: &str = "uninterpreted_option";
+    let is_undeclared = |option: &mut Value| {
+        let first = option
+            .as_message()
+            .and_then(|it| Node(it).nodes("name").next());
+        first.is_some_and(|part| {
+            part.flag("is_extension") && names.contains(last_part(part.string("name_part")))
+        })
+    };
+    let mut undeclared = DynamicMessage::new(options.descriptor());
+    let all = options.get_field_by_name_mut(FIELD)?.as_list_mut()?;
+    let list = all.extract_if(.., is_undeclared).collect();
+    undeclared.set_field_by_name(FIELD, Value::List(list));
+    Some(undeclared.encode_to_vec()).filter(|encoded| !encoded.is_empty())
+}
