@@ -4,6 +4,8 @@ import subprocess
 import psycopg
 import pytest
 
+from system.services.schemas import caller, record
+
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
 
@@ -81,3 +83,13 @@ def test_limits_running_queries_per_user_and_in_total(broker, service, queries, 
     queries.query("SELECT 1", bob).rejected(50301)
     responses[0].close()
     assert queries.column("SELECT 1", user=bob) == [1]
+
+
+def test_record_with_an_unreadable_schema_can_be_skipped(broker, service, queries):
+    topic = broker.topic()
+    reader = broker.user("skipper", f"topic:{topic}=read")
+    hidden_id = caller(service.registry, user=service.root)("POST", "/subjects/hidden-value/versions", record("n")).ok()["id"]
+    broker.produce(topic, [{"n": 1}, hidden_id.to_bytes(5, "big") + b"\x02", {"n": 1}])
+    queries.query(f"SELECT sum(n) FROM {topic}", reader).rejected(42211, "offset 1")
+    result = queries.query(f"SELECT sum(n) FROM {topic}", reader, skip_invalid=True).ok()
+    assert (result["rows"], result["statistics"]["records_skipped"]) == ([[2]], 1)

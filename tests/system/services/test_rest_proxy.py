@@ -35,12 +35,12 @@ AVRO = json.dumps(
         "fields": [{"name": "id", "type": "int"}, {"name": "note", "type": ["null", "string"]}],
     }
 )
-PROTOBUF = 'syntax = "proto3"; message Order { int32 id = 1; string note = 2; }'
+PROTOBUF = 'syntax = "proto3"; message Order { int32 id = 1; string gift_note = 2 [(pii) = true]; }'
 JSON_SCHEMA = json.dumps({"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]})
 # For each format: a schema, its type in the registry, and a value.
 SCHEMAS = {
     "avro": (AVRO, "AVRO", {"id": 1, "note": {"string": "a"}}),
-    "protobuf": (PROTOBUF, "PROTOBUF", {"id": 1, "note": "a"}),
+    "protobuf": (PROTOBUF, "PROTOBUF", {"id": 1, "giftNote": "a"}),
     "jsonschema": (JSON_SCHEMA, "JSON", {"id": 1}),
 }
 
@@ -174,6 +174,15 @@ def test_schema_errors(http_url, registry_url):
     fails(40801, "POST", url, incompatible, content_type=media_type("avro"))
     other_type = {"value_schema_id": schema_id, "records": [{"value": 1}]}
     fails(42205, "POST", url, other_type, content_type=media_type("protobuf"))
+    other_url = f"{http_url}/topics/{create_topic(http_url)}"
+    assert "not registered under" in fails(42205, "POST", other_url, other_type, content_type=media_type("avro"))
+
+
+def test_many_clients_can_send_their_schema_at_once(http_url):
+    topic, record = create_topic(http_url), {"value": SCHEMAS["avro"][2]}
+    with concurrent.futures.ThreadPoolExecutor(64) as clients:
+        list(clients.map(lambda _: produce(http_url, topic, [record], "avro", value_schema=AVRO), range(256)))
+    assert end_offset(http_url, topic) == 256 and topic in call("GET", f"{http_url}/topics/")
 
 
 def test_instance_lifecycle(http_url):

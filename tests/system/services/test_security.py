@@ -15,7 +15,7 @@ from system.services.stack import Stack
 @pytest.fixture(scope="module")
 def stack(unstarted_broker):
     unstarted_broker.node.flags += ["--audit-log", unstarted_broker.work / "audit.log"]
-    return Stack(unstarted_broker.enable_secure_mode())
+    return Stack(unstarted_broker.enable_secure_mode().configure({"delegation.token.secret.key": unique("key")}))
 
 
 def test_callers_have_only_their_own_permissions(stack):
@@ -145,3 +145,26 @@ def test_unsafe_settings_are_refused(cluster, protocol, flags, says):
     node.start()
     assert node.wait_for_exit() == 1
     assert re.search(says, node.log.read_text())
+
+
+def test_wildcard_acl_cannot_forge_schemas(stack):
+    writer = stack.broker.user("wildcard", "topic:*=all")
+    api = caller(stack.api, user=writer, ca=stack.broker.ca)
+    caller(stack.registry, user=writer, ca=stack.broker.ca)("POST", "/subjects/honest-value/versions", record("a")).ok()
+    api("POST", "/v1/topics/_schemas/records?key=forged", {}).rejected(40301)
+    api("DELETE", "/v1/topics/_schemas").rejected(40301)
+
+
+def test_delegation_tokens_share_their_owners_limits(stack):
+    owner = stack.broker.user("delegator")
+
+    def create_instance(user):
+        send = caller(stack.api, user=user, ca=stack.broker.ca, headers={"Content-Type": "application/vnd.kafka.v2+json"})
+        return send("POST", "/consumers/limited", {})
+
+    file = stack.broker.work / "token.properties"
+    stack.cli.run("tokens", "create", "--to", file, "-F", stack.broker.properties(owner))
+    as_token = ":".join(re.search('username="(.*?)" password="(.*?)"', file.read_text()).groups())
+    create_instance(as_token).ok()
+    assert [create_instance(owner).status for _ in range(128)] == [200] * 127 + [429]
+    assert create_instance(as_token).status == 429

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum entries, and their total weight, which is the size of the schemas' texts in bytes.
+/// Maximum entries, and their total weight, which is an estimate of their memory in bytes.
 const ENTRIES_MAX: usize = 1_000;
-const WEIGHT_MAX: usize = 16 << 20;
+const WEIGHT_MAX: usize = 32 << 20;
 
 /// A map whose entries expire. At a limit, those that expire first are evicted.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl<K: Ord + Clone, V: Clone> ExpiringCache<K, V> {
         Some(entry.value.clone())
     }
 
-    /// Adds an entry, and frees those that have expired: a parsed schema can be far larger than its weight.
+    /// Adds an entry, and frees those that have expired.
     pub(crate) fn insert(&self, key: K, value: V, weight: usize, now: Instant, lifetime: Duration) {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|other, entry| *other != key && now < entry.expires);

@@ -111,6 +111,8 @@ pub struct RegistryClient {
     rest: RestClient,
     by_id: Arc<ExpiringCache<i32, Result<RegisteredSchema>>>,
     latest_ids: Arc<ExpiringCache<String, i32>>,
+    /// The subjects and ids that belong together.
+    uses: Arc<ExpiringCache<(String, i32), ()>>,
 }
 
 impl RegistryClient {
@@ -123,6 +125,7 @@ impl RegistryClient {
             rest: RestClient::new(url, trust, CONTENT_TYPE)?,
             by_id: Arc::default(),
             latest_ids: Arc::default(),
+            uses: Arc::default(),
         })
     }
 
@@ -135,6 +138,7 @@ impl RegistryClient {
             rest,
             by_id: Arc::default(),
             latest_ids: Arc::default(),
+            uses: Arc::default(),
         }
     }
 
@@ -249,6 +253,22 @@ impl RegistryClient {
         loaded
     }
 
+    /// Returns whether a version of the subject has the schema with this id. A deletion may go unnoticed for ten seconds.
+    pub fn has_schema(&self, subject: &str, id: i32) -> Result<bool> {
+        let key = (subject.to_owned(), id);
+        if self.uses.get(&key, Instant::now()).is_some() {
+            return Ok(true);
+        }
+        let path = format!("/schemas/ids/{id}/subjects");
+        let subjects: Vec<String> = self.call(Method::GET, &path, String::new())?;
+        let has_schema = subjects.contains(&key.0);
+        if has_schema {
+            self.uses
+                .insert(key, (), subject.len(), Instant::now(), SCHEMA_LIFETIME);
+        }
+        Ok(has_schema)
+    }
+
     /// Returns the parsed latest version of a subject, which may be two seconds out of date.
     pub fn latest(&self, subject: &str) -> Result<RegisteredSchema> {
         let key = subject.to_owned();
@@ -264,20 +284,18 @@ impl RegistryClient {
 
     /// Converts a key or value to JSON, given its [`schema_id_header`](crate::schema_id_header) if it has one. Returns
     /// `None` if it has no schema id.
-    pub fn decode(
-        &self,
-        bytes: &[u8],
-        header: Option<&[u8]>,
-        unions: UnionStyle,
-    ) -> Result<Option<Decoded>> {
+    pub fn decode(&self, bytes: &[u8], header: Option<&[u8]>) -> Result<Option<Decoded>> {
         let Some((id, payload)) = split_schema_id(bytes, header) else {
             return Ok(None);
         };
-        let json = self.schema(id)?.schema.decode(&payload, unions)?;
+        let json = self
+            .schema(id)?
+            .schema
+            .decode(&payload, UnionStyle::Plain)?;
         Ok(Some(Decoded { id, json }))
     }
 
-    /// Fetches and parses a schema. Also returns the size of all texts.
+    /// Fetches and parses a schema. Also returns an estimate of its memory in bytes.
     fn load(&self, id: i32) -> Result<(RegisteredSchema, usize)> {
         let path = format!("/schemas/ids/{id}");
         let source: SchemaSource = self.call(Method::GET, &path, String::new())?;
@@ -287,8 +305,9 @@ impl RegistryClient {
         let dependencies: Vec<_> = texts
             .map(|(name, text)| Dependency { name, text })
             .collect();
-        let schema = Schema::parse(source.schema_type, &source.schema, &dependencies)?.into();
-        let weight = source.schema.len() + closure.bytes;
+        let schema = Schema::parse(source.schema_type, &source.schema, &dependencies)?;
+        let weight = schema.memory_bytes(source.schema.len() + closure.bytes);
+        let schema = Arc::new(schema);
         Ok((RegisteredSchema { id, schema }, weight))
     }
 

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use tailwater_client::Record;
 
-use crate::{RegistryClient, RegistryError, UnionStyle, schema_id_header};
+use crate::{RegistryClient, RegistryError, schema_id_header};
 
 /// Converts keys and values that have a schema id to JSON, and leaves all others as they are. It blocks.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl RecordDecoder {
         let name = schema_id_header(is_key).as_bytes();
         let header = record.headers.iter().rfind(|header| header.key == name);
         let header = header.and_then(|header| header.value.as_deref());
-        let error = match registry.decode(bytes.as_deref()?, header, UnionStyle::Plain) {
+        let error = match registry.decode(bytes.as_deref()?, header) {
             Ok(decoded) => return decoded.map(|decoded| decoded.json),
             Err(error) => error,
         };

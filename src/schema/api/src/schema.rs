@@ -9,6 +9,9 @@ use tailwater_schema_format::{Dependency, Incompatibility, SchemaError, ValueTyp
 use tailwater_schema_json::JsonSchema;
 use tailwater_schema_protobuf::ProtobufSchema;
 
+/// The typical size of a parsed schema, as a multiple of that of its text.
+const PARSED_BYTES_PER_TEXT_BYTE: usize = 16;
+
 /// A schema format. Its names are the REST API's: `AVRO`, `PROTOBUF` and `JSON`.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -127,6 +130,26 @@ impl Schema {
         })
     }
 
+    /// Checks what a registry requires only of a new schema: that Avro's defaults are valid.
+    ///
+    /// # Errors
+    /// The schema must not be registered.
+    pub fn check_new(&self) -> Result<(), SchemaError> {
+        match self {
+            Self::Avro(schema) => schema.check_defaults(),
+            Self::Protobuf(_) | Self::Json(_) => Ok(()),
+        }
+    }
+
+    /// Returns an estimate of the schema's memory, for a cache. `text_bytes` includes the texts of its dependencies.
+    pub fn memory_bytes(&self, text_bytes: usize) -> usize {
+        let compiled = match self {
+            Self::Json(schema) => schema.memory_bytes(),
+            Self::Avro(_) | Self::Protobuf(_) => 0,
+        };
+        PARSED_BYTES_PER_TEXT_BYTE * text_bytes + compiled
+    }
+
     /// Returns the format.
     pub fn schema_type(&self) -> SchemaType {
         match self {
@@ -204,6 +227,18 @@ impl Schema {
             Self::Avro(schema) => schema.decode(payload, unions),
             Self::Protobuf(schema) => schema.decode(payload),
             Self::Json(schema) => schema.decode(payload),
+        }
+    }
+
+    /// Converts a payload to the JSON that its format specifies: Avro's unions are tagged, and Protobuf's fields have
+    /// their JSON names.
+    ///
+    /// # Errors
+    /// The payload is malformed, or exceeds a limit.
+    pub fn decode_standard(&self, payload: &[u8]) -> Result<String, SchemaError> {
+        match self {
+            Self::Protobuf(schema) => schema.decode_with_json_names(payload),
+            Self::Avro(_) | Self::Json(_) => self.decode(payload, UnionStyle::Tagged),
         }
     }
 

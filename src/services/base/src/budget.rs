@@ -27,7 +27,7 @@ pub fn with_permit(bytes: Vec<u8>, permit: impl Send + 'static) -> Bytes {
     })
 }
 
-/// A semaphore of which one user can hold half, so that no user makes all others wait.
+/// A semaphore of which one user can hold only a share, so that no user makes all others wait.
 pub struct Budget {
     total: Arc<Semaphore>,
     user_max: usize,
@@ -35,12 +35,16 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// Creates a budget of `total_max` units, which must be below 2^32.
+    /// Creates a budget of `total_max` units, which must be below 2^32. A user's share is half.
     #[must_use]
     pub fn new(total_max: usize) -> Self {
+        Self::with_share(total_max, total_max / 2)
+    }
+
+    pub(crate) fn with_share(total_max: usize, user_max: usize) -> Self {
         Self {
             total: Arc::new(Semaphore::new(total_max)),
-            user_max: total_max / 2,
+            user_max,
             users: Mutex::default(),
         }
     }

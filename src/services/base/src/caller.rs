@@ -10,7 +10,7 @@ use tailwater_security::tls::Secret;
 
 use crate::login::Login;
 use crate::logins::Logins;
-use crate::{LoginId, PooledClient, ServiceError};
+use crate::{LoginId, PooledClient, ServiceError, limit_key};
 
 /// The authenticated sender of a request, and its access to Kafka. An extension of every request to a path that is not
 /// public.
@@ -32,11 +32,21 @@ impl fmt::Debug for Caller {
 }
 
 impl Caller {
-    /// Returns the user name, or `ANONYMOUS`. It is for logs and limits, not for authorization: a bearer token's subject
-    /// is not a principal. Limits go by name because one user can have many logins.
+    /// Returns the user name, a delegation token's ID, or `ANONYMOUS`. It is for logs, not for authorization: the broker
+    /// need not know a bearer token by its subject.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.login.name
+    }
+
+    /// Returns the key of every limit on one user, which the user cannot multiply by logging in again: the user name, or
+    /// the owner of a delegation token. Without authentication, callers are told apart by their addresses.
+    #[must_use]
+    pub fn principal(&self) -> String {
+        match self.login.authorization {
+            Some(_) => self.login.principal.clone(),
+            None => limit_key(self.address).to_string(),
+        }
     }
 
     /// Returns the address from which the request came.

@@ -46,7 +46,7 @@ pub struct ServiceConfig {
 /// The limits and public paths of one service.
 #[derive(Debug, Clone, Copy)]
 pub struct ServerOptions {
-    /// Maximum open connections. Further connections are closed at once.
+    /// Maximum open connections. A further one replaces an idle one, or else is closed at once.
     pub connections_max: usize,
     /// Maximum open connections from one address, or one IPv6 /64 prefix.
     pub connections_per_address_max: usize,

@@ -15,8 +15,8 @@ pub enum ServiceError {
     /// The credentials are missing, malformed, expired or rejected.
     #[error("authentication failed: {0}")]
     Unauthenticated(&'static str),
-    /// The client's address has reached the limit of failed authentications.
-    #[error("too many failed authentications from this address; retry in a minute")]
+    /// The user name has reached the limit of failed authentications from the client's address.
+    #[error("too many failed authentications of this user from this address; retry in a minute")]
     TooManyFailures,
     /// The `Host` header may be the result of DNS rebinding.
     #[error(

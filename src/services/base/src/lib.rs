@@ -33,10 +33,10 @@
 
 mod attempts;
 mod audit;
-mod blocking;
 mod body;
 mod budget;
 mod caller;
+mod connections;
 mod connector;
 mod context;
 mod credentials;
@@ -54,14 +54,15 @@ mod state_topic;
 #[cfg(test)]
 mod tests;
 mod timed_stream;
+mod workers;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use attempts::SignInAttempts;
 pub use audit::AuditLog;
-pub use blocking::run_blocking;
 pub use budget::{Budget, with_permit};
 pub use caller::Caller;
+pub use connections::{ConnectionPermit, ConnectionTable, limit_key};
 pub use connector::KnownBrokers;
 pub use context::{ServerOptions, ServiceConfig, ServiceContext, client_config};
 pub use credentials::{BEARER, sasl_credentials, supported_mechanisms, token_subject};
@@ -71,8 +72,9 @@ pub use metrics::GaugeGuard;
 pub use origin::{HostCheck, header_text, is_same_origin};
 pub use pool::{ClientPool, PooledClient};
 pub use quota::{Quota, QuotaPermit};
-pub use server::{ConnectionLimits, ConnectionPermit, Peer, limit_key, serve_router};
+pub use server::{ConnectionLimits, Peer, serve_router};
 pub use state_topic::create_state_topic;
+pub use workers::{Cancellation, WorkerPool};
 
 /// Locks `mutex`, also after a panic in another request.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

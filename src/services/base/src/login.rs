@@ -41,6 +41,8 @@ struct SharedProducer {
 pub(crate) struct Login {
     pub(crate) id: LoginId,
     pub(crate) name: String,
+    /// The name under which the login is limited. For a delegation token it is not `name`, which is the token's ID.
+    pub(crate) principal: String,
     /// `None` for the anonymous login.
     pub(crate) authorization: Option<Secret>,
     /// The client configuration, with the credentials.
@@ -67,6 +69,7 @@ impl Login {
     ) -> Self {
         Self {
             id,
+            principal: name.clone(),
             name,
             authorization: None,
             kafka,

@@ -11,19 +11,20 @@ use futures_util::future::{BoxFuture, Shared};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use ring::hmac;
+use tailwater_client::SaslCredentials;
 use tailwater_security::{ANONYMOUS, random_bytes};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use crate::attempts::FAILURE_WINDOW;
 use crate::audit::Actor;
+use crate::connections::limit_key;
 use crate::connector::Connector;
 use crate::credentials::{self, Credentials, Scheme};
 use crate::login::{EXPIRED, Login, VERIFY_INTERVAL};
-use crate::server::limit_key;
 use crate::{AuditLog, LoginId, Quota, ServiceError, SignInAttempts, lock, now_ms};
 
-/// Maximum logins, in total and with one name. At a limit, the longest-idle one that is not in use is evicted.
+/// Maximum logins, in total and of one principal. At a limit, the longest-idle one that is not in use is evicted.
 const LOGINS_MAX: usize = 1024;
 const LOGINS_PER_NAME_MAX: usize = 256;
 const IDLE_MAX: Duration = Duration::from_mins(15);
@@ -37,6 +38,8 @@ const ATTEMPTS_PER_ADDRESS_MAX: usize = 256;
 /// Maximum remembered rejections. Further credentials count as a new failure each time.
 const REJECTIONS_MAX: usize = 4096;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+/// The principal of all delegation tokens whose broker does not name their owner.
+const UNKNOWN_OWNER: &str = "delegation tokens";
 
 type Attempt = Shared<BoxFuture<'static, Result<Arc<Login>, ServiceError>>>;
 
@@ -58,7 +61,7 @@ struct Table {
 
 impl Table {
     fn insert(&mut self, login: &Arc<Login>) -> Result<(), ServiceError> {
-        let is_own = |other: &Login| other.name == login.name;
+        let is_own = |other: &Login| other.principal == login.principal;
         let of_name = self.logins.values().filter(|(other, _)| is_own(other));
         let is_at_name_limit = of_name.count() >= LOGINS_PER_NAME_MAX;
         if is_at_name_limit || self.logins.len() >= LOGINS_MAX {
@@ -293,16 +296,19 @@ impl Logins {
         }
         let mut was_checked = is_repeat;
         for (mechanism, sasl) in candidates {
+            let is_token = matches!(sasl, SaslCredentials::Scram { by_token: true, .. });
             let mut kafka = self.kafka.clone();
             kafka.config.sasl = Some(sasl);
-            let connected = kafka.connect().await;
-            match connected.map(drop).map_err(ServiceError::unverified) {
-                Ok(()) => {
+            match kafka.connect().await.map_err(ServiceError::unverified) {
+                Ok(client) => {
                     self.limiter.succeeded(address, &limited);
                     self.audit
                         .authentication(&self.actor(&name, address), mechanism);
                     let mut login = Login::new(id, name, kafka, self.verify_interval);
                     (login.authorization, login.expires_ms) = (Some(authorization), expires_ms);
+                    if is_token {
+                        login.principal = client.token_owner().unwrap_or(UNKNOWN_OWNER).to_owned();
+                    }
                     return Ok(login);
                 }
                 Err(ServiceError::Unauthenticated(_)) => was_checked = true,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::DefaultBodyLimit;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router, middleware};
 use futures_util::FutureExt as _;
@@ -56,7 +56,10 @@ impl Pipeline {
         request: Request<Incoming>,
     ) -> Response {
         let (started, method) = (Instant::now(), request.method().clone());
-        let (parts, body) = request.into_parts();
+        let (mut parts, body) = request.into_parts();
+        if let Some(uri) = without_trailing_slash(&parts.uri) {
+            parts.uri = uri;
+        }
         let (mut body, waits_to_send) =
             (Body::new(body), parts.headers.contains_key(header::EXPECT));
         let (origin, outcome) = match self.check_origin(&parts.headers) {
@@ -133,12 +136,13 @@ impl Pipeline {
             return labelled(context.metrics.response()?);
         }
         let (logins, address) = (Arc::clone(&context.logins), connection.address);
-        let user = login.name.clone();
-        parts.extensions.insert(Caller {
+        let caller = Caller {
             login,
             logins,
             address,
-        });
+        };
+        let user = caller.principal();
+        parts.extensions.insert(caller);
         if body.is_end_stream() {
             return self.route(parts, Body::empty()).await;
         }
@@ -187,6 +191,21 @@ impl Pipeline {
             }
         }
     }
+}
+
+/// Returns the URI without the slash at the end of its path, if it has one. Confluent's servers ignore that slash.
+fn without_trailing_slash(uri: &Uri) -> Option<Uri> {
+    let path = uri
+        .path()
+        .strip_suffix('/')
+        .filter(|path| !path.is_empty())?;
+    let path_and_query = match uri.query() {
+        Some(query) => format!("{path}?{query}"),
+        None => path.to_owned(),
+    };
+    let mut parts = uri.clone().into_parts();
+    parts.path_and_query = Some(path_and_query.try_into().ok()?);
+    Uri::from_parts(parts).ok()
 }
 
 fn status(status: &str) -> Response {

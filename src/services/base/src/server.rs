@@ -1,13 +1,14 @@
 //! The HTTP server: accepting connections, TLS, and the limits of each connection.
 
 use std::convert::Infallible;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::HttpBody as _;
+use axum::http::StatusCode;
 use axum::response::Response;
 use futures_util::FutureExt as _;
 use hyper::Request;
@@ -25,7 +26,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::timed_stream::TimedStream;
-use crate::{Quota, QuotaPermit};
+use crate::{ConnectionPermit, ConnectionTable};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of the request buffer. Longer headers get status 431.
@@ -38,7 +39,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// The limits of a server's connections.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionLimits {
-    /// Maximum open connections. Further connections are closed at once.
+    /// Maximum open connections. A further one replaces an idle one, or else is closed at once.
     pub connections_max: usize,
     /// Maximum open connections from one address, or one IPv6 /64 prefix.
     pub connections_per_address_max: usize,
@@ -55,57 +56,6 @@ pub struct ConnectionLimits {
 /// The address from which a request came. An extension of every request.
 #[derive(Debug, Clone, Copy)]
 pub struct Peer(pub IpAddr);
-
-/// A connection's place in the connection limits, which is free once the socket and all clones are dropped. An
-/// extension of every request.
-#[derive(Debug, Clone)]
-pub struct ConnectionPermit {
-    counted: Arc<CountedConnection>,
-}
-
-#[derive(Debug)]
-struct CountedConnection {
-    _permit: QuotaPermit<IpAddr>,
-    open: Gauge,
-    is_active: AtomicBool,
-}
-
-impl ConnectionPermit {
-    fn new(permit: QuotaPermit<IpAddr>, open: Gauge) -> Self {
-        open.inc();
-        Self {
-            counted: Arc::new(CountedConnection {
-                _permit: permit,
-                open,
-                is_active: AtomicBool::new(false),
-            }),
-        }
-    }
-
-    /// Postpones the idle timeout once, for a response that is still being computed and has nothing to send.
-    pub fn mark_active(&self) {
-        self.counted.is_active.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn take_active(&self) -> bool {
-        self.counted.is_active.swap(false, Ordering::Relaxed)
-    }
-}
-
-impl Drop for CountedConnection {
-    fn drop(&mut self) {
-        self.open.dec();
-    }
-}
-
-/// Returns the address by which a client is limited. For IPv6 that is its /64 prefix, all of which one host can use.
-#[must_use]
-pub fn limit_key(client: IpAddr) -> IpAddr {
-    match client.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
-        address @ IpAddr::V4(_) => address,
-    }
-}
 
 /// Serves `router` until the future is dropped, which closes all connections. A panic ends only its own connection.
 ///
@@ -143,7 +93,11 @@ pub(crate) async fn accept<H, F>(
     H: Fn(Request<Incoming>) -> F + Send + Sync + 'static,
     F: Future<Output = Response> + Send + 'static,
 {
-    let quota = Quota::new(limits.connections_max, limits.connections_per_address_max);
+    let mut table = ConnectionTable::new(
+        limits.connections_max,
+        limits.connections_per_address_max,
+        open,
+    );
     let (mut connections, mut shutdown) = (JoinSet::new(), pin!(shutdown));
     let stopping = watch::Sender::new(());
     loop {
@@ -161,18 +115,24 @@ pub(crate) async fn accept<H, F>(
             }
         };
         let peer = Peer(client.ip().to_canonical());
-        let Some(permit) = quota.try_acquire(limit_key(peer.0)) else {
+        let Some(permit) = table.admit(peer.0) else {
             tracing::debug!(%client, "HTTP connection rejected at the connection limit");
             continue;
         };
         let connection = Connection {
             peer,
-            permit: ConnectionPermit::new(permit, open.clone()),
+            permit: permit.clone(),
             limits,
             stopping: stopping.subscribe(),
         };
         let tls = tls.clone().map(TlsAcceptor::from);
-        connections.spawn(Box::pin(connection.open(stream, tls, new_handler(peer.0))));
+        let served = Box::pin(connection.open(stream, tls, new_handler(peer.0)));
+        connections.spawn(async move {
+            tokio::select! {
+                () = served => {}
+                () = permit.evicted() => tracing::debug!(%client, "idle HTTP connection evicted"),
+            }
+        });
     }
     drop((listener, stopping));
     let finished = async { while connections.join_next().await.is_some() {} };
@@ -225,7 +185,13 @@ impl Connection {
             request_started.notify_one();
             request.extensions_mut().insert(peer);
             request.extensions_mut().insert(permit.clone());
-            handler(request).map(Ok::<_, Infallible>)
+            permit.set_busy(true);
+            let permit = permit.clone();
+            handler(request).map(move |response| {
+                let is_stream = response.body().size_hint().exact().is_none();
+                permit.set_busy(is_stream || response.status() == StatusCode::SWITCHING_PROTOCOLS);
+                Ok::<_, Infallible>(response)
+            })
         });
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
@@ -253,17 +219,5 @@ impl Connection {
         if let Err(error) = ended {
             tracing::debug!(%error, "HTTP connection failed");
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn limits_ipv6_clients_by_prefix() {
-        let key = |address: &str| limit_key(address.parse().unwrap()).to_string();
-        assert_eq!(key("2001:db8:0:1:ffff::7"), "2001:db8:0:1::");
-        assert_eq!(key("::ffff:10.0.0.1"), "10.0.0.1");
     }
 }

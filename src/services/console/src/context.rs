@@ -10,7 +10,7 @@ use tailwater_client::{Client, Consumer, Tokio};
 use tailwater_schema::RegistryClient;
 use tailwater_schema::rest::authorization;
 use tailwater_service::{
-    HostCheck, PooledClient, Quota, QuotaPermit, SignInAttempts, run_blocking, supported_mechanisms,
+    HostCheck, PooledClient, Quota, QuotaPermit, SignInAttempts, WorkerPool, supported_mechanisms,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
@@ -158,10 +158,11 @@ impl Console {
             .analytics_requests
             .try_acquire(session.user.clone())
             .ok_or_else(busy)?;
-        let called = run_blocking(move || {
-            let _permit = permit;
-            call(&client)
-        });
+        let called =
+            WorkerPool::Calls.run(session.user.as_deref().unwrap_or_default(), move |_| {
+                let _permit = permit;
+                call(&client)
+            });
         Ok(called.await.map_err(|_| busy())??)
     }
 

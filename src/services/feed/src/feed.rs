@@ -188,7 +188,11 @@ impl Feed {
         offset: i64,
     ) -> Result<Option<Chunk>, FeedError> {
         let _of_feed = self.fallbacks.acquire().await;
-        let _of_instance = self.feeds.fallbacks.acquire(self.caller.name(), 1).await;
+        let _of_instance = self
+            .feeds
+            .fallbacks
+            .acquire(&self.caller.principal(), 1)
+            .await;
         self.feeds.fallback_fetches.inc();
         let fetch = async {
             let idle = lock(&self.idle_consumers).pop();
@@ -235,7 +239,10 @@ impl Feed {
         let mut page = self.renderer.render_fetched(fetched).await?;
         page.bytes.shrink_to_fit();
         let bytes = CHUNK_BYTES + page.bytes.len() + page.records.len() * size_of::<(i64, Bytes)>();
-        let buffer = with_permit(page.bytes, memory.acquire(self.caller.name(), bytes).await);
+        let buffer = with_permit(
+            page.bytes,
+            memory.acquire(&self.caller.principal(), bytes).await,
+        );
         let records = page.records.into_iter();
         Ok(Chunk {
             partition: partition as usize,

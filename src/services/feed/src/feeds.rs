@@ -62,7 +62,7 @@ impl Feeds {
         if let Some(feed) = feeds.get(&key) {
             return Ok((Arc::clone(feed), feed.changes.subscribe()));
         }
-        let permit = self.quota.try_acquire(caller.name().to_owned());
+        let permit = self.quota.try_acquire(caller.principal());
         let permit = permit.ok_or(FeedError::TooManyFeeds)?;
         let gauge = GaugeGuard::new(&self.shared_fetches);
         let feed = Arc::new(Feed::new(key.clone(), subscription));

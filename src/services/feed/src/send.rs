@@ -49,7 +49,7 @@ pub async fn send_records(
     }
     let indexes = indexes_to_resend(records, &outcomes);
     if !indexes.is_empty()
-        && let Some(_permit) = own_clients.try_acquire(caller.name().to_owned())
+        && let Some(_permit) = own_clients.try_acquire(caller.principal())
         && let Some(own) = Box::pin(start_producer(caller, indexes.len())).await
     {
         let resent = indexes.iter().map(|index| &records[*index]).collect();

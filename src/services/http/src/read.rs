@@ -74,7 +74,7 @@ pub(crate) async fn read_records(
     check_range("timestamp", params.timestamp, 0..=i64::MAX)?;
     check_range("limit", params.limit, 1..=1000)?;
     check_range("wait_ms", params.wait_ms, 0..=20_000)?;
-    let permit = state.readers.try_acquire(caller.name().to_owned());
+    let permit = state.readers.try_acquire(caller.principal());
     let permit = permit.ok_or_else(|| ApiError::limit("reads in progress"))?;
     let partition = params.partition.unwrap_or(0);
     let fetched = Box::pin(fetch(&caller, &topic, partition, &params)).await;
@@ -86,6 +86,7 @@ pub(crate) async fn read_records(
         records.truncate(limit);
     }
     let renderer = Renderer {
+        principal: caller.principal(),
         registry: state.registry(&caller),
         keys: params.key_encoding.unwrap_or_default(),
         values: params.value_encoding.unwrap_or_default(),

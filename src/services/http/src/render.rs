@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use tailwater_client::{Fetched, Header, Record};
 use tailwater_feed::{FeedError, Page, Render};
-use tailwater_schema::{RegistryClient, RegistryError, UnionStyle, schema_id_header};
-use tailwater_service::run_blocking;
+use tailwater_schema::{RegistryClient, RegistryError, schema_id_header};
+use tailwater_service::WorkerPool;
 use utoipa::ToSchema;
 
 use crate::error::ApiError;
@@ -152,6 +152,7 @@ type UnknownSchemas = HashSet<Vec<u8>>;
 /// The settings with which one caller's records are rendered.
 #[derive(Clone)]
 pub(crate) struct Renderer {
+    pub(crate) principal: String,
     pub(crate) registry: Option<Arc<RegistryClient>>,
     pub(crate) keys: RequestedEncoding,
     pub(crate) values: RequestedEncoding,
@@ -192,7 +193,12 @@ impl Renderer {
             return self.page(partition, &records, next_offset);
         }
         let renderer = self.clone();
-        run_blocking(move || renderer.page(partition, &records, next_offset)).await?
+        let pool = match may_block {
+            true => WorkerPool::Calls,
+            false => WorkerPool::Compute,
+        };
+        let render = move |_: &_| renderer.page(partition, &records, next_offset);
+        pool.run(&self.principal, render).await?
     }
 
     fn page(&self, partition: i32, records: &[Record], next_offset: i64) -> Result<Page, ApiError> {
@@ -278,7 +284,7 @@ impl Renderer {
             && let Some(id) = self.schema_id(record, is_key)
             && !unknown.contains(id)
         {
-            match registry.decode(bytes, id_header(record, is_key), UnionStyle::Plain) {
+            match registry.decode(bytes, id_header(record, is_key)) {
                 Ok(Some(decoded)) => {
                     if let Some(field) = Field::json(&decoded.json, Some(decoded.id)) {
                         return Ok(field);
@@ -327,6 +333,7 @@ mod tests {
 
     fn renderer(values: RequestedEncoding) -> Renderer {
         Renderer {
+            principal: String::new(),
             registry: None,
             keys: Auto,
             values,

@@ -9,9 +9,11 @@ use tailwater_service::lock;
 use crate::model::Fingerprint;
 use crate::references::Resolved;
 
-/// The maximum weight of a generation: the texts of its schemas and their dependencies, plus a constant for each.
-const GENERATION_BYTES_MAX: usize = 8 << 20;
-const ENTRY_BYTES: usize = 2048;
+/// The maximum memory of a generation, by the schemas' estimates plus a constant for each.
+const GENERATION_BYTES_MAX: usize = 64 << 20;
+const ENTRY_BYTES: usize = 16 << 10;
+/// A larger schema is parsed for each use, so that a few of them cannot displace all others.
+const SCHEMA_BYTES_MAX: usize = GENERATION_BYTES_MAX / 4;
 
 /// Parsed schemas by the digest of their text and dependencies, so that an entry is never stale.
 ///
@@ -54,7 +56,10 @@ impl ParseCache {
             None => Schema::parse(source.schema_type, &source.schema, &dependencies)?.into(),
         };
         let dependency_bytes: usize = dependencies.iter().map(|one| one.text.len()).sum();
-        let bytes = ENTRY_BYTES + source.schema.len() + dependency_bytes;
+        let bytes = ENTRY_BYTES + schema.memory_bytes(source.schema.len() + dependency_bytes);
+        if bytes > SCHEMA_BYTES_MAX {
+            return Ok(schema);
+        }
         let mut generations = lock(&self.0);
         if generations.current_bytes + bytes > GENERATION_BYTES_MAX {
             generations.previous = std::mem::take(&mut generations.current);
@@ -69,6 +74,18 @@ impl ParseCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn short_schema_with_large_patterns_is_not_retained() {
+        let patterns = (0..12).map(|n| format!(r#"{{"pattern":"\\p{{L}}{{40}}{n}"}}"#));
+        let source = SchemaSource {
+            schema_type: tailwater_schema::SchemaType::Json,
+            schema: format!(r#"{{"anyOf":[{}]}}"#, Vec::from_iter(patterns).join(",")),
+            ..SchemaSource::default()
+        };
+        let cache = ParseCache::default();
+        assert_eq!(Arc::strong_count(&cache.parse(&source, &[]).unwrap()), 1);
+    }
 
     #[test]
     fn evicts_schemas_that_were_not_used_recently() {

@@ -269,7 +269,9 @@ impl Catalog {
         candidate: &Candidate,
         only: Option<i32>,
     ) -> Result<Vec<Conflict>, ApiError> {
-        self.conflicts(candidate, &self.parse(candidate)?.schema, only)
+        let schema = self.parse(candidate)?.schema;
+        schema.check_new()?;
+        self.conflicts(candidate, &schema, only)
     }
 
     fn conflicts(
@@ -329,6 +331,7 @@ impl Catalog {
         }
         check_registration_mode(&candidate.subject, candidate.mode, placement)?;
         if candidate.mode != Mode::Import {
+            parsed.schema.check_new()?;
             let conflicts = self.conflicts(candidate, &parsed.schema, None)?;
             if !conflicts.is_empty() {
                 return Ok(Prepared::Incompatible(conflicts));

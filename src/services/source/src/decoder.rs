@@ -82,8 +82,10 @@ impl ValueDecoder {
             });
         };
         let classify = |error| match error {
+            // Any producer can write the ID of a schema that does not exist, or that the reader may not see.
             RegistryError::Rejected {
-                error_code: 40403, ..
+                error_code: 40301 | 40403,
+                ..
             }
             | RegistryError::Schema(_) => {
                 SourceError::Undecodable(format!("cannot decode with schema {id}: {error}"))

@@ -39,10 +39,10 @@ pub enum SourceError {
         /// The last stable offset.
         end: i64,
     },
-    /// One record is malformed, or its schema does not exist.
+    /// One record is malformed, or its schema does not exist or may not be read.
     #[error("{0}")]
     Undecodable(String),
-    /// The registry is unavailable or denies access. The record may be valid.
+    /// The registry is unavailable or rejects the credentials. The record may be valid.
     #[error(transparent)]
     Registry(RegistryError),
     /// A Kafka request failed.

@@ -207,7 +207,7 @@ impl QueryEngine {
         task: Task,
     ) -> QueryResult<RunningQuery<T>> {
         let (started, config) = (Instant::now(), &self.config);
-        let slot = Arc::new(self.admit(caller.name()).await?);
+        let slot = Arc::new(self.admit(&caller.principal()).await?);
         let kafka = caller.kafka()?;
         let setup = WorkerSetup {
             task,

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use serde_json::{Value, json};
 use tailwater_security::escape::one_line;
 
-use crate::server::limit_key;
+use crate::connections::limit_key;
 use crate::{lock, now_ms};
 use writer::{AuditFile, Writer};
 

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 
 use super::broker::Broker;
 use super::*;
-use crate::run_blocking;
+use crate::WorkerPool;
 
 const SHORT: Duration = Duration::from_millis(50);
 
@@ -99,7 +99,11 @@ async fn panic_becomes_status_500() {
         panic!("expected by the test");
     }
     let mut setup = Setup::anonymous();
-    let blocking = async || run_blocking::<()>(|| panic!("expected by the test")).await;
+    let blocking = async || {
+        WorkerPool::Compute
+            .run::<()>("", |_| panic!("expected by the test"))
+            .await
+    };
     setup.router = setup
         .router
         .route("/panic", get(panics))
@@ -140,6 +144,22 @@ async fn upgraded_connection_counts_until_its_reader_stalls() {
     );
     drop(upgraded);
     assert_eq!(service.status("GET /", "").await, 200);
+}
+
+#[tokio::test]
+async fn silent_connections_do_not_lock_out_others() {
+    let mut setup = Setup::anonymous();
+    setup.options.connections_per_address_max = 2;
+    let service = setup.start().await;
+    let (oldest, _newer) = (service.send("").await, service.send("GET /").await);
+    assert_eq!(service.status("GET /", "").await, 200);
+    assert_eq!(read_to_end(oldest).await, "");
+}
+
+#[tokio::test]
+async fn ignores_a_trailing_slash() {
+    let service = Setup::anonymous().start().await;
+    assert_eq!(service.status("GET /public/?a=b", "").await, 200);
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use maud::{Markup, html};
 use similar::{ChangeTag, TextDiff};
 use tailwater_schema::{Json, RegistryClient, RegistryError, SubjectVersion};
-use tailwater_service::run_blocking;
+use tailwater_service::WorkerPool;
 
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
@@ -28,7 +28,8 @@ async fn query<T: Send + 'static>(
     let registry = cx.console.registry(&cx.session).ok_or(ConsoleError::Disabled(
         "This console has no schema registry. Start it with `--services console,registry` or `--services-registry-url`.",
     ))?;
-    let result = run_blocking(move || call(&registry)).await;
+    let user = cx.session.user.clone().unwrap_or_default();
+    let result = WorkerPool::Calls.run(&user, move |_| call(&registry)).await;
     Ok(result.map_err(|_| ConsoleError::Busy("schema registry requests"))??)
 }
 

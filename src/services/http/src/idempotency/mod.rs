@@ -108,7 +108,7 @@ impl Idempotency {
                 "Idempotency-Key requires a user name, and the bearer token has no subject";
             return Err(ApiError::bad_request(message));
         }
-        let user = caller.name().to_owned();
+        let user = caller.principal();
         let memory = self.queue_memory.try_acquire_many(user, request.bytes());
         let (reply, outcome) = oneshot::channel();
         let deadline = Instant::now() + REQUEST_TIMEOUT;

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use tailwater_client::{Header, Record};
 use tailwater_feed::Outgoing;
 use tailwater_schema::{EncodeOptions, RegistryClient, subject_name};
-use tailwater_service::run_blocking;
+use tailwater_service::{Cancellation, WorkerPool};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::BODY_BYTES_MAX;
@@ -129,6 +129,7 @@ impl SchemaParams {
     /// Replaces the JSON in keys and values with its encoding by the requested schemas. Nulls stay null.
     pub(crate) async fn encode(
         self,
+        principal: String,
         registry: Option<Arc<RegistryClient>>,
         topic: Arc<str>,
         mut records: Vec<Outgoing>,
@@ -137,14 +138,19 @@ impl SchemaParams {
         let value_id = self.schema.as_deref().map(schema_id).transpose()?;
         let registry = registry
             .ok_or_else(|| ApiError::new(SCHEMA_MISMATCH, "no schema registry is configured"))?;
-        let encode = move || {
+        let look_up = move |_: &_| {
+            let schema = |is_key, id| match id {
+                None => Ok(None),
+                Some(None) => registry.latest(&subject_name(&topic, is_key)).map(Some),
+                Some(Some(id)) => registry.schema(id).map(Some),
+            };
+            Ok::<_, ApiError>((schema(true, key_id)?, schema(false, value_id)?))
+        };
+        let (keys, values) = WorkerPool::Calls.run(&principal, look_up).await??;
+        let encode = move |cancellation: &Cancellation| {
             let mut total_bytes = 0;
-            for (is_key, id, message) in [(true, key_id, None), (false, value_id, self.message)] {
-                let schema = match id {
-                    None => continue,
-                    Some(None) => registry.latest(&subject_name(&topic, is_key))?,
-                    Some(Some(id)) => registry.schema(id)?,
-                };
+            for (is_key, schema, message) in [(true, keys, None), (false, values, self.message)] {
+                let Some(schema) = schema else { continue };
                 let options = EncodeOptions {
                     message,
                     ..EncodeOptions::default()
@@ -156,6 +162,7 @@ impl SchemaParams {
                     }) else {
                         continue;
                     };
+                    cancellation.check()?;
                     let mismatch = |reason: String| {
                         let id = schema.id;
                         let what =
@@ -174,7 +181,7 @@ impl SchemaParams {
             }
             Ok(records)
         };
-        run_blocking(encode).await?
+        WorkerPool::Compute.run(&principal, encode).await?
     }
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use tailwater_client::{Delivery, Error, RecordMetadata};
 use tailwater_feed::{Outcome, Outgoing, send_records};
-use tailwater_service::{Caller, run_blocking};
+use tailwater_service::{Caller, WorkerPool};
 use utoipa::{IntoParams, ToSchema};
 
 pub(crate) use self::input::BATCH_RECORDS_MAX;
@@ -128,7 +128,12 @@ impl Submission {
         let topic = &self.topic;
         let key = IdempotencyHeader::parse(&self.headers)?.key;
         if !schemas.is_empty() {
-            let encoded = schemas.encode(state.registry(caller), Arc::clone(topic), records);
+            let encoded = schemas.encode(
+                caller.principal(),
+                state.registry(caller),
+                Arc::clone(topic),
+                records,
+            );
             records = Box::pin(encoded).await?;
         }
         let highest = records.iter().filter_map(|it| it.partition).max();
@@ -235,7 +240,11 @@ pub(crate) async fn produce_batch(
     let parse = move || parse_batch(&body, &schemas).map(|records| (records, schemas));
     let (records, schemas) = match bytes.len() <= INLINE_BYTES_MAX {
         true => parse()?,
-        false => run_blocking(parse).await??,
+        false => {
+            WorkerPool::Compute
+                .run(&caller.principal(), |_| parse())
+                .await??
+        }
     };
     let submission = Submission {
         topic,

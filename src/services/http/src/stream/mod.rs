@@ -126,13 +126,11 @@ async fn open(
     params: &StreamParams,
     headers: &HeaderMap,
 ) -> Result<Events, ApiError> {
-    let permit = state
-        .streams
-        .subscribers
-        .try_acquire(caller.name().to_owned());
+    let permit = state.streams.subscribers.try_acquire(caller.principal());
     let subscription = Subscription {
         feeds: Arc::clone(&state.streams.feeds),
         renderer: Arc::new(Renderer {
+            principal: caller.principal(),
             registry: state.registry(&caller),
             keys: params.key_encoding.unwrap_or_default(),
             values: params.value_encoding.unwrap_or_default(),

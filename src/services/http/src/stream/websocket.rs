@@ -46,7 +46,7 @@ pub(crate) async fn stream_websocket(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let upgrade = upgrade.map_err(|rejection| ApiError::bad_request(rejection.body_text()))?;
-    let (streams, user) = (Arc::clone(&state.streams), caller.name().to_owned());
+    let (streams, user) = (Arc::clone(&state.streams), caller.principal());
     let events = open(&state, caller, topic, &params, &headers).await?;
     let upgrade = upgrade
         .protocols([SUBPROTOCOL])

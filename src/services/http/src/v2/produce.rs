@@ -13,12 +13,14 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use tailwater_client::{Error as KafkaError, Record};
+use tailwater_client::{Error as KafkaError, ErrorCode, Record};
 use tailwater_feed::{Outcome, Outgoing, send_records};
 use tailwater_schema::{
-    EncodeOptions, RegistryClient, Schema, SchemaSource, SchemaType, UnionStyle, subject_name,
+    EncodeOptions, RegisteredSchema, RegistryClient, Schema, SchemaSource, SchemaType, UnionStyle,
+    subject_name,
 };
-use tailwater_service::{Caller, run_blocking};
+use tailwater_security::Operation;
+use tailwater_service::{Caller, Cancellation, WorkerPool};
 
 use super::error::{ProxyError, kafka_error_code, status_of};
 use super::format::Format;
@@ -69,38 +71,23 @@ enum SchemaOrigin {
 }
 
 impl Encoder {
+    /// Creates the encoder for the schema that the request names by its id, or else for the one that it contains.
     fn new(
         format: Format,
         is_key: bool,
-        (id, text): (Option<i32>, Option<String>),
-        registry: Option<&RegistryClient>,
+        registered: Option<RegisteredSchema>,
+        text: Option<String>,
     ) -> Result<Self, ProxyError> {
-        match format {
-            Format::Binary => Ok(Self::Binary),
-            Format::Json => Ok(Self::Json),
-            Format::Schema(schema_type) => match (id, text) {
-                (Some(id), _) => Self::from_id(schema_type, id, registry),
-                (None, Some(text)) => Self::from_text(schema_type, text),
-                (None, None) => Ok(Self::SchemaMissing { is_key }),
-            },
+        match (format, registered, text) {
+            (Format::Binary, ..) => Ok(Self::Binary),
+            (Format::Json, ..) => Ok(Self::Json),
+            (Format::Schema(_), Some(RegisteredSchema { id, schema }), _) => {
+                let origin = SchemaOrigin::Id(id);
+                Ok(Self::Schema { schema, origin })
+            }
+            (Format::Schema(schema_type), None, Some(text)) => Self::from_text(schema_type, text),
+            (Format::Schema(_), None, None) => Ok(Self::SchemaMissing { is_key }),
         }
-    }
-
-    fn from_id(
-        expected: SchemaType,
-        id: i32,
-        registry: Option<&RegistryClient>,
-    ) -> Result<Self, ProxyError> {
-        let found = registry.ok_or(ProxyError::NoRegistry)?.schema(id);
-        let schema = found.map_err(ProxyError::Registry)?.schema;
-        let actual = schema.schema_type();
-        if actual != expected {
-            return Err(ProxyError::InvalidSchema(format!(
-                "schema {id} has the type {actual}, but the Content-Type asks for {expected}"
-            )));
-        }
-        let origin = SchemaOrigin::Id(id);
-        Ok(Self::Schema { schema, origin })
     }
 
     fn from_text(schema_type: SchemaType, text: String) -> Result<Self, ProxyError> {
@@ -164,6 +151,29 @@ impl Encoder {
     }
 }
 
+/// Returns the schema with this id, which must be a version of `subject`. Blocks on the registry.
+fn registered_schema(
+    registry: Option<&RegistryClient>,
+    subject: &str,
+    id: i32,
+    expected: SchemaType,
+) -> Result<RegisteredSchema, ProxyError> {
+    let registry = registry.ok_or(ProxyError::NoRegistry)?;
+    let registered = registry.schema(id).map_err(ProxyError::Registry)?;
+    let actual = registered.schema.schema_type();
+    let problem = if actual != expected {
+        format!("has the type {actual}, but the Content-Type asks for {expected}")
+    } else if !registry
+        .has_schema(subject, id)
+        .map_err(ProxyError::Registry)?
+    {
+        format!("is not registered under the subject {subject}")
+    } else {
+        return Ok(registered);
+    };
+    Err(ProxyError::InvalidSchema(format!("schema {id} {problem}")))
+}
+
 /// Removes the white space between the tokens of valid JSON, so that equal keys select the same partition.
 fn compact(json: &str) -> String {
     let (mut is_in_string, mut is_escaped) = (false, false);
@@ -184,23 +194,22 @@ struct EncodedRequest {
 }
 
 impl EncodedRequest {
-    /// Parses and encodes a request's body. May block on the registry.
+    /// Encodes a request's records, given the schemas of its keys and values that it names by id.
     fn new(
-        body: &[u8],
+        request: ProduceRequest,
         format: Format,
-        registry: Option<&RegistryClient>,
+        [keys, values]: [Option<RegisteredSchema>; 2],
+        cancellation: &Cancellation,
     ) -> Result<Self, ProxyError> {
-        let request: ProduceRequest = parse(body)?;
         if request.records.0.is_empty() {
             return Err(ProxyError::Invalid("records must not be empty".to_owned()));
         }
-        let key_schema = (request.key_schema_id, request.key_schema);
-        let value_schema = (request.value_schema_id, request.value_schema);
-        let keys = Encoder::new(format, true, key_schema, registry)?;
-        let values = Encoder::new(format, false, value_schema, registry)?;
+        let keys = Encoder::new(format, true, keys, request.key_schema)?;
+        let values = Encoder::new(format, false, values, request.value_schema)?;
         let mut total_bytes = 0;
         let mut records = Vec::new();
         for (index, record) in request.records.0.into_iter().enumerate() {
+            cancellation.check()?;
             let mut encode = |encoder: &Encoder, json: Option<Box<RawValue>>, field: &str| {
                 let Some(json) = json else { return Ok(None) };
                 let bytes = encoder.encode(json.get(), || format!("records[{index}].{field}"))?;
@@ -278,13 +287,11 @@ async fn produce(
     let format = Format::from_media_type(&body.media_type);
     let format = format.ok_or(ProxyError::UnsupportedMediaType(expected))?;
     check_topic_name(name)?;
-    let registry = state.registry(caller);
-    let mut request = {
-        let registry = registry.clone();
-        run_blocking(move || EncodedRequest::new(&body.bytes, format, registry.as_deref()))
-            .await??
-    };
-    let topic = Arc::from(name);
+    let (topic, registry) = (Arc::from(name), state.registry(caller));
+    if let Format::Schema(_) = format {
+        check_write_permission(caller, name).await?;
+    }
+    let mut request = encode(caller, &topic, format, body.bytes, registry.clone()).await?;
     for (requested, _) in &mut request.records {
         *requested = partition.or(*requested);
     }
@@ -295,11 +302,13 @@ async fn produce(
     let mut schema_ids = [None; 2];
     if let Format::Schema(_) = format {
         let name = Arc::clone(&topic);
-        let register = move || {
+        let register = move |_: &_| {
             let ids = request.add_schema_ids(&name, registry.as_deref());
             ids.map(|ids| (ids, request))
         };
-        (schema_ids, request) = run_blocking(register).await??;
+        (schema_ids, request) = WorkerPool::Calls
+            .run(&caller.principal(), register)
+            .await??;
     }
     let records = request.records.into_iter();
     let records = Vec::from_iter(records.map(|(partition, record)| Outgoing { partition, record }));
@@ -309,6 +318,49 @@ async fn produce(
         caller.audit_denial("Write", "Topic", name);
     }
     Ok(response)
+}
+
+/// Rejects a caller that may not write to the topic, before its schemas cost anything.
+async fn check_write_permission(caller: &Caller, topic: &str) -> Result<(), ProxyError> {
+    let operations = Box::pin(caller.topic_operations(&[topic])).await?;
+    if operations.concat().contains(&Operation::Write) {
+        return Ok(());
+    }
+    caller.audit_denial("Write", "Topic", topic);
+    let code = ErrorCode::TopicAuthorizationFailed.code();
+    Ok(KafkaError::check(code, None, || {
+        format!("producing to {topic}")
+    })?)
+}
+
+/// Parses a request's body, looks up the schemas that it names by id, and encodes its records.
+async fn encode(
+    caller: &Caller,
+    topic: &Arc<str>,
+    format: Format,
+    body: Bytes,
+    registry: Option<Arc<RegistryClient>>,
+) -> Result<EncodedRequest, ProxyError> {
+    let principal = caller.principal();
+    let parsing = WorkerPool::Compute.run(&principal, move |_| parse(&body));
+    let request: ProduceRequest = parsing.await??;
+    let registered = match (format, [request.key_schema_id, request.value_schema_id]) {
+        (Format::Binary | Format::Json, _) | (_, [None, None]) => [None, None],
+        (Format::Schema(expected), [key_id, value_id]) => {
+            let topic = Arc::clone(topic);
+            let look_up = move |_: &_| {
+                let schema = |id: Option<i32>, is_key| {
+                    let (registry, subject) = (registry.as_deref(), subject_name(&topic, is_key));
+                    id.map(|id| registered_schema(registry, &subject, id, expected))
+                        .transpose()
+                };
+                Ok::<_, ProxyError>([schema(key_id, true)?, schema(value_id, false)?])
+            };
+            WorkerPool::Calls.run(&principal, look_up).await??
+        }
+    };
+    let encode = move |it: &_| EncodedRequest::new(request, format, registered, it);
+    WorkerPool::Compute.run(&principal, encode).await?
 }
 
 /// Builds the response. Its status is 200 even if records have failed, unless that was for lack of permission.
@@ -342,7 +394,8 @@ mod tests {
     const AVRO: Format = Format::Schema(SchemaType::Avro);
 
     fn encode(format: Format, body: Value) -> Result<Vec<Option<Bytes>>, ProxyError> {
-        let request = EncodedRequest::new(body.to_string().as_bytes(), format, None)?;
+        let request = parse(body.to_string().as_bytes())?;
+        let request = EncodedRequest::new(request, format, [None, None], &Cancellation::default())?;
         Ok(request.records.into_iter().map(|it| it.1.value).collect())
     }
 

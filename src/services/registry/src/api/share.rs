@@ -1,9 +1,7 @@
-//! One login's share of the writer's queue and of the blocking threads. Its further requests wait behind its own, so
-//! they do not delay those of other logins.
+//! One login's share of the writer's queue. Its further requests wait behind its own, so they do not delay those of other
+//! logins.
 
-use std::sync::Arc;
-
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::planner::Command;
 
@@ -12,19 +10,15 @@ const WRITE_WEIGHT_MAX: usize = 256;
 /// The weight of a command that needs a transaction of its own.
 const TRANSACTION_WEIGHT: usize = 64;
 const BYTES_PER_WEIGHT: usize = 16 << 10;
-/// The number of a login's requests that parse or compare schemas at once.
-const ANALYSES_MAX: usize = 4;
 
 pub(super) struct Share {
     writes: Semaphore,
-    analyses: Arc<Semaphore>,
 }
 
 impl Default for Share {
     fn default() -> Self {
         Self {
             writes: Semaphore::new(WRITE_WEIGHT_MAX),
-            analyses: Arc::new(Semaphore::new(ANALYSES_MAX)),
         }
     }
 }
@@ -39,12 +33,6 @@ impl Share {
         let permit = self
             .writes
             .acquire_many(weight.min(TRANSACTION_WEIGHT) as u32);
-        permit.await.expect("the semaphore is never closed")
-    }
-
-    /// Waits until the login may use a blocking thread.
-    pub(super) async fn analysis(&self) -> OwnedSemaphorePermit {
-        let permit = Arc::clone(&self.analyses).acquire_owned();
         permit.await.expect("the semaphore is never closed")
     }
 }
@@ -66,10 +54,9 @@ mod tests {
     }
 
     #[test]
-    fn limits_a_logins_transactions_and_analyses() {
+    fn limits_a_logins_transactions() {
         let (share, scope) = (Share::default(), String::new());
         let command = Command::DeleteMode { scope };
         assert_eq!(granted(|| share.write(&command)), 4);
-        assert_eq!(granted(|| share.analysis()), ANALYSES_MAX);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use tailwater_security::Operation;
-use tailwater_service::{lock, run_blocking};
+use tailwater_service::{WorkerPool, lock};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout};
 
@@ -105,13 +105,10 @@ impl Call {
         work: impl FnOnce(&Catalog) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
         let store = Arc::clone(&self.registry.store);
-        let permit = self.caller.state(Share::default).analysis().await;
-        run_blocking(move || {
-            // The work continues if the caller disconnects.
-            let _permit = permit;
-            work(&store.catalog)
-        })
-        .await?
+        let work = move |_: &_| work(&store.catalog);
+        WorkerPool::Compute
+            .run(&self.caller.principal(), work)
+            .await?
     }
 
     /// Returns the messages of conflicts, without those that could describe a subject that the caller may not read.

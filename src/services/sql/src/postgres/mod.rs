@@ -23,7 +23,7 @@ use pgwire::messages::startup::{
 };
 use prometheus_client::metrics::gauge::Gauge;
 use tailwater_security::random_bytes;
-use tailwater_service::{Caller, Quota, limit_key, lock};
+use tailwater_service::{Caller, ConnectionPermit, ConnectionTable, lock};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -41,7 +41,7 @@ use crate::error::{ErrorKind, QueryResult};
 
 /// The version that clients see. They choose their catalog queries by it.
 pub(crate) const SERVER_VERSION: &str = "16.6";
-/// Maximum open connections. Further ones are closed at once.
+/// Maximum open connections. A further one replaces one that has not authenticated, or else is closed at once.
 const CONNECTIONS_MAX: usize = 256;
 const CONNECTIONS_PER_ADDRESS_MAX: usize = 128;
 /// Time allowed for TLS and authentication.
@@ -76,12 +76,9 @@ pub(crate) async fn serve(
         tls,
         sessions: Mutex::default(),
     });
-    let (quota, mut connections) = (
-        Quota::new(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX),
-        JoinSet::new(),
-    );
+    let mut table = ConnectionTable::new(CONNECTIONS_MAX, CONNECTIONS_PER_ADDRESS_MAX, open);
+    let mut connections = JoinSet::new();
     loop {
-        open.set(connections.len() as i64);
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             Some(_) = connections.join_next() => continue,
@@ -92,24 +89,31 @@ pub(crate) async fn serve(
             sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let Some(permit) = quota.try_acquire(limit_key(client.ip())) else {
+        let Some(permit) = table.admit(client.ip()) else {
             tracing::debug!(%client, "PostgreSQL connection rejected at the connection limit");
             continue;
         };
         let server = Arc::clone(&server);
         connections.spawn(async move {
-            if let Err(error) =
-                Box::pin(server.serve_connection(stream, client.ip().to_canonical())).await
-            {
+            let address = client.ip().to_canonical();
+            let served = tokio::select! {
+                served = Box::pin(server.serve_connection(stream, address, &permit)) => served,
+                () = permit.evicted() => Err(io::Error::other("evicted at the connection limit")),
+            };
+            if let Err(error) = served {
                 tracing::debug!(%client, %error, "PostgreSQL connection failed");
             }
-            drop(permit);
         });
     }
 }
 
 impl PostgresServer {
-    async fn serve_connection(&self, stream: TcpStream, address: IpAddr) -> io::Result<()> {
+    async fn serve_connection(
+        &self,
+        stream: TcpStream,
+        address: IpAddr,
+        permit: &ConnectionPermit,
+    ) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let Some((mut socket, startup)) =
             timeout(STARTUP_TIMEOUT, self.negotiate(MessageSocket::new(stream))).await??
@@ -124,6 +128,8 @@ impl PostgresServer {
             .await;
             let caller = authenticated
                 .map_err(|_| ErrorKind::Protocol.error("authentication timed out"))??;
+            // A session has state, so its client could not simply reconnect.
+            permit.set_busy(true);
             let settings = Settings::new(&startup.parameters)?;
             socket.queue(Authentication::Ok)?;
             settings.report(&mut socket)?;

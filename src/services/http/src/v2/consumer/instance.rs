@@ -245,7 +245,8 @@ impl Instance {
             };
             match consumer {
                 Some(consumer) => {
-                    let reading = Box::pin(read_records(consumer, &self.decoder, limits));
+                    let reading =
+                        Box::pin(read_records(&self.caller, consumer, &self.decoder, limits));
                     if let Some(json) = reading.await? {
                         return Ok(json);
                     }

@@ -20,7 +20,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tailwater_client::{Committed, OffsetQuery, Position};
-use tailwater_service::{Caller, Quota, run_blocking, with_permit};
+use tailwater_service::{Caller, Quota, WorkerPool, with_permit};
 use tokio::time::Instant;
 
 use self::config::{CreateRequest, InstanceConfig, check_name};
@@ -182,12 +182,21 @@ struct SubscribeRequest {
     topic_pattern: Option<String>,
 }
 
-async fn subscribe(Target(target): Target, body: RequestBody) -> Result<StatusCode, ProxyError> {
+async fn subscribe(
+    Extension(caller): Extension<Caller>,
+    Target(target): Target,
+    body: RequestBody,
+) -> Result<StatusCode, ProxyError> {
     let request: SubscribeRequest = body.required()?;
     let selector = match (request.topics, request.topic_pattern) {
         (Some(List(names)), None) if names.is_empty() => return unsubscribe(Target(target)).await,
         (Some(List(names)), None) => TopicSelector::names(names)?,
-        (None, Some(pattern)) => run_blocking(move || TopicSelector::pattern(&pattern)).await??,
+        (None, Some(pattern)) => {
+            let compile = move |_: &_| TopicSelector::pattern(&pattern);
+            WorkerPool::Compute
+                .run(&caller.principal(), compile)
+                .await??
+        }
         (Some(_), Some(_)) => {
             let reason = "topics and topic_pattern are mutually exclusive";
             return Err(ProxyError::IllegalState(reason.to_owned()));
@@ -400,7 +409,7 @@ async fn read(
     headers: HeaderMap,
 ) -> Result<Response, ProxyError> {
     let started = Instant::now();
-    let permit = state.reads.try_acquire(caller.name().to_owned());
+    let permit = state.reads.try_acquire(caller.principal());
     let permit = permit.ok_or_else(|| ApiError::limit("reads in progress"))?;
     let mut instance = target.lock().await?;
     let config = &instance.config;

@@ -8,8 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use serde_json::value::RawValue;
 use tailwater_client::{Committed, Consumer, Fetched, Record, Tokio};
-use tailwater_schema::{RegistryClient, RegistryError, UnionStyle, schema_id_header};
-use tailwater_service::run_blocking;
+use tailwater_schema::{RegistryClient, RegistryError, schema_id_header, split_schema_id};
+use tailwater_service::{Caller, WorkerPool};
 use tokio::time::Instant;
 
 use crate::v2::error::ProxyError;
@@ -79,9 +79,12 @@ impl Decoder {
                 let name = schema_id_header(is_key).as_bytes();
                 let header = record.headers.iter().rfind(|header| header.key == name);
                 let header = header.and_then(|header| header.value.as_deref());
-                match registry.decode(bytes, header, UnionStyle::Tagged) {
-                    Ok(Some(decoded)) => Ok(decoded.json),
-                    Ok(None) => Err(undecodable(&"it has no schema id")),
+                let Some((id, payload)) = split_schema_id(bytes, header) else {
+                    return Err(undecodable(&"it has no schema id"));
+                };
+                let found = registry.schema(id);
+                match found.and_then(|it| Ok(it.schema.decode_standard(&payload)?)) {
+                    Ok(json) => Ok(json),
                     Err(
                         error @ (RegistryError::Schema(_)
                         | RegistryError::Rejected { status: 404, .. }),
@@ -179,6 +182,7 @@ impl Drop for Rewind<'_> {
 /// Fetches once, and if that yields records, again until `limits` are met. Returns a JSON array that is not empty, or
 /// `None`. The consumer's positions move past the returned records only.
 pub(super) async fn read_records(
+    caller: &Caller,
     consumer: &mut Consumer<Tokio>,
     decoder: &Decoder,
     limits: ReadLimits,
@@ -210,7 +214,12 @@ pub(super) async fn read_records(
         }
     }
     let decoder = decoder.clone();
-    let rendered = run_blocking(move || render(&fetched, &decoder, limits.max_bytes)).await??;
+    let pool = match decoder {
+        Decoder::Schema(_) => WorkerPool::Calls,
+        Decoder::Binary | Decoder::Json => WorkerPool::Compute,
+    };
+    let work = move |_: &_| render(&fetched, &decoder, limits.max_bytes);
+    let rendered = pool.run(&caller.principal(), work).await??;
     rewind.unreturned = rendered.unreturned;
     Ok(Some(rendered.json))
 }

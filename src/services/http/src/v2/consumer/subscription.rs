@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use regex::{Regex, RegexBuilder};
 use tailwater_client::{Error as KafkaError, GroupConfig, GroupConsumer};
-use tailwater_service::{Caller, run_blocking};
+use tailwater_service::{Caller, WorkerPool};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
@@ -71,13 +71,15 @@ impl TopicSelector {
             Self::Pattern(pattern) => {
                 let cluster = caller.client().await?.describe(None).await?;
                 let pattern = pattern.clone();
-                let matching = move || -> Vec<_> {
+                let matching = move |_: &_| -> Vec<_> {
                     let topics = cluster.topics.into_iter();
                     let topics =
                         topics.filter(|(name, it)| !it.is_internal && pattern.is_match(name));
                     topics.map(|(name, _)| name).collect()
                 };
-                let names = run_blocking(matching).await?;
+                let names = WorkerPool::Compute
+                    .run(&caller.principal(), matching)
+                    .await?;
                 check_topic_count(names.len())?;
                 Ok(names)
             }

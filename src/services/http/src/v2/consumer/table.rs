@@ -101,7 +101,7 @@ impl InstanceTable {
         let Entry::Vacant(vacant) = entries.entry(key.clone()) else {
             return Err(ProxyError::InstanceExists(key.name));
         };
-        let permit = self.quota.try_acquire(caller.name().to_owned());
+        let permit = self.quota.try_acquire(caller.principal());
         let permit = permit.ok_or(ProxyError::TooManyInstances)?;
         let instance = Arc::new(SharedInstance {
             instance: tokio::sync::Mutex::new(instance),

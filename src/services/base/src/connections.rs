@@ -1,0 +1,182 @@
+//! The limits on a listener's connections. At a limit, idle connections make room for new ones.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::lock;
+
+/// Returns the address by which a client is limited. For IPv6 that is its /64 prefix, all of which one host can use.
+#[must_use]
+pub fn limit_key(client: IpAddr) -> IpAddr {
+    match client.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        address @ IpAddr::V4(_) => address,
+    }
+}
+
+/// The open connections of one listener.
+#[derive(Debug)]
+pub struct ConnectionTable {
+    total_max: usize,
+    per_address_max: usize,
+    open: Gauge,
+    /// The connections that count, and those that have closed since a limit was last reached.
+    by_address: HashMap<IpAddr, Vec<Weak<CountedConnection>>>,
+    /// The sum of the lengths in `by_address`.
+    total: usize,
+}
+
+/// A connection's place in a [`ConnectionTable`], which is free once all clones are dropped. It is an extension of every
+/// HTTP request.
+#[derive(Debug, Clone)]
+pub struct ConnectionPermit(Arc<CountedConnection>);
+
+#[derive(Debug)]
+struct CountedConnection {
+    open: Gauge,
+    is_active: AtomicBool,
+    /// Since when the connection has had nothing to do, or `None` while it is busy.
+    idle_since: Mutex<Option<Instant>>,
+    evicted: Notify,
+}
+
+impl Drop for CountedConnection {
+    fn drop(&mut self) {
+        self.open.dec();
+    }
+}
+
+impl ConnectionTable {
+    /// Creates a table with limits in total and for each [`limit_key`]. `open` counts the connections.
+    #[must_use]
+    pub fn new(total_max: usize, per_address_max: usize, open: Gauge) -> Self {
+        Self {
+            total_max,
+            per_address_max,
+            open,
+            by_address: HashMap::new(),
+            total: 0,
+        }
+    }
+
+    /// Adds a connection, which starts idle. At a limit it evicts an idle one, or returns `None` if all are busy.
+    pub fn admit(&mut self, client: IpAddr) -> Option<ConnectionPermit> {
+        let address = limit_key(client);
+        if self.is_full_for(address) {
+            self.forget_closed();
+        }
+        if self.is_full_for(address) {
+            self.evict(Some(address).filter(|it| self.count(*it) >= self.per_address_max))?;
+        }
+        self.open.inc();
+        let connection = Arc::new(CountedConnection {
+            open: self.open.clone(),
+            is_active: AtomicBool::new(false),
+            idle_since: Mutex::new(Some(Instant::now())),
+            evicted: Notify::new(),
+        });
+        let of_address = self.by_address.entry(address).or_default();
+        of_address.push(Arc::downgrade(&connection));
+        self.total += 1;
+        Some(ConnectionPermit(connection))
+    }
+
+    fn count(&self, address: IpAddr) -> usize {
+        self.by_address.get(&address).map_or(0, Vec::len)
+    }
+
+    fn is_full_for(&self, address: IpAddr) -> bool {
+        self.total >= self.total_max || self.count(address) >= self.per_address_max
+    }
+
+    fn forget_closed(&mut self) {
+        self.by_address.retain(|_, connections| {
+            connections.retain(|connection| connection.strong_count() > 0);
+            !connections.is_empty()
+        });
+        self.total = self.by_address.values().map(Vec::len).sum();
+    }
+
+    /// Evicts the longest-idle connection of `only`, or else of the address with the most connections that has one.
+    fn evict(&mut self, only: Option<IpAddr>) -> Option<()> {
+        let candidates = self.by_address.iter_mut().filter_map(|(address, all)| {
+            only.is_none_or(|only| only == *address).then_some(())?;
+            let idle = all.iter().enumerate().filter_map(|(index, connection)| {
+                let since = *lock(&connection.upgrade()?.idle_since);
+                Some((since?, index))
+            });
+            let (since, index) = idle.min()?;
+            Some((all, since, index))
+        });
+        let (all, _, index) =
+            candidates.max_by_key(|(all, since, _)| (all.len(), std::cmp::Reverse(*since)))?;
+        if let Some(connection) = all.remove(index).upgrade() {
+            connection.evicted.notify_one();
+        }
+        self.total -= 1;
+        Some(())
+    }
+}
+
+impl ConnectionPermit {
+    /// Says whether the connection is doing something for its client. A busy one is not evicted.
+    pub fn set_busy(&self, is_busy: bool) {
+        *lock(&self.0.idle_since) = (!is_busy).then(Instant::now);
+    }
+
+    /// Completes when the connection has been evicted. Its task must then close it.
+    pub async fn evicted(&self) {
+        self.0.evicted.notified().await;
+    }
+
+    /// Postpones the idle timeout once, for a response that is still being computed and has nothing to send.
+    pub fn mark_active(&self) {
+        self.0.is_active.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take_active(&self) -> bool {
+        self.0.is_active.swap(false, Ordering::Relaxed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn limits_ipv6_clients_by_prefix() {
+        let key = |address: &str| limit_key(address.parse().unwrap()).to_string();
+        assert_eq!(key("2001:db8:0:1:ffff::7"), "2001:db8:0:1::");
+        assert_eq!(key("::ffff:10.0.0.1"), "10.0.0.1");
+    }
+
+    #[test]
+    fn evicts_the_longest_idle_connection_of_the_largest_address() {
+        let mut table = ConnectionTable::new(4, 3, Gauge::default());
+        let mut admit = |host: u8| table.admit([10, 0, 0, host].into());
+        let open = [1, 2, 2, 2].map(|host| admit(host).unwrap());
+        let evicted = || {
+            open.each_ref()
+                .map(|it| it.evicted().now_or_never().is_some())
+        };
+        open[1].set_busy(true);
+        let of_same_address = admit(2).unwrap();
+        assert_eq!(evicted(), [false, false, true, false]);
+        let of_new_address = admit(3).unwrap();
+        assert_eq!(evicted(), [false, false, false, true]);
+        for permit in [&open[0], &of_same_address, &of_new_address] {
+            permit.set_busy(true);
+        }
+        assert!(admit(4).is_none());
+        drop(of_new_address);
+        assert!(admit(4).is_some());
+    }
+}
