@@ -23,11 +23,11 @@ pub(crate) struct Search {
     /// Topic, which needs an index (see `tailwater indexes`)
     #[arg(add = completions::topics())]
     topic: String,
-    /// Words and fields, such as 'customer:alice AND price:>10', or natural language in semantic and hybrid mode
+    /// Words and fields, such as 'customer:alice AND price:>10', or natural language in the other modes
     #[arg(required_unless_present = "vector")]
     query: Option<String>,
-    /// Match by words, by meaning, or by both
-    #[arg(long, default_value = "text", value_parser = one_of::<SearchMode>(&["text", "semantic", "hybrid"]))]
+    /// Match all words, any word of a question, the meaning, or words and meaning
+    #[arg(long, default_value = "text", value_parser = one_of::<SearchMode>(&["text", "any-word", "semantic", "hybrid"]))]
     mode: SearchMode,
     /// Text query that every result must match, without affecting its score
     #[arg(long, value_name = "QUERY")]
@@ -52,7 +52,7 @@ pub(crate) struct Search {
     /// Maximum number of results, up to 1000
     #[arg(short = 'n', long, value_name = "N", default_value_t = SEARCH_LIMIT_DEFAULT)]
     limit: usize,
-    /// Index to use [default: the topic's oldest one that supports the mode]
+    /// Index to use [default: your own, or else the most complete one that supports the mode]
     #[arg(long, value_name = "NAME")]
     index: Option<String>,
     #[command(flatten)]

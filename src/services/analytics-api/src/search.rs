@@ -13,7 +13,7 @@ pub const SEARCH_LIMIT_MAX: usize = 1000;
 pub struct SearchRequest {
     /// The topic.
     pub topic: String,
-    /// The index to use. By default, it is the topic's oldest running index that supports the mode.
+    /// The index to use. By default, it is the caller's own that supports the mode, or else the most complete one.
     pub index: Option<String>,
     /// A query such as `customer:alice AND price:>10` in text mode, and natural language in the other modes.
     pub query: String,
@@ -42,10 +42,19 @@ pub enum SearchMode {
     /// Words and fields, scored with BM25.
     #[default]
     Text,
+    /// Any of the words of a question, in any English inflection, scored with BM25.
+    AnyWord,
     /// Vectors, scored by cosine similarity.
     Semantic,
     /// Words and vectors, combined by reciprocal rank fusion.
     Hybrid,
+}
+
+impl SearchMode {
+    /// Returns whether the mode needs an index with vectors.
+    pub fn uses_vectors(self) -> bool {
+        matches!(self, Self::Semantic | Self::Hybrid)
+    }
 }
 
 /// The order of hits.
@@ -55,7 +64,7 @@ pub enum SearchSort {
     /// The highest score first.
     #[default]
     Relevance,
-    /// The latest timestamp first, in text mode only. All scores are 0.
+    /// The latest timestamp first, in a mode without vectors only. All scores are 0.
     Newest,
 }
 
@@ -64,7 +73,7 @@ pub enum SearchSort {
 pub struct SearchResponse {
     /// The index that was used.
     pub index: String,
-    /// The number of matching records in the index, regardless of the limit. Only text mode has it.
+    /// The number of matching records in the index, regardless of the limit. Modes with vectors lack it.
     pub total: Option<u64>,
     /// The number of offsets in the topic that were not indexed yet.
     pub lag: i64,

@@ -199,7 +199,7 @@ impl Builder<'_> {
         let has_path =
             (1..=PATH_BYTES_MAX).contains(&self.path.len()) && !self.path.contains(PATH_END);
         let path = if has_path { self.path.as_str() } else { "" };
-        self.output.size_bytes += 2 * text.len() + (path.len() + 16) * (1 + text.len() / 8);
+        self.output.size_bytes += 3 * text.len() + (path.len() + 16) * (1 + text.len() / 8);
         if self.output.size_bytes > DOCUMENT_BYTES_MAX {
             return;
         }
@@ -208,6 +208,7 @@ impl Builder<'_> {
         self.buffer.push(PATH_END);
         self.buffer.push_str(text);
         document.add_text(FIELDS.text, &self.buffer[path.len()..]);
+        document.add_text(FIELDS.stems, &self.buffer[path.len()..]);
         if !has_path {
             return;
         }

@@ -26,8 +26,8 @@ use uuid::Uuid;
 
 use crate::embedder::Embedder;
 use crate::error::{Result, SearchError};
-use crate::schema::{FIELDS, FORMAT_VERSION, TOKENIZER};
-use crate::tokenizer::PathTokenizer;
+use crate::schema::{FIELDS, FORMAT_VERSION, STEM_TOKENIZER, TOKENIZER};
+use crate::tokenizer::{PathTokenizer, stem_analyzer};
 
 const WRITER_MEMORY_BYTES: usize = 48 << 20;
 /// The share of deleted documents at which a segment is rewritten.
@@ -118,6 +118,7 @@ impl TopicIndex {
         index
             .tokenizers()
             .register(TOKENIZER, PathTokenizer::default());
+        index.tokenizers().register(STEM_TOKENIZER, stem_analyzer());
         Ok(Self {
             path,
             reader: index

@@ -13,11 +13,12 @@ use tantivy::query_grammar::{
 use tantivy::schema::{Field, IndexRecordOption};
 
 use crate::error::{Result, invalid};
+use crate::plain_text::has_syntax;
 use crate::schema::{
     FIELDS, HEADERS, KEY, OFFSET, PARTITION, TIMESTAMP, ValueKind, encode_date, encode_number,
     is_selected, is_within, key_term, parse_date, value_term,
 };
-use crate::tokenizer::{PATH_END, tokenize};
+use crate::tokenizer::{PATH_END, stems, tokenize};
 
 pub(crate) const QUERY_BYTES_MAX: usize = 4096;
 /// The parser recurses at each `(` and `NOT`. All occurrences count, so that the limit does not depend on quoting rules.
@@ -32,6 +33,41 @@ pub(crate) type BoxQuery = Box<dyn Query>;
 
 /// Compiles a query for an index of these fields. An empty query matches all records.
 pub(crate) fn compile(text: &str, indexed_fields: &[String]) -> Result<BoxQuery> {
+    if text.trim().is_empty() || has_syntax(text) {
+        return compile_syntax(text, indexed_fields);
+    }
+    let words = all_words(text)?;
+    // `status: failed` may be text, or a condition on a field.
+    let as_syntax = text
+        .contains(": ")
+        .then(|| compile_syntax(text, indexed_fields));
+    Ok(match as_syntax {
+        Some(Ok(conditions)) => any_of(vec![words, conditions]),
+        _ => words,
+    })
+}
+
+/// Returns a query for all words in a text without syntax. Those that no space separates must be a phrase.
+fn all_words(text: &str) -> Result<BoxQuery> {
+    let phrases = text.split_whitespace().map(|token| tokenize("", token));
+    let phrases: Vec<_> = phrases.filter(|words| !words.is_empty()).collect();
+    match phrases.iter().map(Vec::len).sum() {
+        0 => invalid("the query has no letters or digits, and only those are indexed"),
+        1..=TERMS_MAX => {
+            let mut queries: Vec<_> = phrases
+                .iter()
+                .map(|it| phrase_query(FIELDS.text, it, 0))
+                .collect();
+            Ok(match queries.len() {
+                1 => queries.remove(0),
+                _ => Box::new(BooleanQuery::intersection(queries)),
+            })
+        }
+        _ => invalid(format!("the query has more than {TERMS_MAX} words")),
+    }
+}
+
+fn compile_syntax(text: &str, indexed_fields: &[String]) -> Result<BoxQuery> {
     if text.matches('(').count() + text.matches("NOT").count() > GROUPS_MAX {
         return invalid(format!(
             "the query has more than {GROUPS_MAX} parentheses and NOT operators"
@@ -52,12 +88,12 @@ pub(crate) fn compile(text: &str, indexed_fields: &[String]) -> Result<BoxQuery>
     .ast(ast, 1.0)
 }
 
-/// Returns a query for any of the words in a text without syntax.
+/// Returns a query for any of the words in a text without syntax, in any English inflection.
 pub(crate) fn any_word(text: &str) -> BoxQuery {
-    let terms = tokenize("", text).into_iter().take(TERMS_MAX);
+    let terms = stems(text).into_iter().take(TERMS_MAX);
     any_of(
         terms
-            .map(|word| term_query(FIELDS.text, word.as_bytes()))
+            .map(|stem| term_query(FIELDS.stems, stem.as_bytes()))
             .collect(),
     )
 }
@@ -105,6 +141,9 @@ impl Compiler<'_> {
             UserInputAst::Clause(children) => {
                 let (mut clauses, mut alternatives) = (Vec::new(), Vec::new());
                 for (occur, child) in children {
+                    if is_punctuation(&child) {
+                        continue;
+                    }
                     let child = self.ast(child, boost)?;
                     match occur {
                         Some(Occur::Should) if self.has_or => alternatives.push(child),
@@ -112,7 +151,9 @@ impl Compiler<'_> {
                         _ => clauses.push((Occur::Must, child)),
                     }
                 }
-                if !alternatives.is_empty() {
+                if clauses.is_empty() && alternatives.is_empty() {
+                    return Ok(Box::new(EmptyQuery));
+                } else if !alternatives.is_empty() {
                     clauses.push((Occur::Must, any_of(alternatives)));
                 } else if clauses.iter().all(|(occur, _)| *occur == Occur::MustNot) {
                     clauses.push((Occur::Must, Box::new(AllQuery)));
@@ -158,6 +199,17 @@ impl Compiler<'_> {
 
     fn literal(&mut self, literal: &UserInputLiteral) -> Result<BoxQuery> {
         let path = literal.field_name.as_deref().unwrap_or_default();
+        if !path.is_empty()
+            && literal.delimiter == Delimiter::None
+            && literal.phrase.starts_with("//")
+        {
+            // The parser has taken the scheme of a URL for a field.
+            return self.literal(&UserInputLiteral {
+                field_name: None,
+                phrase: format!("{path}:{}", literal.phrase),
+                ..literal.clone()
+            });
+        }
         let is_quoted = literal.delimiter != Delimiter::None;
         let stem = literal.phrase.strip_suffix('*').filter(|_| !is_quoted);
         let (text, is_prefix) = (
@@ -278,6 +330,15 @@ impl Compiler<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns whether a condition is only punctuation, such as `&`, which is not indexed.
+fn is_punctuation(ast: &UserInputAst) -> bool {
+    let UserInputAst::Leaf(leaf) = ast else {
+        return false;
+    };
+    matches!(&**leaf, UserInputLeaf::Literal(UserInputLiteral { field_name: None, phrase, .. })
+        if !phrase.contains(char::is_alphanumeric))
 }
 
 fn column(path: &str) -> Option<Field> {

@@ -35,8 +35,8 @@ pub(crate) struct Ranker<'a> {
 }
 
 impl Ranker<'_> {
-    /// Returns the best hits without their records, and in text mode the number of matches. In the other modes the
-    /// request must have a normalized vector.
+    /// Returns the best hits without their records, and the number of matches unless the mode uses vectors. In that
+    /// case the request must have a normalized vector.
     pub(crate) fn search(
         &self,
         request: &SearchRequest,
@@ -52,8 +52,11 @@ impl Ranker<'_> {
             )
         };
         let (ranking, total) = match request.mode {
-            SearchMode::Text => {
-                let query = compile(&request.query, &self.commit.identity.spec.fields)?;
+            SearchMode::Text | SearchMode::AnyWord => {
+                let query = match request.mode {
+                    SearchMode::Text => compile(&request.query, &self.commit.identity.spec.fields)?,
+                    _ => any_word(&request.query),
+                };
                 let sort = if query.is::<AllQuery>() {
                     SearchSort::Newest
                 } else {

@@ -12,8 +12,9 @@ use tantivy::schema::{
 use crate::tokenizer::PATH_END;
 
 /// The version of the schema, the tokenizer and the term encoding. An index of another version is rebuilt.
-pub(crate) const FORMAT_VERSION: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 2;
 pub(crate) const TOKENIZER: &str = "path";
+pub(crate) const STEM_TOKENIZER: &str = "stem";
 
 pub(crate) const PARTITION: &str = "_partition";
 pub(crate) const OFFSET: &str = "_offset";
@@ -33,6 +34,8 @@ pub(crate) struct Fields {
     pub(crate) text: Field,
     /// All words, with their paths.
     pub(crate) words: Field,
+    /// The stems of all words, without paths or positions.
+    pub(crate) stems: Field,
     /// Terms from [`value_term`].
     pub(crate) values: Field,
     /// The term from [`compaction_term`], in a compacted topic.
@@ -47,6 +50,9 @@ pub(crate) static FIELDS: LazyLock<Fields> = LazyLock::new(|| {
         .set_tokenizer(TOKENIZER)
         .set_index_option(IndexRecordOption::WithFreqsAndPositions);
     let text = TextOptions::default().set_indexing_options(indexing);
+    let stems = TextFieldIndexing::default()
+        .set_tokenizer(STEM_TOKENIZER)
+        .set_index_option(IndexRecordOption::WithFreqs);
     let bytes = BytesOptions::default().set_indexed();
     Fields {
         partition: schema.add_i64_field(PARTITION, FAST),
@@ -54,6 +60,7 @@ pub(crate) static FIELDS: LazyLock<Fields> = LazyLock::new(|| {
         timestamp: schema.add_i64_field(TIMESTAMP, FAST),
         text: schema.add_text_field("text", text.clone()),
         words: schema.add_text_field("words", text),
+        stems: schema.add_text_field("stems", TextOptions::default().set_indexing_options(stems)),
         values: schema.add_bytes_field("values", bytes.clone()),
         compaction_key: schema.add_bytes_field("compaction_key", bytes),
         vector: schema.add_bytes_field("vector", STORED),

@@ -92,7 +92,7 @@ impl SearchService {
         check_request(&request)?;
         let permit = self
             .searches
-            .try_acquire(caller.name().to_owned())
+            .try_acquire(caller.principal())
             .ok_or(ServiceError::Busy("concurrent searches"))?;
         Ok(Search {
             service: self,
@@ -159,7 +159,7 @@ async fn handle_search(
 }
 
 fn check_request(request: &SearchRequest) -> Result<()> {
-    let is_text = request.mode == SearchMode::Text;
+    let is_text = !request.mode.uses_vectors();
     if !(1..=249).contains(&request.topic.len()) {
         invalid("a search needs the name of a topic")
     } else if request
@@ -180,6 +180,8 @@ fn check_request(request: &SearchRequest) -> Result<()> {
         invalid("a vector needs the mode semantic or hybrid")
     } else if !is_text && request.sort == SearchSort::Newest {
         invalid("semantic and hybrid results can be sorted only by relevance")
+    } else if request.mode == SearchMode::AnyWord && request.query.trim().is_empty() {
+        invalid("a search for any word needs a query")
     } else if !is_text && request.vector.is_none() && request.query.trim().is_empty() {
         invalid("semantic and hybrid search need a query or a vector")
     } else {
@@ -267,11 +269,13 @@ impl Search<'_> {
         });
         let supports_mode = |placed: &PlacedJob| {
             let vectors = index_spec(&placed.job.spec).vectors.as_ref();
-            *mode == SearchMode::Text
+            !mode.uses_vectors()
                 || vectors.is_some_and(|vectors| vectors.model.is_some() || vector.is_some())
         };
+        // Any reader of the topic can create an index, so another user's must not displace the caller's own.
         let drawbacks = |placed: &PlacedJob| {
             (
+                !self.is_own(&placed.job),
                 placed.job.spec.start == StartPosition::Latest,
                 placed.job.status.state != JobState::Running,
                 !index_spec(&placed.job.spec).fields.is_empty(),
@@ -282,7 +286,7 @@ impl Search<'_> {
             Some(name) => format!(
                 "index {name} has no model; it supports text search, and search by vector if it has a vector field"
             ),
-            None if *mode == SearchMode::Text => format!(
+            None if !mode.uses_vectors() => format!(
                 "topic {topic} has no search index; create one with `tailwater indexes create {topic} --topic {topic}`"
             ),
             None => format!(
@@ -349,7 +353,7 @@ impl Search<'_> {
         let lag = unindexed.fold(0, i64::saturating_add);
         let is_first_build = commit.offsets.is_empty();
         let mut request = self.request.clone();
-        if request.mode != SearchMode::Text {
+        if request.mode.uses_vectors() {
             request.vector = Some(self.query_vector(&index, job).await?);
         }
         let (searcher, log_start, deadline) = (
@@ -385,10 +389,30 @@ impl Search<'_> {
             index: job.spec.name.clone(),
             total,
             lag,
-            warnings: warning.into_iter().chain(start_warning(job)).collect(),
+            warnings: [warning, start_warning(job), self.fields_warning(job)]
+                .into_iter()
+                .flatten()
+                .collect(),
             elapsed_ms: 0,
             hits,
         })
+    }
+
+    /// Returns a warning if the index has only some fields, which a caller who does not own it may not know.
+    fn fields_warning(&self, job: &Job) -> Option<String> {
+        let fields = &index_spec(&job.spec).fields;
+        (!fields.is_empty() && !self.is_own(job)).then(|| {
+            let (name, owner) = (&job.spec.name, &job.owner);
+            format!(
+                "index {name} of {owner} has only the fields {}",
+                fields.join(", ")
+            )
+        })
+    }
+
+    fn is_own(&self, job: &Job) -> bool {
+        self.caller.authorization().is_none()
+            || job.owner.strip_prefix("User:") == Some(&self.caller.principal())
     }
 
     async fn query_vector(&self, index: &TopicIndex, job: &Job) -> Result<Vec<f32>> {

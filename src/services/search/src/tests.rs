@@ -127,6 +127,53 @@ fn matches_words_phrases_and_prefixes() {
 }
 
 #[test]
+fn finds_a_record_by_its_own_text() {
+    let texts = [
+        "Johnson & Johnson",
+        "error: disk full",
+        "see https://example.com/a/b?c=d#e",
+        "it's [late] at 10:30:00 (again) - /var/log",
+        "हिन्दी ภาษาไทย",
+    ];
+    let mut index = Fixture::new(json!({}), false);
+    index.write(
+        0,
+        texts.map(|text| Record::new(json!({"note": text, "error": "none"}).to_string())),
+    );
+    for (offset, text) in (0..).zip(texts) {
+        index.assert_matches(text, &[offset]);
+    }
+    index.assert_matches("note: johnson", &[0]);
+    index.assert_matches("error:none Johnson & Johnson", &[0]);
+    index.assert_matches("error:none https://example.com/a", &[2]);
+    index.assert_matches("ไทย", &[4]);
+}
+
+#[test]
+fn ignores_case_accents_and_unicode_forms() {
+    let mut index = Fixture::new(json!({}), false);
+    index.write(
+        0,
+        ["José Straße", "Jose\u{301}s", "ＡＢＣ ﬁle ｶﾞｽ ΟΔΌΣ"].map(Record::new),
+    );
+    index.assert_matches("jose STRASSE", &[0]);
+    index.assert_matches("josés", &[1]);
+    index.assert_matches("JOSÉ*", &[0, 1]);
+    index.assert_matches("abc file ガス οδος", &[2]);
+}
+
+#[test]
+fn any_word_mode_ranks_inflections_of_a_questions_words() {
+    let mut index = Fixture::new(json!({}), false);
+    index.write(
+        0,
+        ["refund paid", "payments failing twice", "failed login"].map(Record::new),
+    );
+    let request = json!({"query": "Why did my payment fail?", "mode": "any-word"});
+    assert_eq!(index.search(request).unwrap(), [1, 2]);
+}
+
+#[test]
 fn combines_conditions() {
     let index = orders();
     index.assert_matches("NOT alice", &[2]);

@@ -11,8 +11,9 @@ use crate::location::Location;
 use crate::view::{empty, format};
 
 /// The values of the parameter `match` that use an index, with their labels.
-pub(crate) const MODES: [(&str, &str); 3] = [
+pub(crate) const MODES: [(&str, &str); 4] = [
     ("index", "Index: text"),
+    ("any-word", "Index: any word"),
     ("semantic", "Index: semantic"),
     ("hybrid", "Index: hybrid"),
 ];
@@ -22,6 +23,7 @@ const HITS_MAX: usize = 50;
 pub(crate) fn mode(location: &Location) -> Option<SearchMode> {
     match location.get("match")? {
         "index" => Some(SearchMode::Text),
+        "any-word" => Some(SearchMode::AnyWord),
         "semantic" => Some(SearchMode::Semantic),
         "hybrid" => Some(SearchMode::Hybrid),
         _ => None,

@@ -1,0 +1,30 @@
+//! Telling text that was pasted from a record apart from a query with syntax.
+
+/// Returns whether a query has anything that can only be meant as syntax. Other punctuation, as in `it's 10:30 & late`
+/// or a URL, occurs in ordinary text.
+pub(crate) fn has_syntax(text: &str) -> bool {
+    let is_balanced = text.matches('(').count() <= text.matches(')').count();
+    !is_balanced || text.contains('"') || text.split_whitespace().any(is_syntax)
+}
+
+fn is_syntax(token: &str) -> bool {
+    let token = token.trim_start_matches('(');
+    let precedes = |symbols: &[char], next: fn(char) -> bool| {
+        token
+            .match_indices(symbols)
+            .any(|(at, _)| token[at + 1..].starts_with(next))
+    };
+    let is_condition = token.split_once(':').is_some_and(|(field, value)| {
+        field.contains(char::is_alphabetic) && !value.is_empty() && !value.starts_with("//")
+    });
+    let is_unary = token
+        .strip_prefix(['+', '-'])
+        .is_some_and(|rest| rest.starts_with(|c: char| c.is_alphanumeric() || c == '('));
+    let is_bound = token.starts_with(['<', '>']) && token.ends_with(|c: char| c.is_ascii_digit());
+    matches!(token, "AND" | "OR" | "NOT" | "IN" | "TO" | "*")
+        || is_condition
+        || is_unary
+        || is_bound
+        || token.contains('*') && token.contains(char::is_alphanumeric)
+        || precedes(&['^'], |c| c.is_ascii_digit())
+}
