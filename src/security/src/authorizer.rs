@@ -124,9 +124,9 @@ impl CachingAuthorizer {
         resource: ResourceType,
         name: &str,
     ) -> bool {
-        use Operation::{Alter, AlterConfigs, Delete, Write};
+        use Operation::{Alter, AlterConfigs, Create, Delete, Write};
         let changes_service_topic = resource == ResourceType::Topic
-            && matches!(operation, Write | Delete | Alter | AlterConfigs)
+            && matches!(operation, Create | Write | Delete | Alter | AlterConfigs)
             && SERVICE_TOPICS.contains(&name);
         match acls.decide(&self.requester, operation, resource, name) {
             AclDecision::Allowed if changes_service_topic => {
@@ -290,7 +290,12 @@ mod tests {
         assert!(is_allowed(Operation::Write, "_other", &[any]));
         for topic in SERVICE_TOPICS {
             assert!(is_allowed(Operation::Read, topic, &[any]));
-            for change in [Operation::Write, Operation::Delete, Operation::AlterConfigs] {
+            for change in [
+                Operation::Create,
+                Operation::Write,
+                Operation::Delete,
+                Operation::AlterConfigs,
+            ] {
                 assert!(!is_allowed(change, topic, &[any]));
                 assert!(!is_allowed(change, topic, &[cluster]));
                 assert!(is_allowed(change, topic, &[any, cluster]));
