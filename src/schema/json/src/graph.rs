@@ -75,7 +75,7 @@ pub(crate) struct Node {
 
 impl Node {
     /// Returns the subschemas that apply to the same value as this one.
-    fn in_place(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn in_place(&self) -> impl Iterator<Item = NodeId> {
         let lists = [&self.references, &self.all_of, &self.any_of, &self.one_of];
         let single = [self.not, self.condition, self.then, self.otherwise];
         let several = lists

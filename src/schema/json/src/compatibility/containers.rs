@@ -4,7 +4,7 @@ use tailwater_schema_format::SchemaError;
 
 use super::constraints::{ARRAY_BOUNDS, CONTAINS_BOUNDS, OBJECT_BOUNDS, bounds};
 use super::view::{Facet, View};
-use super::{Comparison, Report};
+use super::{Comparison, Report, unevaluated};
 use crate::graph::NodeId;
 use crate::text::{quote, segment};
 
@@ -125,6 +125,14 @@ impl Comparison {
         let [written, read] = [writer, reader].map(ContentModel::of_object);
         let found = self.additional(rules, written, read)?;
         report.nest(&segment(rules.additional), found);
+        if reader.node.additional_properties.is_none() && !matches!(read, ContentModel::Open) {
+            self.still_evaluated(
+                rules.additional,
+                unevaluated::properties,
+                [writer, reader],
+                report,
+            )?;
+        }
         self.property_names(writer, reader, report)?;
         bounds(&OBJECT_BOUNDS, writer.node, reader.node, report);
         Ok(())
@@ -168,6 +176,14 @@ impl Comparison {
         };
         let found = self.additional(rules, writer_model, reader_model)?;
         report.nest(&segment(rules.additional), found);
+        if reader.node.additional_items.is_none() && !matches!(reader_model, ContentModel::Open) {
+            self.still_evaluated(
+                rules.additional,
+                unevaluated::items,
+                [writer, reader],
+                report,
+            )?;
+        }
         self.contains(writer, reader, report)?;
         bounds(&ARRAY_BOUNDS, writer.node, reader.node, report);
         if reader.node.has_unique_items() && !writer.node.has_unique_items() {

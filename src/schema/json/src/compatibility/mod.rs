@@ -7,6 +7,7 @@
 mod combined;
 mod constraints;
 mod containers;
+mod unevaluated;
 mod view;
 
 use std::collections::{HashMap, HashSet};

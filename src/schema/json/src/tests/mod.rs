@@ -53,6 +53,24 @@ fn follows_each_compatibility_rule() {
 }
 
 #[test]
+fn property_that_a_subschema_evaluates_cannot_be_removed_beside_unevaluated_properties() {
+    let closed = |properties: &str| {
+        schema(&format!(
+            "{{2020,allOf:[{{properties:{properties}}}],unevaluatedProperties:false}}"
+        ))
+    };
+    let writer = closed("{a:{type:integer},b:{}}");
+    let is_compatible = |reader| {
+        closed(reader)
+            .incompatibilities(&writer)
+            .unwrap()
+            .is_empty()
+    };
+    assert!(is_compatible("{a:{type:number},b:{}}"));
+    assert!(!is_compatible("{a:{type:integer}}"));
+}
+
+#[test]
 fn validates_each_keyword() {
     for row in rows(VALIDATION) {
         let (schema, valid) = (schema(row[0]), expand(row[1]));

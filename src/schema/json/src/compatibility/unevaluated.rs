@@ -1,0 +1,77 @@
+//! The rule for what other keywords and subschemas exempt from `unevaluatedProperties` and `unevaluatedItems`.
+
+use std::collections::{BTreeSet, HashSet};
+
+use tailwater_schema_format::SchemaError;
+
+use super::view::View;
+use super::{Comparison, Report};
+use crate::graph::Node;
+use crate::text::segment;
+
+/// The properties or items that one keyword evaluates.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Evaluated<'a> {
+    All,
+    Name(&'a str),
+    Pattern(&'a str),
+    Index(usize),
+    Contained,
+}
+
+pub(super) fn properties(node: &Node) -> Vec<Evaluated<'_>> {
+    let names = node.properties.keys().map(|name| Evaluated::Name(name));
+    let patterns = (node.pattern_properties.iter()).map(|it| Evaluated::Pattern(&it.0.text));
+    let all = node.additional_properties.map(|_| Evaluated::All);
+    names.chain(patterns).chain(all).collect()
+}
+
+pub(super) fn items(node: &Node) -> Vec<Evaluated<'_>> {
+    let all = node.items.or(node.additional_items).map(|_| Evaluated::All);
+    let contained = node.contains.map(|_| Evaluated::Contained);
+    let indexes = (0..node.tuple.len()).map(Evaluated::Index);
+    indexes.chain(all).chain(contained).collect()
+}
+
+impl Comparison {
+    /// Checks that the reader, whose `keyword` constrains the rest, still evaluates all that the writer does.
+    pub(super) fn still_evaluated(
+        &mut self,
+        keyword: &str,
+        evaluated: fn(&Node) -> Vec<Evaluated<'_>>,
+        [writer, reader]: [View<'_>; 2],
+        report: &mut Report,
+    ) -> Result<(), SchemaError> {
+        let mut written = self.evaluated_in_place(writer, evaluated)?;
+        // The writer's own properties and tuple items are compared with the reader's content model.
+        for own in evaluated(writer.node) {
+            if matches!(own, Evaluated::Name(_) | Evaluated::Index(_)) {
+                written.remove(&own);
+            }
+        }
+        let read = self.evaluated_in_place(reader, evaluated)?;
+        if !read.contains(&Evaluated::All) && !written.is_subset(&read) {
+            let description =
+                format!("the reader's {keyword} applies to values that the writer declares");
+            report.add("EVALUATED_VALUES_REMOVED", &segment(keyword), description);
+        }
+        Ok(())
+    }
+
+    /// Returns what a subschema evaluates, together with those that apply to the same value.
+    fn evaluated_in_place<'a>(
+        &mut self,
+        view: View<'a>,
+        evaluated: fn(&Node) -> Vec<Evaluated<'_>>,
+    ) -> Result<BTreeSet<Evaluated<'a>>, SchemaError> {
+        let (mut all, mut seen, mut pending) = (BTreeSet::new(), HashSet::new(), vec![view.node]);
+        while let Some(node) = pending.pop() {
+            let own = evaluated(node);
+            self.steps.spend(1 + own.len() + node.in_place().count())?;
+            all.extend(own);
+            let unseen = node.in_place().filter(|id| seen.insert(*id));
+            pending.extend(unseen.map(|id| &view.graph.nodes[id]));
+        }
+        Ok(all)
+    }
+}
