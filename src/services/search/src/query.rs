@@ -334,11 +334,15 @@ impl Compiler<'_> {
 
 /// Returns whether a condition is only punctuation, such as `&`, which is not indexed.
 fn is_punctuation(ast: &UserInputAst) -> bool {
-    let UserInputAst::Leaf(leaf) = ast else {
-        return false;
-    };
-    matches!(&**leaf, UserInputLeaf::Literal(UserInputLiteral { field_name: None, phrase, .. })
-        if !phrase.contains(char::is_alphanumeric))
+    match ast {
+        UserInputAst::Leaf(leaf) => matches!(&**leaf,
+            UserInputLeaf::Literal(UserInputLiteral { field_name: None, phrase, .. })
+                if !phrase.contains(char::is_alphanumeric)),
+        UserInputAst::Clause(children) => {
+            !children.is_empty() && children.iter().all(|(_, child)| is_punctuation(child))
+        }
+        UserInputAst::Boost(inner, _) => is_punctuation(inner),
+    }
 }
 
 fn column(path: &str) -> Option<Field> {

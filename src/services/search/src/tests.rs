@@ -144,6 +144,7 @@ fn finds_a_record_by_its_own_text() {
         index.assert_matches(text, &[offset]);
     }
     index.assert_matches("note: johnson", &[0]);
+    index.assert_matches("johnson AND NOT &", &[0]);
     index.assert_matches("error:none Johnson & Johnson", &[0]);
     index.assert_matches("error:none https://example.com/a", &[2]);
     index.assert_matches("ไทย", &[4]);
