@@ -90,7 +90,7 @@ fn deleting_offsets_releases_memory() {
 #[test]
 fn offset_scan_yields_between_steps() {
     const PARTITIONS: i32 = 1_000;
-    const GROUPS: usize = 8;
+    const GROUPS: usize = 24;
     let mut machine = SimMachine::with(23, 1, &[("offsets.topic.num.partitions", "1")]);
     machine.create("wide", PARTITIONS, &[]);
     let seen = machine.on(0, |broker| async move {
@@ -114,7 +114,7 @@ fn offset_scan_yields_between_steps() {
         let key = TopicKey::Name("wide".into());
         let deleted = broker.delete_topics(vec![key], Duration::from_secs(1));
         deleted.await.remove(0).result.unwrap();
-        // Sample the memory usage once per event loop iteration.
+        // Sample the memory usage once per event loop iteration. The first steps ran while the replicas were closed.
         let mut seen = vec![full];
         for _ in 0..10_000 {
             let bytes = broker.coordinator_bytes();
@@ -126,7 +126,7 @@ fn offset_scan_yields_between_steps() {
         seen
     });
     assert!(
-        seen.len() > GROUPS - 3,
+        seen.len() > GROUPS / 2,
         "too few intermediate steps observed: {seen:?}"
     );
     assert!(seen[seen.len() - 1] < seen[0] / 10, "{seen:?}");
