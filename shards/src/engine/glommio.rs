@@ -8,14 +8,13 @@
 //! - Its wakers must not be dropped on other threads while the task's handle is being dropped, so tasks get our own
 //!   wakers ([`wake`]).
 //! - On exit it neither drops its tasks nor waits for in-flight I/O, so [`Shard::end`] does both.
-//! - With a preempt timer of 1 ms or less it parks although it has work, so the timer stays at 100 ms.
-//! - While tasks are ready it polls for I/O only when that timer fires. A task that yields by waking itself would delay
-//!   all I/O by 100 ms; see [`IoPollWaker`].
+//! - If its preempt timer expires before the first task of an iteration, as when the thread is paused, it parks although
+//!   tasks are ready. So that timer never expires, and [`io_poll`] makes it poll for I/O while tasks are ready.
 //!
 //! Known limitation: glommio treats a peer's FIN as write readiness. A half-closed peer that does not read keeps the
 //! shard busy until the connection is closed.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::future::Future;
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -35,6 +34,7 @@ mod barrier;
 pub(crate) mod boot;
 mod client_tasks;
 pub(crate) mod file;
+mod io_poll;
 pub(crate) mod net;
 pub(crate) mod wake;
 
@@ -56,7 +56,6 @@ pub(crate) struct Shard {
 struct Inner {
     tasks: Tasks,
     clients: Rc<ClientTasks>,
-    io_poll_waker: IoPollWaker,
     free_list: Arc<RemoteFreeList>,
     /// Whether the shard sleeps or busy-polls when idle.
     poll: crate::boot::PollMode,
@@ -79,7 +78,6 @@ impl Shard {
             inner: Rc::new(Inner {
                 tasks: Tasks::new(RemoteWakeQueue::for_current_thread(), busy_time),
                 clients: Rc::default(),
-                io_poll_waker: IoPollWaker::default(),
                 free_list: RemoteFreeList::for_current_thread(),
                 poll,
                 abandoned: Cell::new(0),
@@ -140,7 +138,7 @@ impl Shard {
     /// Wakes the task after the executor next polls for I/O.
     pub(crate) fn wake_after_io(&self, cx: &mut Context<'_>) {
         self.inner.clients.has_yielded.set(true);
-        self.inner.io_poll_waker.wake(cx);
+        self.inner.tasks.io_poll_waker.wake(cx);
     }
 
     pub(crate) fn poll(&self) -> crate::boot::PollMode {
@@ -203,7 +201,7 @@ impl Shard {
         }
         self.drain_file_operations().await;
         self.end_blocking_calls().await;
-        self.inner.io_poll_waker.end();
+        self.inner.tasks.io_poll_waker.end();
         self.inner.tasks.close();
         drop(forwarder);
         // Cancellations are submitted in the executor's next iteration.
@@ -260,36 +258,6 @@ impl Shard {
             shard: self.clone(),
             completed: false,
         }
-    }
-}
-
-/// Wakes tasks the next time the executor polls for I/O.
-///
-/// glommio has no API for this. But one end of a shared channel retries on every event loop iteration until the other
-/// end connects, so this uses a channel whose other end never connects.
-#[derive(Default)]
-struct IoPollWaker {
-    /// The future that waits for the channel to connect. Created on first use, because it needs a running executor.
-    waits: RefCell<Option<Pin<Box<dyn Future<Output = ()>>>>>,
-}
-
-impl IoPollWaker {
-    fn wake(&self, cx: &mut Context<'_>) {
-        let mut waits = self.waits.borrow_mut();
-        let waits = waits.get_or_insert_with(|| {
-            let (other_end, end) = glommio::channels::shared_channel::new_bounded::<()>(1);
-            Box::pin(async move {
-                let _other_end = other_end;
-                drop(end.connect().await);
-            })
-        });
-        let polled = waits.as_mut().poll(cx);
-        assert!(polled.is_pending(), "the other end never connects");
-    }
-
-    /// Drops the channel. Must be called before the executor is dropped.
-    fn end(&self) {
-        self.waits.take();
     }
 }
 

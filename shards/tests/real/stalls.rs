@@ -1,12 +1,13 @@
 //! Tests of stall detection: a poll that blocks the event loop is counted and logged, and a waiting task is not.
 
 use std::io::{self, Write};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tailwater_shards::{self as shards, Counter};
 
-use super::support::on_shards;
+use super::support::{config, on_shards};
 
 /// A writer that captures a shard's log output.
 #[derive(Clone, Default)]
@@ -104,4 +105,44 @@ fn waiting_task_is_not_a_stall() {
         counted == 0 && output.is_empty()
     });
     assert!(quiet, "a task that only waits was counted each time");
+}
+
+#[test]
+fn ready_task_runs_after_its_thread_was_paused() {
+    static PAUSES: AtomicUsize = AtomicUsize::new(0);
+    const PAUSES_TOTAL: usize = 30;
+    extern "C" fn pause(_: libc::c_int) {
+        // Longer than glommio's default preempt timer.
+        std::thread::sleep(Duration::from_millis(105));
+        PAUSES.fetch_add(1, Ordering::SeqCst);
+    }
+    // SAFETY: the handler only sleeps and changes an atomic.
+    unsafe { libc::signal(libc::SIGUSR2, pause as *const () as libc::sighandler_t) };
+    let (sender, progress) = std::sync::mpsc::channel();
+    let running = shards::run(config(1), move |_| {
+        let sender = sender.clone();
+        async move {
+            for pauses in 0..=PAUSES_TOTAL {
+                while PAUSES.load(Ordering::SeqCst) < pauses {
+                    shards::yield_now().await;
+                }
+                // SAFETY: the call has no preconditions.
+                sender.send(unsafe { libc::pthread_self() }).unwrap();
+            }
+        }
+    });
+    let next = || {
+        progress
+            .recv_timeout(Duration::from_secs(60))
+            .expect("the shard hangs")
+    };
+    for _ in 0..PAUSES_TOTAL {
+        let thread = next();
+        // Lets the shard reach an arbitrary point of its event loop.
+        std::thread::sleep(Duration::from_millis(1));
+        // SAFETY: the thread is not joined until after this loop.
+        unsafe { libc::pthread_kill(thread, libc::SIGUSR2) };
+    }
+    next();
+    running.unwrap().join().unwrap();
 }

@@ -288,3 +288,16 @@ fn worker_threads_are_not_confined_to_a_shards_cpu() {
     })
     .unwrap();
 }
+
+#[test]
+fn tasks_that_wake_themselves_do_not_starve_timers() {
+    on_shards(1, |_| async {
+        let spin = |cx: &mut std::task::Context<'_>| {
+            cx.waker().wake_by_ref();
+            std::task::Poll::<()>::Pending
+        };
+        let _tasks = [(); 3].map(|()| shards::spawn("spin", std::future::poll_fn(spin)));
+        shards::sleep(Duration::from_millis(5)).await;
+    })
+    .unwrap();
+}

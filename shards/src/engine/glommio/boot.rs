@@ -21,7 +21,7 @@ use crate::engine::{EngineHandle, napi};
 const IO_MEMORY_BYTES: usize = 64 << 10;
 
 /// A duration longer than any process lives that does not overflow the clock.
-const SPIN_FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
+const FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// The [`ThreadEngine`] for glommio.
 pub(crate) enum Glommio {}
@@ -112,11 +112,12 @@ fn make_executor(thread: &ShardThread) -> io::Result<LocalExecutor> {
     let fenced = |cpu| Placement::Fenced(CpuSet::from_iter([location(cpu)]));
     let builder = LocalExecutorBuilder::new(thread.cpu.map_or(Placement::Unbound, fenced))
         .io_memory(IO_MEMORY_BYTES)
+        .preempt_timer(FOREVER)
         .blocking_thread_pool_placement(PoolPlacement::Unbound(1));
     let builder = match thread.poll {
         PollMode::Park => builder,
-        PollMode::Adaptive { spin } => builder.spin_before_park(spin.min(SPIN_FOREVER)),
-        PollMode::Spin => builder.spin_before_park(SPIN_FOREVER),
+        PollMode::Adaptive { spin } => builder.spin_before_park(spin.min(FOREVER)),
+        PollMode::Spin => builder.spin_before_park(FOREVER),
     };
     let executor = builder.make()?;
     thread

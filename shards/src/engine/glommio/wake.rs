@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 
+use super::io_poll::IoPollWaker;
 use crate::engine::stall::StallDetector;
 use crate::engine::thread_id::ShardThreadId;
 
@@ -130,6 +131,7 @@ pub(super) struct Tasks {
     remote_queue: Arc<RemoteWakeQueue>,
     table: Rc<RefCell<Table>>,
     watch: Rc<StallDetector>,
+    pub(super) io_poll_waker: Rc<IoPollWaker>,
 }
 
 #[derive(Default)]
@@ -146,6 +148,7 @@ impl Tasks {
         Tasks {
             remote_queue,
             table: Rc::default(),
+            io_poll_waker: Rc::default(),
             watch: Rc::new(StallDetector::new(busy_time)),
         }
     }
@@ -296,6 +299,9 @@ impl<F: Future> Future for WithWaker<F> {
         }
         let future = slot.as_mut().as_pin_mut().expect("polled after completion");
         let cx = &mut Context::from_waker(&this.waker);
+        if this.entry.tasks.io_poll_waker.defer_if_due(cx) {
+            return Poll::Pending;
+        }
         let watch = &this.entry.tasks.watch;
         let mut polled = Poll::Pending;
         watch.begin_polling();
