@@ -21,7 +21,7 @@ use crate::constants::{AUTH_TIMEOUT, FORWARDED_CLUSTER_RPCS_MAX, SMALL_FRAME_BYT
 use crate::memory::plan::ClusterMemory;
 use crate::memory::request_memory::RequestMemory;
 use crate::net::connection::{
-    self, CloseReason, ConnectionControl, FrameError, Resources, Scratch, Transport,
+    self, CloseReason, ConnectionControl, FrameError, PauseDetector, Resources, Scratch, Transport,
 };
 use crate::net::connection_quotas::ConnectionPermit;
 use crate::net::connection_registry::ConnectionRegistry;
@@ -69,6 +69,7 @@ pub(crate) struct Shard {
     /// The time until which a cluster node auto-creates no topics, because the controller did not respond.
     pub(crate) auto_create_paused_until: Rc<Cell<Option<Instant>>>,
     scratch: Scratch,
+    pauses: Rc<PauseDetector>,
     limits: ConnectionLimits,
 }
 
@@ -108,6 +109,7 @@ impl Shard {
             forwarded_cluster_rpcs: Rc::new(Semaphore::new(FORWARDED_CLUSTER_RPCS_MAX)),
             auto_create_paused_until: Rc::default(),
             scratch: connection::scratch(),
+            pauses: Rc::default(),
             limits,
         })
     }
@@ -183,6 +185,7 @@ impl Shard {
             let writing = Rc::clone(audit).run(self.broker.clone());
             tailwater_shards::spawn("audit log", writing).detach();
         }
+        tailwater_shards::spawn("pause detector", Rc::clone(&self.pauses).watch()).detach();
         self.spawn_connection_monitors();
     }
 
@@ -271,7 +274,8 @@ impl Shard {
             request_bytes_max: self.limits.request_bytes_max,
         };
         let router = Router::new(Rc::clone(self), session, Rc::clone(&transport));
-        let reason = connection::serve(transport, control, resources, &router).await;
+        let pauses = Rc::clone(&self.pauses);
+        let reason = connection::serve(transport, control, resources, pauses, &router).await;
         let (shown, listener) = (
             peer.map(tracing::field::display),
             &self.listener_security.name,

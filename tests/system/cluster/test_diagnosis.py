@@ -84,6 +84,10 @@ def test_wal_on_a_second_device_has_its_own_limits(broker, cleanup, engine):
     broker.node.stop()
 
 
+def has_waited_in_its_socket(broker):
+    return any(row["stage"] == "socket_queue" and row["stage_us"] > 500_000 for row in broker.cli.rows("latency", "Produce", "--slow"))
+
+
 @pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
 def test_pause(broker, engine):
     broker.node.engine = engine
@@ -96,26 +100,29 @@ def test_pause(broker, engine):
             producer.produce(topic, "x")
             time.sleep(1)
         assert producer.flush(120) == 0
-        return any(row["stage"] == "socket_queue" and row["stage_us"] > 500_000 for row in broker.cli.rows("latency", "Produce", "--slow"))
+        return has_waited_in_its_socket(broker)
 
     broker.wait("a request has waited in its socket", attempt)
     broker.cli.run("latency", says=r"diagnosis: a request waited .* in its socket.*\nremedy: .*SIGSTOP")
 
 
-def test_pause_is_named_before_the_disk_while_a_client_keeps_sending(broker):
+@pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
+def test_pause_while_a_client_keeps_sending(broker, engine):
+    broker.node.engine = engine
     broker.start()
     topic, producer = broker.topic(), broker.producer(UNBATCHED)
 
     def attempt():
-        broker.produce(topic, ["before"])
+        producer.produce(topic, "before")
+        assert producer.flush(120) == 0
         with broker.node.paused():
             for _ in range(100):
                 producer.produce(topic, "x")
                 time.sleep(0.01)
         assert producer.flush(120) == 0
-        return "paused" in findings(broker.node)
+        return has_waited_in_its_socket(broker)
 
-    broker.wait("the diagnosis includes the pause", attempt)
+    broker.wait("a request has waited in its socket", attempt)
     assert "disk_latency" not in itertools.takewhile(lambda cause: cause != "paused", findings(broker.node))
 
 

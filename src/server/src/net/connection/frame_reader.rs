@@ -156,7 +156,7 @@ impl<R: ByteSource> FrameReader<R> {
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Frame>, FrameError>> {
         while self.arriving.is_none() {
-            let arrived = self.ahead.bytes.len() - self.ahead.used;
+            let arrived = self.bytes_ahead();
             let frame = if arrived >= LENGTH_BYTES {
                 self.begin_from_ahead()?
             } else if arrived == 0
@@ -177,6 +177,11 @@ impl<R: ByteSource> FrameReader<R> {
             }
         }
         self.poll_arriving(cx).map_ok(Some)
+    }
+
+    /// Returns the number of bytes that have been read beyond the last frame.
+    pub(crate) fn bytes_ahead(&self) -> usize {
+        self.ahead.bytes.len() - self.ahead.used
     }
 
     /// Releases all buffers and memory. Called when no more frames will be read.

@@ -15,6 +15,7 @@ mod frame_reader;
 mod in_flight;
 mod request;
 mod send;
+mod socket_wait;
 mod transport;
 
 use std::future::poll_fn;
@@ -35,9 +36,13 @@ use in_flight::InFlight;
 pub(crate) use request::{InFlightRequest, Reply, RequestOrdering};
 pub(crate) use send::SendError;
 use send::Unsent;
+pub(crate) use socket_wait::PauseDetector;
+use socket_wait::SocketWaits;
 pub(crate) use transport::Transport;
 
-use crate::constants::{DISCONNECT_CHECK_INTERVAL, ROUNDS_PER_POLL_MAX, SOCKET_WAIT_MIN};
+use crate::constants::{
+    DISCONNECT_CHECK_INTERVAL, READ_STEP_BYTES, ROUNDS_PER_POLL_MAX, SOCKET_WAIT_MIN,
+};
 use crate::memory::request_memory::RequestMemory;
 
 /// The request processing behind a connection.
@@ -117,6 +122,7 @@ pub(crate) async fn serve<S: Service>(
     transport: Rc<Transport>,
     control: Rc<ConnectionControl>,
     resources: Resources,
+    pauses: Rc<PauseDetector>,
     service: &S,
 ) -> CloseReason {
     let frames = FrameReader::new(Rc::clone(&transport), resources, Rc::clone(&control));
@@ -127,6 +133,7 @@ pub(crate) async fn serve<S: Service>(
         frames,
         next: None,
         next_socket_wait: Duration::ZERO,
+        socket_waits: SocketWaits::new(pauses),
         last_response: Instant::from_nanos(0),
         ordered: Ordered::Idle,
         in_flight: InFlight::default(),
@@ -148,6 +155,7 @@ struct Connection<'a, S: Service> {
     next: Option<Frame>,
     /// How long that frame waited in the socket.
     next_socket_wait: Duration,
+    socket_waits: SocketWaits,
     last_response: Instant,
     ordered: Ordered<'a, S::Request>,
     in_flight: InFlight<S::Request>,
@@ -243,10 +251,23 @@ impl<S: Service> Connection<'_, S> {
         }
     }
 
-    /// Returns how long a frame that was just read had waited for the shard, at least. That takes a system call, which only
-    /// a connection that has been idle for a while needs.
+    /// Returns how long a frame that was just read had waited for the shard. That takes a system call, which is made only
+    /// after a pause and for a connection that has been idle for a while.
     #[inline]
-    fn socket_wait(&self, frame: &Frame) -> Duration {
+    fn socket_wait(&mut self, frame: &Frame) -> Duration {
+        let bytes_ahead = self.frames.bytes_ahead();
+        let requests_ahead = (size_of::<i32>() + frame.bytes.len() + bytes_ahead < READ_STEP_BYTES)
+            .then(|| bytes_ahead / frame.bytes.len().max(1));
+        let last_arrival = || {
+            let age = self.transport.since_last_receive().as_nanos() as u64;
+            Instant::from_nanos(now().as_nanos().saturating_sub(age))
+        };
+        let waits = &mut self.socket_waits;
+        if let Some(at) =
+            waits.arrival_in_pause(frame.began, bytes_ahead, requests_ahead, last_arrival)
+        {
+            return frame.began - at;
+        }
         let idle = frame.began - self.last_response;
         if idle < SOCKET_WAIT_MIN
             || !self.in_flight.is_empty()
@@ -317,6 +338,7 @@ impl<S: Service> Connection<'_, S> {
             return;
         };
         self.control.set_has_next_request(false);
+        let read_at = frame.began;
         let mut pending = match self.service.decode(frame) {
             Ok(pending) => pending,
             // Earlier requests still get responses; later bytes cannot be parsed.
@@ -327,6 +349,9 @@ impl<S: Service> Connection<'_, S> {
         };
         pending.stages.record_socket_wait(self.next_socket_wait);
         let (overlaps, at_once) = (pending.overlaps(), self.in_flight.admits(&pending));
+        if overlaps {
+            self.socket_waits.record_produce(read_at);
+        }
         // Skip the decode timestamp for a produce that starts immediately: its decoding and validation are timed as one
         // stage.
         if !(overlaps && at_once) {

@@ -168,6 +168,7 @@ fn run<T: 'static, F: Future<Output = T> + 'static>(
                     Rc::new(Transport::new(stream, None)),
                     held,
                     resources,
+                    Rc::default(),
                     &service,
                 )
                 .await;
@@ -592,6 +593,7 @@ fn continuously_sending_client_does_not_starve_shard() {
                 Rc::new(Transport::new(stream, None)),
                 control,
                 resources,
+                Rc::default(),
                 &service,
             );
             let mut serving = std::pin::pin!(serving);

@@ -1,0 +1,164 @@
+//! Measures how long requests waited in their sockets because the shard did not run.
+//!
+//! The kernel keeps only the time of a connection's latest arrival, which is exact for a single request. If the client
+//! kept sending, its first request arrived when the shard stopped, and the others are taken to be evenly spaced.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use tailwater_shards::sync::Notify;
+use tailwater_shards::{Instant, now, sleep_until};
+
+use crate::constants::SOCKET_WAIT_MIN;
+
+/// The time after its last produce request for which a connection counts as sending.
+const SENDING_FOR: Duration = Duration::from_millis(200);
+
+/// Detects the periods in which a shard did not run, from a timer that fires late. An idle shard has no timer.
+#[derive(Default)]
+pub(crate) struct PauseDetector {
+    last_produce: Cell<Option<Instant>>,
+    produced: Notify,
+    /// When the timer should fire.
+    due: Cell<Option<Instant>>,
+    /// The start and the end of the last pause.
+    last_pause: Cell<Option<(Instant, Instant)>>,
+}
+
+impl PauseDetector {
+    /// Runs the timer whenever a connection is sending. Never returns.
+    pub(crate) async fn watch(self: Rc<Self>) {
+        loop {
+            self.produced.notified().await;
+            while is_sending(self.last_produce.get(), now()) {
+                let due = now() + SOCKET_WAIT_MIN;
+                self.due.set(Some(due));
+                sleep_until(due).await;
+                if due.elapsed() >= SOCKET_WAIT_MIN {
+                    self.last_pause.set(Some((due, now())));
+                }
+            }
+            self.due.set(None);
+        }
+    }
+
+    /// Returns the start of the pause that has ended just before `at`. The timer may not have fired yet.
+    #[inline]
+    fn pause_before(&self, at: Instant) -> Option<Instant> {
+        let overdue = self.due.get().filter(|due| at >= *due + SOCKET_WAIT_MIN);
+        overdue.or_else(|| {
+            let (start, end) = self.last_pause.get()?;
+            (at < end + SOCKET_WAIT_MIN).then_some(start)
+        })
+    }
+}
+
+fn is_sending(last_produce: Option<Instant>, at: Instant) -> bool {
+    last_produce.is_some_and(|last| at < last + SENDING_FOR)
+}
+
+/// The requests that one read found after a pause.
+struct Backlog {
+    arrivals: Range<Instant>,
+    /// The bytes that followed the first request.
+    bytes: usize,
+    /// Those that have not been taken yet.
+    bytes_left: usize,
+}
+
+/// The state with which one connection measures its requests' waits.
+pub(super) struct SocketWaits {
+    pauses: Rc<PauseDetector>,
+    last_produce: Option<Instant>,
+    backlog: Option<Box<Backlog>>,
+}
+
+impl SocketWaits {
+    pub(super) fn new(pauses: Rc<PauseDetector>) -> Self {
+        Self {
+            pauses,
+            last_produce: None,
+            backlog: None,
+        }
+    }
+
+    /// Records a produce request that was read at `at`.
+    #[inline]
+    pub(super) fn record_produce(&mut self, at: Instant) {
+        self.last_produce = Some(at);
+        self.pauses.last_produce.set(Some(at));
+        if self.pauses.due.get().is_none() {
+            self.pauses.produced.notify_one();
+        }
+    }
+
+    /// Returns when a request that was read at `at` arrived, if its client kept sending during a pause. `bytes_ahead` were
+    /// read beyond it. `requests_ahead` estimates their number, or is `None` if the socket may hold more.
+    #[inline]
+    pub(super) fn arrival_in_pause(
+        &mut self,
+        at: Instant,
+        bytes_ahead: usize,
+        requests_ahead: Option<usize>,
+        last_arrival: impl FnOnce() -> Instant,
+    ) -> Option<Instant> {
+        if let Some(mut backlog) = self.backlog.take()
+            && bytes_ahead < backlog.bytes_left
+        {
+            let Range { start, end } = backlog.arrivals;
+            let fraction = 1.0 - bytes_ahead as f64 / backlog.bytes as f64;
+            backlog.bytes_left = bytes_ahead;
+            self.backlog = (bytes_ahead > 0).then_some(backlog);
+            return Some(start + (end - start).mul_f64(fraction));
+        }
+        let start = self.pauses.pause_before(at)?;
+        if self.last_produce > Some(start) || !is_sending(self.last_produce, start) {
+            return None;
+        }
+        let end = last_arrival().clamp(start, at);
+        // With so few requests the client has not kept sending, and only the wait since the last arrival is certain.
+        let is_sparse =
+            requests_ahead.is_some_and(|count| SENDING_FOR * (count as u32) < end - start);
+        let start = if is_sparse { end } else { start };
+        self.backlog = Some(Box::new(Backlog {
+            arrivals: start..end,
+            bytes: bytes_ahead,
+            bytes_left: bytes_ahead,
+        }));
+        Some(start)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spreads_a_backlog_over_the_pause() {
+        let at = |ms: u64| Instant::from_nanos(ms * 1_000_000);
+        let paused = |last_produce_ms| {
+            let mut waits = SocketWaits::new(Rc::default());
+            waits.pauses.due.set(Some(at(1000)));
+            waits.record_produce(at(last_produce_ms));
+            waits
+        };
+        let read = |waits: &mut SocketWaits, bytes_ahead, requests_ahead| {
+            let arrival =
+                waits.arrival_in_pause(at(2000), bytes_ahead, requests_ahead, || at(1800));
+            waits.record_produce(at(2000));
+            arrival
+        };
+        let mut sender = paused(990);
+        let arrivals = [200, 100, 0, 0].map(|ahead| read(&mut sender, ahead, None));
+        assert_eq!(
+            arrivals,
+            [Some(at(1000)), Some(at(1400)), Some(at(1800)), None]
+        );
+        assert_eq!(read(&mut paused(990), 0, Some(0)), Some(at(1800)));
+        assert_eq!(read(&mut paused(990), 100, Some(1)), Some(at(1800)));
+        assert_eq!(read(&mut paused(990), 900, Some(9)), Some(at(1000)));
+        assert_eq!(read(&mut paused(100), 200, None), None);
+    }
+}
