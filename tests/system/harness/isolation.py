@@ -29,4 +29,6 @@ def isolated(item):
         if status := subprocess.run(words, cwd=config.rootpath, env={**os.environ, VARIABLE: "1"}, check=False).returncode:
             pytest.fail(f"the isolated test exited with status {status}; see its output", pytrace=False)
 
+    # The inner pytest also exits with 0 if it skips the test.
+    run.pytestmark += list(item.iter_markers("skipif"))
     return pytest.Function.from_parent(item.parent, name=item.name, callobj=run)
