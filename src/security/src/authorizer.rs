@@ -22,6 +22,21 @@ pub const CLUSTER_NAME: &str = "kafka-cluster";
 /// The topics whose records the services trust. Whoever can change them can act as other users, so an ACL on `topic:*`
 /// allows that only to a principal that may also create ACLs. Kafka has no such exception.
 const SERVICE_TOPICS: [&str; 2] = ["_schemas", "_tailwater_jobs"];
+/// Whoever can use this ID can fence the registry's writes, so the same applies to `transactional-id:*`.
+const REGISTRY_TRANSACTIONAL_ID: &str = "tailwater-registry-_schemas";
+
+/// Returns whether a resource belongs to the services. That includes the topics whose names collide with theirs.
+fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
+    let unified = || {
+        name.bytes()
+            .map(|byte| if byte == b'.' { b'_' } else { byte })
+    };
+    match resource {
+        ResourceType::Topic => SERVICE_TOPICS.iter().any(|it| unified().eq(it.bytes())),
+        ResourceType::TransactionalId => name == REGISTRY_TRANSACTIONAL_ID,
+        _ => false,
+    }
+}
 
 /// The cluster-wide authorizer settings that apply in addition to the ACLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -125,11 +140,10 @@ impl CachingAuthorizer {
         name: &str,
     ) -> bool {
         use Operation::{Alter, AlterConfigs, Create, Delete, Write};
-        let changes_service_topic = resource == ResourceType::Topic
-            && matches!(operation, Create | Write | Delete | Alter | AlterConfigs)
-            && SERVICE_TOPICS.contains(&name);
+        let affects_services = matches!(operation, Create | Write | Delete | Alter | AlterConfigs)
+            && belongs_to_services(resource, name);
         match acls.decide(&self.requester, operation, resource, name) {
-            AclDecision::Allowed if changes_service_topic => {
+            AclDecision::Allowed if affects_services => {
                 acls.allows_by_name(&self.requester, operation, resource, name)
                     || self.decide((rules, acls), Alter, ResourceType::Cluster, CLUSTER_NAME)
             }
@@ -288,7 +302,7 @@ mod tests {
         };
         let (any, cluster) = ((Topic, Literal, "*"), (Cluster, Literal, CLUSTER_NAME));
         assert!(is_allowed(Operation::Write, "_other", &[any]));
-        for topic in SERVICE_TOPICS {
+        for topic in SERVICE_TOPICS.into_iter().chain([".tailwater.jobs"]) {
             assert!(is_allowed(Operation::Read, topic, &[any]));
             for change in [
                 Operation::Create,
