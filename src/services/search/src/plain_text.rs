@@ -7,6 +7,18 @@ pub(crate) fn has_syntax(text: &str) -> bool {
     !is_balanced || text.contains('"') || text.split_whitespace().any(is_syntax)
 }
 
+/// Returns whether a query requires or excludes a term with `+` or `-`.
+pub(crate) fn has_unary_operator(text: &str) -> bool {
+    let tokens = text.split_whitespace();
+    tokens.map(|it| it.trim_start_matches('(')).any(is_unary)
+}
+
+/// A sign before a digit belongs to a number.
+fn is_unary(token: &str) -> bool {
+    let rest = token.strip_prefix(['+', '-']);
+    rest.is_some_and(|rest| rest.starts_with(|c: char| c.is_alphabetic() || c == '(' || c == '"'))
+}
+
 fn is_syntax(token: &str) -> bool {
     let token = token.trim_start_matches('(');
     let precedes = |symbols: &[char], next: fn(char) -> bool| {
@@ -17,13 +29,10 @@ fn is_syntax(token: &str) -> bool {
     let is_condition = token.split_once(':').is_some_and(|(field, value)| {
         field.contains(char::is_alphabetic) && !value.is_empty() && !value.starts_with("//")
     });
-    let is_unary = token
-        .strip_prefix(['+', '-'])
-        .is_some_and(|rest| rest.starts_with(|c: char| c.is_alphanumeric() || c == '('));
     let is_bound = token.starts_with(['<', '>']) && token.ends_with(|c: char| c.is_ascii_digit());
     matches!(token, "AND" | "OR" | "NOT" | "IN" | "TO" | "*")
         || is_condition
-        || is_unary
+        || is_unary(token)
         || is_bound
         || token.contains('*') && token.contains(char::is_alphanumeric)
         || precedes(&['^'], |c| c.is_ascii_digit())

@@ -13,7 +13,7 @@ use tantivy::query_grammar::{
 use tantivy::schema::{Field, IndexRecordOption};
 
 use crate::error::{Result, invalid};
-use crate::plain_text::has_syntax;
+use crate::plain_text::{has_syntax, has_unary_operator};
 use crate::schema::{
     FIELDS, HEADERS, KEY, OFFSET, PARTITION, TIMESTAMP, ValueKind, encode_date, encode_number,
     is_selected, is_within, key_term, parse_date, value_term,
@@ -45,6 +45,27 @@ pub(crate) fn compile(text: &str, indexed_fields: &[String]) -> Result<BoxQuery>
         Some(Ok(conditions)) => any_of(vec![words, conditions]),
         _ => words,
     })
+}
+
+/// Compiles a query like [`compile`], but finds a text that only looks like syntax, such as `localhost:9092` or JSON, if a
+/// record has exactly its words. `has_matches` tells whether a query matches any record.
+pub(crate) fn compile_or_quote(
+    text: &str,
+    indexed_fields: &[String],
+    has_matches: impl Fn(&dyn Query) -> Result<bool>,
+) -> Result<BoxQuery> {
+    let (query, words) = (compile(text, indexed_fields), tokenize("", text));
+    if !has_syntax(text) || has_unary_operator(text) || !(2..=TERMS_MAX).contains(&words.len()) {
+        return query;
+    }
+    let quoted = phrase_query(FIELDS.text, &words, 0);
+    match query {
+        _ if !has_matches(&*quoted)? => query,
+        // As syntax, `404 NOT FOUND` excludes the very record that it is from.
+        Ok(query) if text.contains("NOT ") => Ok(any_of(vec![query, quoted])),
+        Ok(query) if has_matches(&*query)? => Ok(query),
+        _ => Ok(quoted),
+    }
 }
 
 /// Returns a query for all words in a text without syntax. Those that no space separates must be a phrase.

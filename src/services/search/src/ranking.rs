@@ -15,7 +15,7 @@ use tantivy::{DocAddress, DocSet as _, Order, Searcher, TERMINATED, TantivyDocum
 
 use crate::error::{Result, SearchError, invalid};
 use crate::index::CommitPayload;
-use crate::query::{BoxQuery, any_word, column_range, compile, filtered};
+use crate::query::{BoxQuery, any_word, column_range, compile, compile_or_quote, filtered};
 use crate::retention::BelowLogStart;
 use crate::schema::{FIELDS, OFFSET, PARTITION, TIMESTAMP};
 
@@ -54,7 +54,11 @@ impl Ranker<'_> {
         let (ranking, total) = match request.mode {
             SearchMode::Text | SearchMode::AnyWord => {
                 let query = match request.mode {
-                    SearchMode::Text => compile(&request.query, &self.commit.identity.spec.fields)?,
+                    SearchMode::Text => {
+                        let fields = &self.commit.identity.spec.fields;
+                        let has_matches = |query: &dyn Query| Ok(self.collect(query, &Count)? > 0);
+                        compile_or_quote(&request.query, fields, has_matches)?
+                    }
                     _ => any_word(&request.query),
                 };
                 let sort = if query.is::<AllQuery>() {

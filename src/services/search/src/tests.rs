@@ -134,6 +134,10 @@ fn finds_a_record_by_its_own_text() {
         "see https://example.com/a/b?c=d#e",
         "it's [late] at 10:30:00 (again) - /var/log",
         "हिन्दी ภาษาไทย",
+        "cannot reach localhost:9092",
+        "it is -5 outside",
+        "404 NOT FOUND",
+        r#"{"level":"warn","at":"2024-03-01T10:00:00Z"}"#,
     ];
     let mut index = Fixture::new(json!({}), false);
     index.write(
