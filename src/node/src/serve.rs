@@ -65,6 +65,7 @@ impl Node {
         let memory_dir = boot::in_memory::create_dir(&mut settings)?;
         let secure = secure.then(|| secure::prepare(&mut settings)).transpose()?;
         let mut config = boot::server_config(&settings)?;
+        config.security.services_user = secure.as_ref().and_then(|it| it.services_user.clone());
         boot::follow(&mut config, shadow);
         Ok(Self {
             admin_address: boot::admin_address(&settings)?,

@@ -241,6 +241,7 @@ fn security(settings: &Settings) -> Result<SecurityConfig, SettingsError> {
                 password: first_line(file)?,
             })
         })?,
+        services_user: None,
         audit_log: settings.parse("audit-log", |text| match text {
             "" | "topic:" => Err("expected a file, or topic:NAME".to_owned()),
             topic if topic.starts_with("topic:") => Ok(topic.to_owned()),

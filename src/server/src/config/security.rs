@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tailwater_security::Mechanism;
 use tailwater_security::oauth::Expected;
 use tailwater_security::tls::{Keystore, Secret};
+use tailwater_security::{Acl, Mechanism};
 
 /// Security settings shared by all listeners.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -14,6 +14,8 @@ pub struct SecurityConfig {
     pub token_secret: Option<Secret>,
     /// The user that is created at first startup.
     pub first_user: Option<FirstUser>,
+    /// The user of the services that this node runs, and the ACLs that it needs. What is missing is created at startup.
+    pub services_user: Option<(FirstUser, Vec<Acl>)>,
     /// The audit log's destination: a file, or `topic:NAME`.
     pub audit_log: Option<String>,
     /// The secret with which the nodes of a cluster authenticate each other.

@@ -294,6 +294,13 @@ impl ShardMain {
         if let Some(first) = &self.context.config.security.first_user {
             refresh::create_first_user_in_cluster(&broker, first).await?;
         }
+        if let Some((user, acls)) = &self.context.config.security.services_user {
+            refresh::create_first_user_in_cluster(&broker, user).await?;
+            while let Err(error) = refresh::create_missing_acls(&broker, acls).await {
+                tracing::warn!(%error, "failed to create the services' ACLs; retrying");
+                sleep(crate::constants::FIRST_USER_RETRY).await;
+            }
+        }
         self.start_security_refresh(broker.clone()).await;
         tracing::info!(
             cluster_id = kafka_uuid(broker.cluster_id()),

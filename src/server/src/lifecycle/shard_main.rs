@@ -279,6 +279,14 @@ impl ShardMain {
         if let Some(first) = &self.context.config.security.first_user {
             refresh::create_first_user(&broker, first).await?;
         }
+        if let Some((user, acls)) = &self.context.config.security.services_user {
+            refresh::create_first_user(&broker, user).await?;
+            refresh::create_missing_acls(&broker, acls)
+                .await
+                .map_err(|error| {
+                    StartError::Config(format!("cannot create the services' ACLs: {error}"))
+                })?;
+        }
         self.start_security_refresh(broker).await;
         Ok((listeners, info))
     }

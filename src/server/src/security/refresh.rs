@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tailwater_broker::{Broker, BrokerError};
 use tailwater_metadata::{MetadataError, Upsertion};
-use tailwater_security::{Account, Decoy, ITERATIONS_DEFAULT, Scram, Shape, random_bytes};
+use tailwater_security::{Account, Acl, Decoy, ITERATIONS_DEFAULT, Scram, Shape, random_bytes};
 use tailwater_shards::{Instant, now, sleep, spawn_blocking, spawn_blocking_io, wall_clock_ms};
 
 use super::ListenerSecurity;
@@ -75,6 +75,16 @@ pub(crate) async fn create_first_user_in_cluster(
         }
     }
     Ok(())
+}
+
+/// Creates those of `acls` that do not exist.
+pub(crate) async fn create_missing_acls(broker: &Broker, acls: &[Acl]) -> Result<(), BrokerError> {
+    let mut missing = acls.to_vec();
+    missing.retain(|acl| !broker.image().security().acls.contains(acl));
+    match missing.is_empty() {
+        true => Ok(()),
+        false => broker.create_acls(missing).await,
+    }
 }
 
 /// Stores one credential; as in Kafka, a request may alter a user only once. The inner error is the controller's

@@ -5,6 +5,8 @@
 //!
 //! Passwords are never printed, only the paths of the files that contain them. Only their owner can read those files.
 
+mod services;
+
 use std::fmt::Write as _;
 use std::fs;
 use std::io::{self, Write as _};
@@ -17,7 +19,8 @@ use rcgen::{
 };
 use serde_json::json;
 use tailwater_admin::AdminAuth;
-use tailwater_server::ServerConfig;
+use tailwater_security::Acl;
+use tailwater_server::{FirstUser, ServerConfig};
 use tailwater_settings::secrets::exclude_memory_from_core_dump;
 use tailwater_settings::{Settings, Source, advertised, jaas, properties};
 use tailwater_storage::SECURE_DIR_NAME;
@@ -36,6 +39,8 @@ pub(crate) struct Secure {
     dir: PathBuf,
     /// The advertised HOST:PORT.
     address: String,
+    /// The user of the enabled services and its ACLs, if they need one.
+    pub(crate) services_user: Option<(FirstUser, Vec<Acl>)>,
 }
 
 /// Generates any missing files and updates `settings` to use them.
@@ -65,8 +70,9 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     }
     let (host, port) = client_address(text("advertise").as_deref(), listen);
     let dir = directory(settings)?;
-    let secure = Secure {
+    let mut secure = Secure {
         dir,
+        services_user: None,
         address: match host.contains(':') {
             true => format!("[{host}]:{port}"),
             false => format!("{host}:{port}"),
@@ -76,6 +82,8 @@ pub(crate) fn prepare(settings: &mut Settings) -> Result<Secure, String> {
     let cluster_host = secure.join_cluster(settings)?;
     secure
         .make(&host, cluster_host.as_deref())
+        .map_err(|reason| format!("{}: {reason}", secure.dir.display()))?;
+    secure.services_user = services::prepare(&secure.dir, settings)
         .map_err(|reason| format!("{}: {reason}", secure.dir.display()))?;
     let file = |name: &str| secure.dir.join(name).display().to_string();
     let others = others.map_or_else(String::new, |users| users + ";");
@@ -365,6 +373,7 @@ mod tests {
         let secure = Secure {
             dir: dir.path().join("secure"),
             address: "broker.example:9092".to_owned(),
+            services_user: None,
         };
         let read = |name: &str| fs::read_to_string(secure.dir.join(name)).unwrap();
         secure.make("broker.example", None).unwrap();

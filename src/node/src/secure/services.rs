@@ -1,0 +1,96 @@
+//! The Kafka user with which the schema registry and the jobs of a `--secure` broker use their own topics.
+
+use std::path::Path;
+use std::{fs, io};
+
+use tailwater_security::tls::Secret;
+use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType, Token, base64};
+use tailwater_server::FirstUser;
+use tailwater_settings::{Settings, Source};
+
+const USER: &str = "tailwater-services";
+const TOKEN_SECRET: &str = "delegation.token.secret.key";
+const TOPIC_OPERATIONS: &[Operation] = &[
+    Operation::Create,
+    Operation::Read,
+    Operation::Write,
+    Operation::DescribeConfigs,
+];
+
+/// What each service may do.
+const GRANTS: [(&str, ResourceType, &str, &[Operation]); 4] = [
+    (
+        "registry",
+        ResourceType::Topic,
+        "_schemas",
+        TOPIC_OPERATIONS,
+    ),
+    (
+        "registry",
+        ResourceType::TransactionalId,
+        "tailwater-registry-_schemas",
+        &[Operation::Write],
+    ),
+    (
+        "analytics",
+        ResourceType::Topic,
+        "_tailwater_jobs",
+        TOPIC_OPERATIONS,
+    ),
+    (
+        "analytics",
+        ResourceType::User,
+        "*",
+        &[Operation::CreateTokens],
+    ),
+];
+
+/// Enables delegation tokens, which jobs log in with, and gives credentials to the enabled services that have none. Returns
+/// their user and its ACLs, which the broker must create.
+///
+/// The secrets are derived from the CA's key, because all nodes of a cluster already share that.
+pub(super) fn prepare(
+    dir: &Path,
+    settings: &mut Settings,
+) -> io::Result<Option<(FirstUser, Vec<Acl>)>> {
+    let key = fs::read_to_string(dir.join("ca-key.pem"))?;
+    let derive = |purpose| base64(&Token::hmac(purpose, key.trim())[..24]);
+    let source = || Source::Flag("--secure".to_owned());
+    // Every node needs it, also one that runs no service.
+    if settings.value(TOKEN_SECRET).is_none() {
+        settings.put(TOKEN_SECRET, derive(TOKEN_SECRET), source());
+    }
+    let enabled = settings.value("services").map_or("", |(names, _)| names);
+    let needs_user = |service: &str| {
+        enabled.split(',').any(|name| name.trim() == service)
+            && !settings.is_set(&format!("{service}-client-config"))
+    };
+    let grants = Vec::from_iter(GRANTS.into_iter().filter(|grant| needs_user(grant.0)));
+    if grants.is_empty() {
+        return Ok(None);
+    }
+    let (file, password) = (dir.join("services.properties"), derive(USER));
+    let properties = format!(
+        "security.protocol=SASL_SSL\nsasl.mechanism=SCRAM-SHA-512\nsasl.username={USER}\nsasl.password={password}\n"
+    );
+    super::write(&file, &properties, true)?;
+    let mut acls = Vec::new();
+    for (service, resource, name, operations) in grants {
+        let key = format!("{service}-client-config");
+        settings.put(&key, file.display().to_string(), source());
+        acls.extend(operations.iter().map(|&operation| Acl {
+            resource,
+            pattern: NamePattern::Literal,
+            name: name.into(),
+            principal: format!("User:{USER}").into(),
+            host: "*".into(),
+            operation,
+            permission: Permission::Allow,
+        }));
+    }
+    let user = FirstUser {
+        name: USER.to_owned(),
+        password: Secret(password),
+    };
+    Ok(Some((user, acls)))
+}
