@@ -61,7 +61,7 @@ pub(crate) fn run(mut line: CommandLine, count: u16) -> Result<(), String> {
     let playground = Playground::new();
     fs::create_dir_all(playground.dir()).map_err(to_message)?;
     let services = ServicesPlan::for_playground_cluster(catalog(), &settings, playground.dir())?;
-    let services = services.map(|plan| plan.without_variables(key_variables(&settings)));
+    let services = services.map(|plan| plan.without_variables(&key_variables(&settings)));
     logging::start(logging::LogFormat::of(&settings)?)?;
     line.flags
         .retain(|(name, _)| !catalog().is_services_key(name));

@@ -25,7 +25,7 @@ pub(super) fn serve(
     let mut node = Node::configure(&line, secure, shadow)?;
     let services =
         ServicesPlan::for_broker(catalog(), &node.settings, &as_parent(&node), is_playground)?;
-    let services = services.map(|plan| plan.without_variables(key_variables(&node.settings)));
+    let services = services.map(|plan| plan.without_variables(&key_variables(&node.settings)));
     let service_urls = services.as_ref().map_or_else(Vec::new, ServicesPlan::urls);
     node.admin_auth.services_token = services.as_ref().and_then(ServicesPlan::admin_token);
     node.service_urls.clone_from(&service_urls);

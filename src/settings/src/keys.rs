@@ -157,6 +157,12 @@ const LEADING_KEYS: &[Key] = &[
         doc: "Listener through which the services connect to the broker. Default: the first SASL listener, or the first listener if none requires authentication.",
     },
     Key {
+        name: "services-memory",
+        shape: "SIZE",
+        default: Some("4GiB"),
+        doc: "Memory limit of all services and their worker processes together. Near it, each user gets one request at a time; above it, the largest query of the user with the most memory fails.",
+    },
+    Key {
         name: "services-ca",
         shape: "FILE",
         default: None,

@@ -47,6 +47,12 @@ def test_query_formats(broker, cli):
     assert cli.text("query", f"SELECT '{exact}'::decimal(30,2) AS d", "--format", "jsonl") == f'{{"d": {exact}}}\n'
 
 
+def test_max_rows_cuts_off_a_result_and_says_so(cli):
+    sql = "SELECT * FROM range(1000000000000)"
+    assert cli.text("query", sql, "--max-rows", "2", "--format", "csv", says="--max-rows") == "value\n0\n1\n"
+    cli.run("query", f"{sql} LIMIT 2", "--max-rows", "2", says="(?s)^(?!.*--max-rows)")
+
+
 def test_long_result_is_printed_as_several_tables(broker, cli):
     topic = broker.topic()
     broker.produce(topic, ({"n": n} for n in range(1001)))

@@ -3,7 +3,7 @@ import re
 
 import pytest
 from browser import Browser
-from visitor import MARKUP
+from visitor import MARKUP, field
 
 from system.analytics.console import Console, query, sign_in
 
@@ -42,6 +42,11 @@ def test_query_shows_rows_as_text_and_errors_with_their_position(console):
     console.expect("query", MARKUP)
     console.browser.submit("#query", sql="SELECT item,\nprize FROM orders")
     console.expect("query-error", "prize FROM orders\n^")
+
+
+def test_query_result_is_exported(visitor):
+    form = {"csrf": field(visitor.get("/topics"), "csrf"), "sql": "SELECT customer, price FROM orders", "export": "csv"}
+    assert visitor.get("/query", 200, form) == "customer,price\nalice,10\nbob,250\n"
 
 
 def test_query_result_is_limited(broker, visitor):

@@ -165,7 +165,7 @@ def test_rejects_malformed_and_oversized_messages(postgres):
         assert b"malformed" in postgres.exchange(message(tag, body))
     parse = message(b"P", b"\0SELECT $1\0" + struct.pack(">hi", 1, 1009))
     huge_array = struct.pack(">5i", 1, 0, 25, 2**31 - 1, 1)
-    assert b"array is truncated" in postgres.exchange(parse, message(b"B", b"\0\0" + struct.pack(">3hi", 1, 1, 1, 20) + huge_array + b"\0\0"))
+    assert b"malformed" in postgres.exchange(parse, message(b"B", b"\0\0" + struct.pack(">3hi", 1, 1, 1, 20) + huge_array + b"\0\0"))
 
 
 def test_unfetched_result_is_not_kept_beyond_the_time_limit(queries, postgres):

@@ -76,9 +76,9 @@ def test_new_json_fields_are_added_or_rejected(broker, service, lake):
     lake.caught_up(growing + strict)
     new = {"n": 2, "user": {"id": 2, "name": "bo"}, "items": [{"a": 2, "b": True}], "odd name, (é)": "x"}
     broker.produce(topic, [{"n": 1}, new, {"n": "three"}, {"n": 4}])
-    for table in growing:
-        service.wait_for_state("sinks", table.name, "failed", "at offset 3")
-        first, _, last = table.rows()
+    for table in lake.caught_up(growing):
+        first, _, last, misfit, _ = table.rows()
+        assert (misfit["n"], misfit["_overflow"]) == (None, '{"/n":"three"}')
         assert (first["user"], {name: last[name] for name in new}) == ({"id": 1, "name": None}, new), table.name
     for table in strict:
         service.wait_for_state("sinks", table.name, "failed", "strict")
@@ -97,6 +97,17 @@ def test_time_partitions_and_statistics_prune_files(broker, lake):
             assert (len(scan.plan_files()), scan.to_arrow()["n"].to_pylist()) == (1, [1])
         assert [table.column(f"timestamp_{unit}") for table in (delta, parquet)] == [expected[unit]] * 2
         assert len(pyarrow.parquet.read_table(parquet.directory)) == 2
+
+
+def test_statistics_do_not_hide_a_nan(broker, service, lake):
+    topic = broker.topic()
+    for value in (1.0, float("nan")):
+        produce_avro(broker, service, topic, {"x": "double"}, {"x": value})
+    iceberg, delta, _ = lake.caught_up(lake.create(topic, lake.formats()))
+    assert str(iceberg.column("x")) == "[1.0, nan]"
+    # pyarrow also prunes by Parquet's own statistics, which never have a NaN, so this checks the tables' metadata.
+    assert iceberg.load().scan("x > 2").plan_files()
+    assert delta.load().file_uris() and '\\"x\\":1' not in "".join(log.read_text() for log in delta.directory.glob("_delta_log/*.json"))
 
 
 def test_hostile_partition_values_stay_inside_the_table(broker, lake):
@@ -126,7 +137,7 @@ def test_recreated_sink_continues_after_other_engines_changed_the_table(broker, 
 
     def append(*numbers):
         for n in numbers:
-            broker.produce(topic, [{"n": n, "region": "e u" if n in (0, 2, 4) else None}])
+            broker.produce(topic, [{"n": n, "region": "e u" if n in (0, 2, 4) else None} if isinstance(n, int) else n])
             lake.caught_up(tables)
 
     append(0, 1, 2, "a commit without rows")

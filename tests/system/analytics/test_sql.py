@@ -42,12 +42,12 @@ def test_aggregates_bare_sql(service):
     sql = b"SELECT item, count(*) n, avg(price) mean FROM orders WHERE _timestamp > now() - interval '1 hour' GROUP BY item ORDER BY item;"
     result = service.request("POST", "/v1/query", sql).ok()
     assert result["rows"] == [["a", 15, 4], ["b", 15, 5]]
-    assert [(one["name"], one["type"]) for one in result["columns"]] == [("item", "text"), ("n", "bigint"), ("mean", "double")]
+    assert [(one["name"], one["type"]) for one in result["columns"]] == [("item", "text"), ("n", "bigint"), ("mean", "numeric")]
 
 
 def test_reads_nested_fields_and_json(queries):
     sql = """SELECT "to".city || '!', _value->'to', (_value->>'price')::int FROM orders WHERE _value->>'item' = 'b' LIMIT 1"""
-    assert queries.rows(sql) == [["Oslo!", '{"city": "Oslo"}', 1]]
+    assert queries.rows(sql) == [["Oslo!", {"city": "Oslo"}, 1]]
 
 
 def test_lists_and_describes_tables(broker, service, queries):
@@ -89,6 +89,8 @@ def test_pushes_down_partition_offset_limit_and_projection(queries):
     for condition, rows, records in [
         ("_partition = 1", 10, 10),
         ("_partition NOT IN (1, 7)", 20, 20),
+        ("_partition = '1'", 10, 10),
+        ("_timestamp::date > '2999-01-01'", 0, 0),
         ("_partition = 7", 0, 0),
         ("_offset BETWEEN 2 AND 4", 9, 9),
         ("8 < _offset", 3, 3),
@@ -175,7 +177,7 @@ def test_late_error_does_not_look_like_success(queries):
         response = queries.open(sql, format=name)
         with pytest.raises(http.client.IncompleteRead) as raised:
             response.read()
-        assert b"Divide by zero" in raised.value.partial
+        assert b"division by zero" in raised.value.partial
     assert list(queries.events(sql, format="parquet"))[-1]["error"]["error_code"] == 42210
 
 

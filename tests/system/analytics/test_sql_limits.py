@@ -5,13 +5,13 @@ import os
 import select
 import signal
 import socket
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import psycopg
 import pytest
 from waiting import wait_until
 
-from system.analytics.queries import ENDLESS
+from system.analytics.queries import ENDLESS, Queries
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
@@ -60,11 +60,11 @@ def service_recovers(queries):
 
 
 def workers(service):
-    """Returns the IDs of the service's child processes."""
+    """Returns the IDs of the service's child processes that have a query. An idle one has only two threads."""
     found = []
     for status in Path("/proc").glob("[0-9]*/status"):
         with contextlib.suppress(OSError):
-            if f"PPid:\t{service.process.pid}\n" in status.read_text():
+            if f"PPid:\t{service.process.pid}\n" in (text := status.read_text()) and int(text.split("Threads:")[1].split()[0]) > 2:
                 found.append(int(status.parent.name))
     return found
 
@@ -108,16 +108,37 @@ def test_allocations_outside_the_memory_pool_fail_only_their_query(service, quer
         "SELECT repeat(item, 10000000) FROM orders",
     )
     queries.wait_for_metric("queries_running", 1)
+    # The worker of a failed query may still be ending.
+    wait_until("one worker is left", lambda: len(workers(service)) == 1)
     os.kill(workers(service)[0], signal.SIGKILL)
     assert "ended unexpectedly" in list(other)[-1]["error"]["message"]
 
 
-@pytest.mark.slow
-def test_limits_the_memory_of_all_queries_together(queries):
-    sql = "SELECT sum(octet_length(repeat(repeat('x', 1000), 250 + value % 2))) FROM range(1000000000000)"
-    with ThreadPoolExecutor(8) as pool:
-        errors = pool.map(lambda _: queries.query(sql, timeout_ms=10_000).json["message"], range(8))
-    assert "the running queries together are at the memory limit; retry later" in list(errors)
+def test_limits_the_memory_of_all_services_together(start_service, cleanup):
+    queries = Queries(start_service("--services-memory", "256MiB"), cleanup)
+    queries.query("SELECT count(DISTINCT repeat('x', 1000) || value) FROM range(10000000)").rejected(50301, "--services-memory")
+    assert queries.column("SELECT item FROM orders") == ["apple"]
+
+
+def test_one_users_statements_and_results_have_a_share_of_the_memory(start_service, cleanup):
+    service = start_service("--services-memory", "128MiB")
+
+    def prepare_in_new_session():
+        connection = cleanup.enter_context(psycopg.connect(f"postgresql://127.0.0.1:{service.postgres_port}", autocommit=True))
+        results = (connection.pgconn.prepare(b"s%d" % n, b"SELECT '%s'" % (b"x" * 250_000)) for n in range(16))
+        return next(filter(None, (result.error_message for result in results)), b"")
+
+    assert [b"for one user" in prepare_in_new_session() for _ in range(5)] == [False] * 4 + [True]
+    Queries(service, cleanup).query("SELECT repeat('x', 1000000)").rejected(MEMORY_LIMIT, "for one user")
+
+
+def test_worker_is_reused(service, queries):
+    def children():
+        assert queries.column("SELECT 1") == [1]
+        return {child for task in Path(f"/proc/{service.process.pid}/task").iterdir() for child in (task / "children").read_text().split()}
+
+    # A first query can be long enough to cost its worker the priority.
+    wait_until("a query starts no process", lambda: (before := children()) and children() <= before)
 
 
 def test_rejects_long_and_deep_queries(queries):

@@ -4,6 +4,7 @@ import subprocess
 import psycopg
 import pytest
 
+from system.analytics.queries import ENDLESS
 from system.services.schemas import caller, record
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
@@ -72,7 +73,7 @@ def test_requires_tls_if_configured(broker, alice, start_service, cleanup):
 @pytest.mark.slow
 def test_limits_running_queries_per_user_and_in_total(broker, service, queries, alice):
     def fill(user):
-        responses = [queries.open("SELECT repeat('x', 1000) FROM range(100000000000)", user, events=True) for _ in range(8)]
+        responses = [queries.open(ENDLESS, user, events=True) for _ in range(8)]
         assert {response.status for response in responses} == {200}
         return responses
 
@@ -80,9 +81,19 @@ def test_limits_running_queries_per_user_and_in_total(broker, service, queries, 
     fill(alice)
     queries.query("SELECT 1", alice).rejected(50301)
     responses = fill(service.root)
+    assert queries.open(ENDLESS, bob, events=True).status == 200
     queries.query("SELECT 1", bob).rejected(50301)
     responses[0].close()
+    responses[1].close()
     assert queries.column("SELECT 1", user=bob) == [1]
+
+
+def test_one_user_cannot_take_all_connections(service, queries, alice, cleanup):
+    queries.wait_for_metric("postgres_connections", 0)
+    with pytest.raises(psycopg.OperationalError, match="connections for one user"):
+        for _ in range(97):
+            connect(service, cleanup, alice)
+    assert connect(service, cleanup, service.root).execute("SELECT 1").fetchall() == [(1,)]
 
 
 def test_record_with_an_unreadable_schema_can_be_skipped(broker, service, queries):

@@ -41,6 +41,7 @@ def node(directory):
 
 def go(directory):
     run("go", "build", "-buildvcs=false", "-o", directory / "client", ".", cwd=SERVICES / "go")
+    run("go", "build", "-buildvcs=false", "-o", directory / "postgres", "./postgres", cwd=SERVICES / "go")
 
 
 def jar(artifact):
@@ -48,11 +49,11 @@ def jar(artifact):
 
 
 def install():
-    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "chromium", "psql", "openssl", "ip", "unshare")
+    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "chromium", "psql", "postgresql", "openssl", "ip", "unshare")
     run(TESTS / "clients/run", "install")
     once(VENV.name, [REQUIREMENTS], python)
     once("node", [SERVICES / "node/package-lock.json"], node)
-    once("go", (SERVICES / "go").iterdir(), go)
+    once("go", (SERVICES / "go").rglob("*.*"), go)
     once("tpch-1.2", [], jar("io.trino.tpch:tpch:1.2"))
     once("jdbc-42.7.15", [], jar("org.postgresql:postgresql:42.7.15"))
     SeaweedFs.install()

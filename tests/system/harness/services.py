@@ -45,10 +45,6 @@ class SupervisedServices(Endpoints):
 
     def start(self):
         """Starts the broker with its services."""
-        if self.broker.secure:
-            # The first startup creates the certificates and the administrator, who then creates the services' users.
-            self.flags += create_service_users(self.broker.start(), self.urls)
-            self.broker.node.stop()
         self.broker.start(*self.flags)
         self.wait_until_ready()
         return self

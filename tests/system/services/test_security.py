@@ -4,6 +4,7 @@ import json
 import re
 
 import pytest
+from confluent_kafka import KafkaException, Producer
 from waiting import wait_until
 
 from system.harness.deployment import unique
@@ -15,7 +16,7 @@ from system.services.stack import Stack
 @pytest.fixture(scope="module")
 def stack(unstarted_broker):
     unstarted_broker.node.flags += ["--audit-log", unstarted_broker.work / "audit.log"]
-    return Stack(unstarted_broker.enable_secure_mode().configure({"delegation.token.secret.key": unique("key")}))
+    return Stack(unstarted_broker.enable_secure_mode())
 
 
 def test_callers_have_only_their_own_permissions(stack):
@@ -153,6 +154,13 @@ def test_wildcard_acl_cannot_forge_schemas(stack):
     caller(stack.registry, user=writer, ca=stack.broker.ca)("POST", "/subjects/honest-value/versions", record("a")).ok()
     api("POST", "/v1/topics/_schemas/records?key=forged", {}).rejected(40301)
     api("DELETE", "/v1/topics/_schemas").rejected(40301)
+
+
+def test_wildcard_acl_cannot_fence_the_registry(stack):
+    properties = stack.broker.properties(stack.broker.user("fencer", "transactional-id:*=all"))
+    configs = {"bootstrap.servers": stack.broker.bootstrap, "log_level": 0, **dict(line.split("=", 1) for line in properties.read_text().splitlines())}
+    with pytest.raises(KafkaException, match="TRANSACTIONAL_ID_AUTHORIZATION_FAILED"):
+        Producer({**configs, "transactional.id": "tailwater-registry-_schemas"}).init_transactions(60)
 
 
 def test_delegation_tokens_share_their_owners_limits(stack):

@@ -30,7 +30,7 @@ impl JobOptions for IndexOptions {
 
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct SourceOptions {
-    /// Topic to read
+    /// Topic to read. A sink can have several, and patterns: 'orders,refunds-*'
     #[arg(long, add = completions::topics())]
     topic: String,
     /// Start with the oldest record, or with the next new one
@@ -72,9 +72,12 @@ pub(crate) struct TableOptions {
     /// Warehouse to request from the Iceberg catalog
     #[arg(long, conflicts_with_all = ["delta", "parquet"])]
     warehouse: Option<String>,
-    /// Partition by the record's timestamp (hour, day or month), a time column ('day(COLUMN)'), or a column's value (COLUMN)
-    #[arg(long, value_name = "PARTITIONING")]
+    /// Partition by the record's timestamp (hour, day or month), the time in a field ('day(FIELD)'), or a column's value (COLUMN)
+    #[arg(long, value_name = "FIELD,...")]
     partition_by: Option<String>,
+    /// Store _key as text, decoded with its schema if it has one, and its bytes in _raw_key
+    #[arg(long)]
+    decode_keys: bool,
 }
 
 #[derive(Debug, Args, Serialize)]
@@ -85,7 +88,13 @@ pub(crate) struct SinkOptions {
     /// Time between commits [default: 1m]
     #[arg(long = "commit-interval", value_name = "DURATION", value_parser = parse_duration_ms)]
     commit_interval_ms: Option<u64>,
-    /// Add a column for a new field, or reject the record [default: add-columns]
+    /// Type of a field's column when it is created, such as price=decimal(10,2) or user.born=date; may be repeated
+    #[arg(long = "type", value_name = "FIELD=TYPE")]
+    types: Option<Vec<String>>,
+    /// Fields to leave out of the table, such as user.password
+    #[arg(long, value_name = "FIELD,...", value_delimiter = ',')]
+    exclude: Option<Vec<String>>,
+    /// Adapt the table to a record that does not fit, or reject the record [default: add-columns]
     #[arg(long, value_name = "MODE", value_parser = ["add-columns", "strict"])]
     schema_mode: Option<String>,
     /// File in the service's secrets directory with the Iceberg catalog's credentials

@@ -1,5 +1,6 @@
 //! `sinks` and `indexes`, which differ only in their settings.
 
+use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
@@ -89,7 +90,7 @@ enum Action<O: JobOptions> {
     },
 }
 
-const COLUMNS: [Column; 14] = [
+const COLUMNS: [Column; 15] = [
     Column("name", "job name"),
     Column("topic", "topic that the job reads"),
     Column("state", "starting, running, retrying, paused or failed"),
@@ -102,6 +103,10 @@ const COLUMNS: [Column; 14] = [
     Column("output", "what the job writes"),
     Column("error", "why the job is retrying or has failed"),
     Column("warning", "the last rejected record or skipped range"),
+    Column(
+        "overflowed",
+        "written records with a value in the column _overflow",
+    ),
     Column("last_commit", "time of the last commit"),
     Column("owner", "principal that created the job"),
     Column("instance", "service instance that runs the job"),
@@ -113,7 +118,7 @@ const COLUMNS: [Column; 14] = [
 ];
 /// The number of leading columns in the table of `list`, and in the summary of `status`.
 const LIST_COLUMNS: usize = 7;
-const SUMMARY_COLUMNS: usize = 12;
+const SUMMARY_COLUMNS: usize = 13;
 
 fn row(job: &Job) -> Row {
     let Job { spec, status, .. } = job;
@@ -127,6 +132,7 @@ fn row(job: &Job) -> Row {
         json!(spec.output_summary()),
         json!(status.error),
         json!(status.warning),
+        json!(status.records_overflowed),
         json!(status.last_commit_ms.map(format_time)),
         json!(job.owner),
         json!(job.instance),
@@ -251,7 +257,10 @@ impl<O: JobOptions> Jobs<O> {
             ["partition", "committed_offset", "end_offset", "lag"].map(|name| Column(name, ""));
         let rows = job.status.partitions.iter().map(|one| {
             vec![
-                json!(one.partition),
+                match one.topic {
+                    Some(_) => json!(one.name()),
+                    None => json!(one.partition),
+                },
                 json!(one.committed_offset),
                 json!(one.end_offset),
                 json!(one.lag()),
@@ -283,9 +292,18 @@ fn catch_up(
         if goal.is_empty() {
             goal.clone_from(&status.partitions);
         }
-        let mut partitions = goal.iter().zip(&status.partitions);
-        let is_reached = !status.partitions.is_empty()
-            && partitions.all(|(goal, now)| now.committed_offset >= goal.end_offset);
+        let committed: BTreeMap<_, _> = status
+            .partitions
+            .iter()
+            .map(|it| (it.name(), it.committed_offset))
+            .collect();
+        // A pattern may match no topic, and a topic that it matched may have been deleted.
+        let is_reached = (!committed.is_empty() || job.spec.has_several_topics())
+            && goal.iter().all(|goal| {
+                committed
+                    .get(&goal.name())
+                    .is_none_or(|now| *now >= goal.end_offset)
+            });
         let error = status.error.as_deref().unwrap_or_default();
         match status.state {
             JobState::Running if is_reached => return Ok(job),

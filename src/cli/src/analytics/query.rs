@@ -37,6 +37,9 @@ pub(crate) struct Query {
     /// Skip and count the records that do not fit their table, instead of failing
     #[arg(long)]
     skip_invalid: bool,
+    /// Stop after this many rows, with a warning if there are more
+    #[arg(long, value_name = "COUNT")]
+    max_rows: Option<u64>,
     /// Time limit, such as 30s [default and maximum: the service's limit]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
     timeout: Option<u64>,
@@ -78,6 +81,7 @@ impl Query {
             events: true,
             skip_invalid: self.skip_invalid,
             timeout_ms: self.timeout,
+            max_rows: self.max_rows,
         };
         let client = self.service.client(&self.target)?.with_timeout(None);
         let mut statistics = QueryStatistics::default();
@@ -102,6 +106,10 @@ impl Query {
                 "warning: skipped {}",
                 counted(statistics.records_skipped, "invalid record")
             );
+        }
+        if statistics.is_truncated {
+            let rows = counted(statistics.rows, "row");
+            notice!("warning: the result is cut off after {rows} (--max-rows)");
         }
         if std::io::stderr().is_terminal() {
             let (rows, records) = (

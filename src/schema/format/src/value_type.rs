@@ -6,7 +6,7 @@ const PATH_LENGTH_MAX: usize = 48;
 const STEPS_MAX: usize = 20_000;
 
 /// The type of the JSON to which records are decoded, as a finite tree. Every value may also be null.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum ValueType {
     /// Only null.
     #[default]

@@ -39,7 +39,7 @@ impl fmt::Display for JobKind {
 pub struct JobSpec {
     /// The name: up to 100 letters, digits, `.`, `_` and `-`.
     pub name: String,
-    /// The topic that the job reads.
+    /// The topic that the job reads. A sink can have several, separated by commas, in which `*` matches any characters.
     pub topic: String,
     /// The position at which the job starts to read.
     #[serde(default)]
@@ -76,6 +76,12 @@ impl JobSpec {
             JobOutput::Sink(_) => JobKind::Sink,
             JobOutput::Index(_) => JobKind::Index,
         }
+    }
+
+    /// Returns whether [`JobSpec::topic`] is a list or a pattern. No topic's name has these characters.
+    #[must_use]
+    pub fn has_several_topics(&self) -> bool {
+        self.topic.contains([',', '*'])
     }
 
     /// Returns whether the job uses the service's files, network access or secrets, which requires `Alter` on the cluster.
@@ -172,12 +178,15 @@ pub struct JobStatus {
     pub state: JobState,
     /// Why the job is retrying or has failed.
     pub error: Option<String>,
-    /// The last rejected record, or the last range of deleted records that was skipped.
+    /// The last rejected record, the last deleted records or topic that were skipped, or a pattern that matches nothing.
     pub warning: Option<String>,
     /// Records committed to the output.
     pub records_written: u64,
     /// Records skipped or sent to the dead-letter topic.
     pub records_rejected: u64,
+    /// Written records of which a value fit no column, and is in `_overflow`.
+    #[serde(default)]
+    pub records_overflowed: u64,
     /// The time of the last commit, in Unix milliseconds.
     pub last_commit_ms: Option<i64>,
     /// The progress in each partition.
@@ -196,8 +205,14 @@ impl JobStatus {
 }
 
 /// The progress of a job in one partition.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionProgress {
+    /// The topic, if the job has several.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
+    /// Its ID, likewise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic_id: Option<String>,
     /// The partition.
     pub partition: i32,
     /// The first offset that is not committed to the output.
@@ -207,6 +222,15 @@ pub struct PartitionProgress {
 }
 
 impl PartitionProgress {
+    /// Returns the partition's number, or `TOPIC-NUMBER` if the job has several topics.
+    #[must_use]
+    pub fn name(&self) -> String {
+        match &self.topic {
+            Some(topic) => format!("{topic}-{}", self.partition),
+            None => self.partition.to_string(),
+        }
+    }
+
     /// Returns the number of offsets that are not committed yet.
     #[must_use]
     pub fn lag(&self) -> i64 {

@@ -24,6 +24,9 @@ pub struct QueryRequest {
     /// A time limit. The service's own limit applies if it is lower.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
+    /// The number of rows at which the result is cut off, which [`QueryStatistics::is_truncated`] then says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_rows: Option<u64>,
 }
 
 /// The format of a query's result.
@@ -64,6 +67,9 @@ pub enum QueryEvent {
 pub struct QueryStatistics {
     /// Rows of the result.
     pub rows: u64,
+    /// Whether the result has more rows than [`QueryRequest::max_rows`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_truncated: bool,
     /// Records read from topics.
     pub records_read: u64,
     /// The size of their keys and values.
@@ -136,7 +142,10 @@ impl Column {
     #[must_use]
     pub fn is_numeric(&self) -> bool {
         let name = self.data_type.split(['(', ' ']).next().unwrap_or_default();
-        ["smallint", "integer", "bigint", "real", "double", "decimal"].contains(&name)
+        [
+            "smallint", "integer", "bigint", "real", "double", "decimal", "numeric",
+        ]
+        .contains(&name)
     }
 }
 

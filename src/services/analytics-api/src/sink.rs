@@ -32,14 +32,24 @@ pub struct SinkSpec {
     /// service's environment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub storage_secret: Option<String>,
-    /// `hour`, `day` or `month` of the record's timestamp; `day(COLUMN)` and so on for another column; or a column's name.
+    /// Up to three fields, separated by commas: `hour`, `day` or `month` of the record's timestamp; `day(FIELD)` and so on
+    /// for the time in a field; or a column's name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_by: Option<String>,
+    /// The types of new columns, each as `FIELD=TYPE`. A nested field has a dotted name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub types: Vec<String>,
+    /// The fields that are left out of the table, by their dotted names.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exclude: Vec<String>,
+    /// Whether `_key` is text, decoded with its schema if it has one. `_raw_key` then has the bytes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub decode_keys: bool,
     /// The compression of the Parquet files.
     pub compression: SinkCompression,
     /// The time between commits, from 100 ms to a day. The default is a minute.
     pub commit_interval_ms: u64,
-    /// The policy for a record with a field for which the table has no column.
+    /// The policy for a record that does not fit the table.
     pub schema_mode: SchemaMode,
 }
 
@@ -54,6 +64,9 @@ impl Default for SinkSpec {
             catalog_secret: None,
             storage_secret: None,
             partition_by: None,
+            types: Vec::new(),
+            exclude: Vec::new(),
+            decode_keys: false,
             compression: SinkCompression::default(),
             commit_interval_ms: 60_000,
             schema_mode: SchemaMode::default(),
@@ -88,6 +101,7 @@ impl SinkSpec {
         settings
             .into_iter()
             .find_map(|(name, old, new)| (old != new).then_some(name))
+            .or((self.decode_keys != new.decode_keys).then_some("decode_keys"))
     }
 }
 
@@ -114,11 +128,11 @@ impl fmt::Display for SinkCompression {
     }
 }
 
-/// The handling of a field for which the table has no column. A column's type never changes.
+/// The handling of a value that fits no column.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SchemaMode {
-    /// The table gets a nullable column.
+    /// The table gets a nullable column or a wider type, or else the value goes to the column `_overflow`.
     #[default]
     AddColumns,
     /// The record is rejected, and the job's error policy applies.

@@ -28,7 +28,7 @@ pub(crate) const KEYS: &[Key] = &[
         name: "analytics-client-config",
         shape: "FILE",
         default: None,
-        doc: "Client properties file with the SASL credentials with which the analytics service uses the topic _tailwater_jobs and requests tokens for the owners of jobs. Sinks and indexes require it if the services' listener uses SASL.",
+        doc: "Client properties file with the SASL credentials with which the analytics service uses the topic _tailwater_jobs and requests tokens for the owners of jobs. Sinks and indexes require it if the services' listener uses SASL, except with --secure.",
     },
     Key {
         name: "analytics-dir",

@@ -107,7 +107,7 @@ impl Service for AnalyticsService {
                 allows_insecure: own.allows_insecure,
                 indexes_encrypted_topics: own.indexes_encrypted_topics,
                 query_worker: WorkerCommand {
-                    arguments: &["services", "--worker", "analytics"],
+                    service: "analytics",
                     settings: serde_json::to_string(&(
                         context.peers.kafka,
                         context.peers.registry,
@@ -121,7 +121,7 @@ impl Service for AnalyticsService {
         })
     }
 
-    /// Runs one SQL query for the parent process.
+    /// Runs SQL queries for the parent process.
     fn run_worker(&self) -> io::Result<()> {
         let load = |settings: &str| {
             let (kafka, registry): (KafkaEndpoint, Option<ServiceUrl>) =

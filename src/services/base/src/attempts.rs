@@ -17,8 +17,9 @@ const FAILURES_PER_USER_MAX: usize = 5;
 /// because it may be a proxy that all users share.
 const SUSPICIOUS_FAILURES_MIN: usize = 30;
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum failures that are remembered of one address. At the limit, the oldest is forgotten.
-const FAILURES_PER_ADDRESS_MAX: usize = 256;
+/// Maximum failures that are remembered of one address. It exceeds what the broker's delay after each failure allows
+/// in a window. At the limit no further attempt is admitted, because forgetting one would earn another guess.
+const FAILURES_PER_ADDRESS_MAX: usize = 16_384;
 /// Maximum addresses with recent failures. At the limit, the one whose last failure is oldest is evicted.
 const ADDRESSES_MAX: usize = 4096;
 
@@ -59,11 +60,9 @@ impl SignInAttempts {
             }
         }
         let attempts = all.entry(client).or_default();
-        if is_at_limit(attempts, user, now) {
+        attempts.retain(|(at, _)| now < *at + FAILURE_WINDOW);
+        if is_at_limit(attempts, user, now) || attempts.len() >= FAILURES_PER_ADDRESS_MAX {
             return false;
-        }
-        if attempts.len() >= FAILURES_PER_ADDRESS_MAX {
-            attempts.remove(0);
         }
         attempts.push((now, user));
         true
@@ -115,7 +114,7 @@ mod tests {
             !attempts.admit(client, "admin", now),
             "another user's success resets nothing"
         );
-        assert!((0..100).all(|user| attempts.admit(client, &user.to_string(), now)));
+        assert!((0..300).all(|user| attempts.admit(client, &user.to_string(), now)));
         assert!(
             !attempts.admit(client, "0", now),
             "no name gets a second guess"

@@ -41,7 +41,9 @@ impl Budget {
         Self::with_share(total_max, total_max / 2)
     }
 
-    pub(crate) fn with_share(total_max: usize, user_max: usize) -> Self {
+    /// Creates a budget of `total_max` units, of which one user can hold `user_max`.
+    #[must_use]
+    pub fn with_share(total_max: usize, user_max: usize) -> Self {
         Self {
             total: Arc::new(Semaphore::new(total_max)),
             user_max,

@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::lock;
+use crate::{Caller, Quota, QuotaPermit, ServiceError, lock};
 
 /// Returns the address by which a client is limited. For IPv6 that is its /64 prefix, all of which one host can use.
 #[must_use]
@@ -30,6 +30,8 @@ pub struct ConnectionTable {
     by_address: HashMap<IpAddr, Vec<Weak<CountedConnection>>>,
     /// The sum of the lengths in `by_address`.
     total: usize,
+    /// The busy connections of each user.
+    by_user: Arc<Quota<String>>,
 }
 
 /// A connection's place in a [`ConnectionTable`], which is free once all clones are dropped. It is an extension of every
@@ -44,6 +46,8 @@ struct CountedConnection {
     /// Since when the connection has had nothing to do, or `None` while it is busy.
     idle_since: Mutex<Option<Instant>>,
     evicted: Notify,
+    by_user: Arc<Quota<String>>,
+    user: Mutex<Option<QuotaPermit<String>>>,
 }
 
 impl Drop for CountedConnection {
@@ -53,7 +57,8 @@ impl Drop for CountedConnection {
 }
 
 impl ConnectionTable {
-    /// Creates a table with limits in total and for each [`limit_key`]. `open` counts the connections.
+    /// Creates a table with limits in total and for each [`limit_key`]. `open` counts the connections. One user can keep
+    /// three quarters of an address's connections busy, which leaves room for others behind the same proxy.
     #[must_use]
     pub fn new(total_max: usize, per_address_max: usize, open: Gauge) -> Self {
         Self {
@@ -62,6 +67,7 @@ impl ConnectionTable {
             open,
             by_address: HashMap::new(),
             total: 0,
+            by_user: Arc::new(Quota::new(usize::MAX, per_address_max / 4 * 3)),
         }
     }
 
@@ -80,6 +86,8 @@ impl ConnectionTable {
             is_active: AtomicBool::new(false),
             idle_since: Mutex::new(Some(Instant::now())),
             evicted: Notify::new(),
+            by_user: Arc::clone(&self.by_user),
+            user: Mutex::default(),
         });
         let of_address = self.by_address.entry(address).or_default();
         of_address.push(Arc::downgrade(&connection));
@@ -128,6 +136,27 @@ impl ConnectionPermit {
     /// Says whether the connection is doing something for its client. A busy one is not evicted.
     pub fn set_busy(&self, is_busy: bool) {
         *lock(&self.0.idle_since) = (!is_busy).then(Instant::now);
+        lock(&self.0.user).take_if(|_| !is_busy);
+    }
+
+    /// Counts the connection in the caller's share until it is idle again. An anonymous caller has only the limit of its
+    /// address.
+    ///
+    /// # Errors
+    /// Fails with status 503 if the caller's share is in use.
+    pub fn assign(&self, caller: &Caller) -> Result<(), ServiceError> {
+        match caller.login.authorization {
+            Some(_) => self.assign_to(caller.principal()),
+            None => Ok(()),
+        }
+    }
+
+    fn assign_to(&self, principal: String) -> Result<(), ServiceError> {
+        let mut user = lock(&self.0.user);
+        *user = None;
+        let permit = self.0.by_user.try_acquire(principal);
+        *user = Some(permit.ok_or(ServiceError::Busy("connections for one user"))?);
+        Ok(())
     }
 
     /// Completes when the connection has been evicted. Its task must then close it.
@@ -156,6 +185,20 @@ mod tests {
         let key = |address: &str| limit_key(address.parse().unwrap()).to_string();
         assert_eq!(key("2001:db8:0:1:ffff::7"), "2001:db8:0:1::");
         assert_eq!(key("::ffff:10.0.0.1"), "10.0.0.1");
+    }
+
+    #[test]
+    fn one_user_cannot_keep_all_connections_of_an_address_busy() {
+        let mut table = ConnectionTable::new(8, 4, Gauge::default());
+        let open = [(); 4].map(|()| table.admit([10, 0, 0, 1].into()).unwrap());
+        let assign = |index: usize, user: &str| open[index].assign_to(user.to_owned()).is_ok();
+        assert_eq!(
+            [0, 1, 2, 3].map(|it| assign(it, "greedy")),
+            [true, true, true, false]
+        );
+        assert!(assign(3, "other"));
+        open[0].set_busy(false);
+        assert!(assign(3, "greedy"));
     }
 
     #[test]

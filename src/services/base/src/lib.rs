@@ -4,6 +4,9 @@
 //! checks, CORS), finds the caller's `login` in `logins`, reads the `body`, and calls the service's router with a
 //! [`Caller`]. A service has no Kafka credentials for its callers' requests: the broker checks the caller's own.
 //!
+//! Each principal gets a share of the `connections`, the `memory` and the threads of `workers`. Work that cannot be
+//! bounded runs in a worker `process`.
+//!
 //! ```no_run
 //! use axum::{Extension, Router, routing::get};
 //! use tailwater_service::*;
@@ -43,11 +46,13 @@ mod credentials;
 mod error;
 mod login;
 mod logins;
+mod memory;
 mod metrics;
 mod origin;
 mod permissions;
 mod pipeline;
 mod pool;
+mod process;
 mod quota;
 mod server;
 mod state_topic;
@@ -68,9 +73,13 @@ pub use context::{ServerOptions, ServiceConfig, ServiceContext, client_config};
 pub use credentials::{BEARER, sasl_credentials, supported_mechanisms, token_subject};
 pub use error::{ServiceError, error_response};
 pub use login::LoginId;
+pub use memory::{
+    MemoryReservation, admit_request, is_memory_short, reserve_memory, set_memory_limit,
+};
 pub use metrics::GaugeGuard;
 pub use origin::{HostCheck, header_text, is_same_origin};
 pub use pool::{ClientPool, PooledClient};
+pub use process::{ProcessPool, WorkerChannel, WorkerExit, WorkerProcess};
 pub use quota::{Quota, QuotaPermit};
 pub use server::{ConnectionLimits, Peer, serve_router};
 pub use state_topic::create_state_topic;

@@ -1,6 +1,6 @@
 //! Authentication of requests: the table of logins, and the attempts to add one.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,7 +13,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use ring::hmac;
 use tailwater_client::SaslCredentials;
 use tailwater_security::{ANONYMOUS, random_bytes};
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
 use crate::attempts::FAILURE_WINDOW;
@@ -22,19 +21,22 @@ use crate::connections::limit_key;
 use crate::connector::Connector;
 use crate::credentials::{self, Credentials, Scheme};
 use crate::login::{EXPIRED, Login, VERIFY_INTERVAL};
-use crate::{AuditLog, LoginId, Quota, ServiceError, SignInAttempts, lock, now_ms};
+use crate::{AuditLog, Budget, LoginId, Quota, ServiceError, SignInAttempts, lock, now_ms};
 
 /// Maximum logins, in total and of one principal. At a limit, the longest-idle one that is not in use is evicted.
 const LOGINS_MAX: usize = 1024;
 const LOGINS_PER_NAME_MAX: usize = 256;
 const IDLE_MAX: Duration = Duration::from_mins(15);
-/// Maximum attempts at the broker at once. They count as failures until they succeed, so this must be less than the
-/// limit of failures for one user. Others wait for up to [`QUEUE_TIMEOUT`].
-const RUNNING_ATTEMPTS_MAX: usize = 4;
+/// Maximum attempts at the broker at once, in total and from one queue. They count as failures until they succeed, so the
+/// latter must be less than the limit of failures for one user. Others wait for up to [`QUEUE_TIMEOUT`].
+const RUNNING_ATTEMPTS_MAX: usize = 16;
+const RUNNING_ATTEMPTS_PER_QUEUE_MAX: usize = 4;
+/// Maximum remembered names of users that have signed in. At the limit, the oldest is forgotten.
+const KNOWN_NAMES_MAX: usize = 4096;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum running and waiting attempts, in total and from one address.
+/// Maximum running and waiting attempts, in total and in one queue.
 const ATTEMPTS_MAX: usize = 1024;
-const ATTEMPTS_PER_ADDRESS_MAX: usize = 256;
+const ATTEMPTS_PER_QUEUE_MAX: usize = 256;
 /// Maximum remembered rejections. Further credentials count as a new failure each time.
 const REJECTIONS_MAX: usize = 4096;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -57,9 +59,17 @@ struct Table {
     logins: BTreeMap<LoginId, (Arc<Login>, Instant)>,
     attempts: HashMap<LoginId, Attempt>,
     rejections: HashMap<LoginId, Rejection>,
+    known_names: VecDeque<String>,
 }
 
 impl Table {
+    /// Returns the queue of an attempt. Each address has two, so that guesses at names through a proxy do not delay the users
+    /// who have signed in before. Guesses at their names soon reach the limit of failures.
+    fn queue_of(&self, address: IpAddr, name: &str) -> String {
+        let is_known = self.known_names.iter().any(|it| it == name);
+        format!("{} {is_known}", limit_key(address))
+    }
+
     fn insert(&mut self, login: &Arc<Login>) -> Result<(), ServiceError> {
         let is_own = |other: &Login| other.principal == login.principal;
         let of_name = self.logins.values().filter(|(other, _)| is_own(other));
@@ -76,6 +86,9 @@ impl Table {
             self.logins
                 .remove(&oldest.ok_or(ServiceError::Busy("logins"))?);
         }
+        self.known_names.retain(|name| *name != login.name);
+        self.known_names.truncate(KNOWN_NAMES_MAX - 1);
+        self.known_names.push_front(login.name.clone());
         self.logins
             .insert(login.id, (Arc::clone(login), Instant::now()));
         Ok(())
@@ -111,8 +124,8 @@ pub(crate) struct Logins {
     key: hmac::Key,
     table: Mutex<Table>,
     limiter: SignInAttempts,
-    attempts: Quota<IpAddr>,
-    running_attempts: Semaphore,
+    attempts: Quota<String>,
+    running_attempts: Budget,
 }
 
 impl Logins {
@@ -140,8 +153,11 @@ impl Logins {
             key: hmac::Key::new(hmac::HMAC_SHA256, &random_bytes::<32>()),
             table: Mutex::default(),
             limiter: SignInAttempts::default(),
-            attempts: Quota::new(ATTEMPTS_MAX, ATTEMPTS_PER_ADDRESS_MAX),
-            running_attempts: Semaphore::new(RUNNING_ATTEMPTS_MAX),
+            attempts: Quota::new(ATTEMPTS_MAX, ATTEMPTS_PER_QUEUE_MAX),
+            running_attempts: Budget::with_share(
+                RUNNING_ATTEMPTS_MAX,
+                RUNNING_ATTEMPTS_PER_QUEUE_MAX,
+            ),
         }
     }
 
@@ -253,11 +269,12 @@ impl Logins {
             );
             return Err(error);
         }
-        let permit = self.attempts.try_acquire(limit_key(address));
+        let queue = table.queue_of(address, &credentials.name);
+        let permit = self.attempts.try_acquire(queue.clone());
         let permit = permit.ok_or(ServiceError::Busy("concurrent authentications"))?;
         let logins = Arc::clone(self);
         let task = tokio::spawn(async move {
-            let attempt = Box::pin(logins.attempt(id, credentials, address, is_repeat));
+            let attempt = Box::pin(logins.attempt(id, credentials, address, &queue, is_repeat));
             let outcome = std::panic::AssertUnwindSafe(attempt).catch_unwind().await;
             drop(permit);
             logins.finish(id, outcome.unwrap_or(Err(ServiceError::Internal)))
@@ -275,9 +292,10 @@ impl Logins {
         id: LoginId,
         credentials: Credentials,
         address: IpAddr,
+        queue: &str,
         is_repeat: bool,
     ) -> Result<Login, ServiceError> {
-        let running = timeout(QUEUE_TIMEOUT, self.running_attempts.acquire()).await;
+        let running = timeout(QUEUE_TIMEOUT, self.running_attempts.acquire(queue, 1)).await;
         let _running = running.map_err(|_| ServiceError::Busy("concurrent authentications"))?;
         let Credentials {
             scheme,
@@ -426,6 +444,17 @@ mod tests {
         held.iter().for_each(|login| table.insert(login).unwrap());
         assert!(table.insert(&login(0, "late")).is_err());
         assert_eq!(table.logins.len(), LOGINS_MAX);
+    }
+
+    #[test]
+    fn guessed_names_do_not_share_a_queue_with_known_users_or_other_addresses() {
+        let mut table = Table::default();
+        table.insert(&login(0, "alice")).unwrap();
+        table.logins.clear();
+        let queue = |host, name| table.queue_of([10, 0, 0, host].into(), name);
+        assert_eq!(queue(1, "guess"), queue(1, "another"));
+        assert_ne!(queue(1, "guess"), queue(1, "alice"));
+        assert_ne!(queue(1, "guess"), queue(2, "guess"));
     }
 
     #[test]

@@ -19,8 +19,8 @@ use crate::context::Timeouts;
 use crate::logins::ConnectionAuth;
 use crate::metrics::{Route, label_route};
 use crate::{
-    BEARER, Caller, ServerOptions, ServiceContext, ServiceError, body, error_response, header_text,
-    origin,
+    BEARER, Caller, ConnectionPermit, Quota, ServerOptions, ServiceContext, ServiceError, body,
+    error_response, header_text, memory, origin,
 };
 
 pub(crate) struct Pipeline {
@@ -28,6 +28,8 @@ pub(crate) struct Pipeline {
     router: TowerToHyperService<Router>,
     options: ServerOptions,
     timeouts: Timeouts,
+    /// The requests of each principal that have no response yet.
+    requests: Quota<String>,
 }
 
 impl Pipeline {
@@ -47,6 +49,7 @@ impl Pipeline {
             router: TowerToHyperService::new(router),
             options,
             timeouts,
+            requests: Quota::new(usize::MAX, usize::MAX),
         }
     }
 
@@ -142,6 +145,10 @@ impl Pipeline {
             address,
         };
         let user = caller.principal();
+        if let Some(permit) = parts.extensions.get::<ConnectionPermit>() {
+            permit.assign(&caller)?;
+        }
+        let _in_progress = memory::admit_request(&self.requests, &user)?;
         parts.extensions.insert(caller);
         if body.is_end_stream() {
             return self.route(parts, Body::empty()).await;

@@ -77,6 +77,13 @@ impl<K: Eq + Hash + Clone> QuotaPermit<K> {
     pub fn units(&self) -> usize {
         self.units
     }
+
+    /// Returns the number of permits that this one's key holds in all.
+    #[must_use]
+    pub fn units_of_key(&self) -> usize {
+        let counts = lock(&self.counts);
+        counts.by_key.get(&self.key).copied().unwrap_or(0)
+    }
 }
 
 impl<K: Eq + Hash + Clone> Drop for QuotaPermit<K> {

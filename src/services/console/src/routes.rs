@@ -141,6 +141,13 @@ async fn submit(
         console
             .limited(Box::pin(changes::plan(&console, &session, kind, &fields)))
             .await
+    } else if fields.path == "/query" && fields.get("export").is_some() {
+        home = Location::new("/query");
+        let file = console.limited(Box::pin(pages::query::export(&console, &session, &fields)));
+        match file.await {
+            Ok(file) => return file,
+            Err(error) => Err(error),
+        }
     } else if fields.path == "/query" {
         home = Location::new("/query");
         console

@@ -29,6 +29,7 @@ pub(crate) struct Handoff {
     pub(crate) peers: Peers,
     pub(crate) log_format: LogFormat,
     pub(crate) audit_log: Option<PathBuf>,
+    pub(crate) memory_bytes: usize,
     pub(crate) services: Vec<EnabledService>,
     /// The listening sockets, by the key that has their address. The broker keeps them open across restarts.
     #[serde(skip)]

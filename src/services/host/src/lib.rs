@@ -36,6 +36,7 @@
 mod catalog;
 pub mod command;
 mod config;
+mod environment;
 mod handoff;
 mod parent;
 mod plan;

@@ -11,11 +11,12 @@ use tailwater_settings::logging::LogFormat;
 use tailwater_terminal::to_message;
 
 use crate::config::{AdminApi, Peers, ServiceUrl, Trust};
+use crate::environment::inherited_variables;
 use crate::handoff::Handoff;
 use crate::parent::{ParentBroker, broker_trust, choose_listener};
 use crate::settings::{
     KafkaSecurity, audit_log, bind, configured_url, connectable, endpoint, is_loopback, key_prefix,
-    local_url, validate,
+    local_url, memory_limit, validate,
 };
 use crate::{Catalog, Service, Supervisor, ValidationContext};
 
@@ -26,8 +27,8 @@ pub struct ServicesPlan {
     listener_name: String,
     /// The broker's own admin API, without its address, if the services can use it.
     own_admin: Option<AdminApi>,
-    /// The environment variables that the child process must not inherit.
-    hidden_variables: Vec<String>,
+    /// The environment variables that the child process inherits.
+    variables: Vec<String>,
 }
 
 impl ServicesPlan {
@@ -118,13 +119,14 @@ impl ServicesPlan {
                 peers: Peers::default(),
                 log_format: LogFormat::of(settings)?,
                 audit_log: None,
+                memory_bytes: memory_limit(settings)?,
                 services: Vec::new(),
                 listeners: BTreeMap::new(),
             },
             urls: Vec::new(),
             listener_name: String::new(),
             own_admin: None,
-            hidden_variables: Vec::new(),
+            variables: Vec::new(),
         };
         let mut added = Vec::new();
         for service in services {
@@ -144,11 +146,9 @@ impl ServicesPlan {
             plan.handoff.audit_log = audit_log(settings)?;
         }
         // No service gets the environment's cloud credentials if those also give access to tiered storage.
-        if settings.is_set("remote-storage")
-            || !added.iter().any(|service| service.uses_cloud_credentials())
-        {
-            plan.hidden_variables = credential_variables();
-        }
+        let has_cloud = !settings.is_set("remote-storage")
+            && added.iter().any(|service| service.uses_cloud_credentials());
+        plan.variables = inherited_variables(&plan.handoff.services, has_cloud);
         Ok(plan)
     }
 
@@ -223,8 +223,8 @@ impl ServicesPlan {
 
     /// Keeps further environment variables from the services process.
     #[must_use]
-    pub fn without_variables(mut self, names: Vec<String>) -> Self {
-        self.hidden_variables.extend(names);
+    pub fn without_variables(mut self, names: &[String]) -> Self {
+        self.variables.retain(|name| !names.contains(name));
         self
     }
 
@@ -272,16 +272,7 @@ impl ServicesPlan {
     ) -> Result<Supervisor, String> {
         self.handoff.peers.kafka.bootstrap = bootstrap;
         self.handoff.peers.admin = admin;
-        Supervisor::start(self.handoff, self.hidden_variables, shard_cpus)
+        Supervisor::start(self.handoff, self.variables, shard_cpus)
             .map_err(|error| format!("cannot start the services: {error}"))
     }
-}
-
-/// Returns the names of this process's environment variables that may hold a cloud provider's credentials.
-fn credential_variables() -> Vec<String> {
-    const PREFIXES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "IDENTITY_"];
-    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    names
-        .filter(|name| PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
-        .collect()
 }

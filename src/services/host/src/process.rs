@@ -128,6 +128,7 @@ pub(crate) fn run(
         tracing::error!(%panic, %backtrace, "panic in a service; this is a bug in Tailwater");
     }));
     raise_open_files_limit();
+    tailwater_service::set_memory_limit(handoff.memory_bytes);
     let mut shared = Shared {
         kafka,
         registry: handoff

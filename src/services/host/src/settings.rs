@@ -9,7 +9,7 @@ use tailwater_client::Config;
 use tailwater_security::Scram;
 use tailwater_security::tls::{Keystore, check_handshake};
 use tailwater_service::AuditLog;
-use tailwater_settings::{Settings, parse_listen_address};
+use tailwater_settings::{Settings, parse_listen_address, size};
 use tailwater_terminal::to_message;
 
 use crate::config::{EnabledService, Endpoint, ServiceUrl, Trust};
@@ -259,6 +259,16 @@ pub(crate) fn audit_log(settings: &Settings) -> Result<Option<PathBuf>, String> 
     };
     open_audit_log(&path)?;
     Ok(Some(path))
+}
+
+/// Returns the memory limit of all services, in bytes.
+pub(crate) fn memory_limit(settings: &Settings) -> Result<usize, String> {
+    let bytes = settings.parse("services-memory", |text| {
+        let bytes = usize::try_from(size(text)?).ok();
+        let bytes = bytes.filter(|bytes| *bytes >= 128 << 20);
+        bytes.ok_or_else(|| "expected at least 128MiB".to_owned())
+    });
+    Ok(bytes?.expect("the key has a default"))
 }
 
 /// Opens the audit log. The error is a message for the user.

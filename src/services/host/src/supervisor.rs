@@ -37,8 +37,8 @@ pub struct Supervisor {
 struct Shared {
     state: Mutex<State>,
     stopping: Condvar,
-    /// The environment variables that the child does not inherit.
-    hidden_variables: Vec<String>,
+    /// The environment variables that the child inherits.
+    variables: Vec<String>,
 }
 
 #[derive(Default)]
@@ -52,11 +52,11 @@ impl Supervisor {
     /// Starts the services process, on other CPUs than `shard_cpus` if there are any.
     pub(crate) fn start(
         handoff: Handoff,
-        hidden_variables: Vec<String>,
+        variables: Vec<String>,
         shard_cpus: Vec<usize>,
     ) -> io::Result<Self> {
         let shared = Arc::new(Shared {
-            hidden_variables,
+            variables,
             ..Shared::default()
         });
         let own = Arc::clone(&shared);
@@ -132,10 +132,11 @@ impl Shared {
         }
         // This path is the running binary even after an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
-        for name in &self.hidden_variables {
-            command.env_remove(name);
-        }
+        let variables = self.variables.iter();
+        let variables = variables.filter_map(|name| Some((name, std::env::var_os(name)?)));
         let mut child = command
+            .env_clear()
+            .envs(variables)
             .arg0("tailwater")
             .args(["services", "--supervised"])
             .stdin(OwnedFd::from(child_socket))

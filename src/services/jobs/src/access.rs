@@ -6,7 +6,7 @@ use tailwater_service::{Caller, ServiceError};
 use tokio::sync::OnceCell;
 
 use crate::state::StoredJob;
-use crate::{JobError, JobRuntime};
+use crate::{JobError, JobRuntime, topics};
 
 /// The user name that the broker knows a login by.
 #[derive(Default)]
@@ -47,12 +47,10 @@ pub(crate) async fn is_administrator(caller: &Caller) -> Result<bool, JobError> 
         .contains(&Operation::Alter))
 }
 
-pub(crate) async fn may_read(caller: &Caller, topic: &str) -> Result<bool, JobError> {
-    Ok(caller
-        .topic_operations(&[topic])
-        .await?
-        .concat()
-        .contains(&Operation::Read))
+/// Returns whether the caller may read all of `topics`.
+pub(crate) async fn may_read(caller: &Caller, topics: &[&str]) -> Result<bool, JobError> {
+    let allowed = caller.topic_operations(topics).await?;
+    Ok(allowed.iter().all(|it| it.contains(&Operation::Read)))
 }
 
 /// Checks that the caller may give a job these settings.
@@ -61,13 +59,15 @@ pub(crate) async fn check_settings(
     operation: &str,
     spec: &JobSpec,
 ) -> Result<(), JobError> {
-    if !may_read(caller, &spec.topic).await? {
-        return Err(deny(
-            caller,
-            operation,
-            spec,
-            &format!("Read on topic {}", spec.topic),
-        ));
+    for topic in topics::selectors(spec).filter(|it| !it.contains('*')) {
+        if !may_read(caller, &[topic]).await? {
+            return Err(deny(
+                caller,
+                operation,
+                spec,
+                &format!("Read on topic {topic}"),
+            ));
+        }
     }
     if spec.is_privileged() && !is_administrator(caller).await? {
         return Err(deny(

@@ -41,7 +41,12 @@ impl DeadLetters {
         topic: &str,
         positions: &Offsets,
     ) -> Result<Self, JobError> {
-        let producer = start_producer(&context.kafka, topic, context.id).await?;
+        // The writers of several topics must not fence each other.
+        let id = match context.is_one_of_several {
+            true => Uuid::from_u128(context.id.as_u128() ^ context.topic.id.as_u128()),
+            false => context.id,
+        };
+        let producer = start_producer(&context.kafka, topic, id).await?;
         let sent = read_sent(context, topic, positions)
             .await
             .map_err(|error| unusable(topic, error))?;

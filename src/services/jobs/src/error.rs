@@ -11,7 +11,7 @@ pub enum JobError {
     /// The settings are invalid. A running job fails.
     #[error("{0}")]
     Invalid(String),
-    /// Something that the job needs is unavailable, or another writer was faster. The job is reopened after a delay.
+    /// Something that the job needs is unavailable. The job is reopened after a delay.
     #[error("{0}")]
     Unavailable(String),
     /// The job cannot continue until somebody acts.
@@ -20,7 +20,7 @@ pub enum JobError {
     /// The job or topic does not exist, or the caller may not see it.
     #[error("{0}")]
     NotFound(String),
-    /// The name is taken, or a limit on jobs is reached.
+    /// The name is taken, a limit on jobs is reached, or another writer was faster. A job is reopened after a delay.
     #[error("{0}")]
     Conflict(String),
     /// The caller lacks a permission.

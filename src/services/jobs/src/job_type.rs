@@ -49,6 +49,11 @@ pub trait JobWriter: Send {
     /// Returns whether the writer needs a commit before it gets more records.
     fn is_full(&self) -> bool;
 
+    /// Returns how many of the records since the last call had a value that fit no column.
+    fn take_overflowed(&mut self) -> u64 {
+        0
+    }
+
     /// Adds records to the next commit, and returns those that it cannot process, in order. If
     /// [`JobContext::stops_at_rejection`], it must not add any record after the first of them.
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>, JobError>;
@@ -78,8 +83,10 @@ pub struct Rejection {
 pub struct JobContext {
     /// The job's ID.
     pub id: Uuid,
-    /// The job's settings.
+    /// The job's settings, with the name of the source topic in place of a list or a pattern.
     pub spec: JobSpec,
+    /// Whether the job has a writer for each of several topics. They commit one at a time.
+    pub is_one_of_several: bool,
     /// The source topic.
     pub topic: TopicSnapshot,
     /// The client configuration, with the owner's credentials.

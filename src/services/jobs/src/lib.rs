@@ -2,7 +2,7 @@
 //!
 //! Definitions, assignments, heartbeats and statuses are records in one compacted topic (`log`), from which every instance
 //! builds the same `state`. `routes` changes the definitions. The `scheduler` claims jobs and starts a `runner` for each,
-//! which logs in as the owner (`login`) and passes the source topic to a [`JobWriter`] (`session`).
+//! which logs in as the owner (`login`) and passes each of its `topics` to a [`JobWriter`] (`session`).
 //!
 //! Assignment only prevents wasted work. Exactly-once delivery rests on [`JobWriter::commit`] alone, so it holds even if two
 //! instances run the same job. To add a kind of job, implement [`JobType`].
@@ -31,6 +31,7 @@ mod scheduler;
 mod secrets;
 mod session;
 mod state;
+mod topics;
 mod validation;
 
 pub use directory::{JobDirectory, PlacedJob};

@@ -15,6 +15,7 @@ pub(crate) struct JobMetrics {
     failing: Family<Labels, Gauge>,
     written: Family<Labels, Counter>,
     rejected: Family<Labels, Counter>,
+    overflowed: Family<Labels, Counter>,
 }
 
 fn labels(spec: &JobSpec) -> Labels {
@@ -47,6 +48,11 @@ impl JobMetrics {
             "Records skipped or sent to a dead-letter topic",
             metrics.rejected.clone(),
         );
+        context.register_metric(
+            "job_records_overflowed",
+            "Written records of which a value fit no column",
+            metrics.overflowed.clone(),
+        );
         metrics
     }
 
@@ -56,14 +62,16 @@ impl JobMetrics {
         self.failing
             .get_or_create(&labels)
             .set(matches!(status.state, JobState::Retrying | JobState::Failed).into());
-        self.written
-            .get_or_create(&labels)
-            .inner()
-            .store(status.records_written, Ordering::Relaxed);
-        self.rejected
-            .get_or_create(&labels)
-            .inner()
-            .store(status.records_rejected, Ordering::Relaxed);
+        for (counters, count) in [
+            (&self.written, status.records_written),
+            (&self.rejected, status.records_rejected),
+            (&self.overflowed, status.records_overflowed),
+        ] {
+            counters
+                .get_or_create(&labels)
+                .inner()
+                .store(count, Ordering::Relaxed);
+        }
     }
 
     pub(crate) fn remove(&self, spec: &JobSpec) {
@@ -72,5 +80,6 @@ impl JobMetrics {
         self.failing.remove(&labels);
         self.written.remove(&labels);
         self.rejected.remove(&labels);
+        self.overflowed.remove(&labels);
     }
 }

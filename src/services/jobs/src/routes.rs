@@ -1,5 +1,6 @@
 //! The HTTP API of jobs: `/v1/sinks` and `/v1/indexes`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +17,13 @@ use tailwater_client::Record;
 use tailwater_service::{Caller, ServiceError};
 use tailwater_source::{Offsets, TopicSnapshot};
 use tokio::time::{Instant, sleep, timeout_at};
+use uuid::Uuid;
 
 use crate::instance::random_id;
 use crate::runner::STOP_TIMEOUT;
 use crate::session::set_end_offsets;
 use crate::state::{Definition, Entry as _, Settings, StoredJob};
-use crate::{JobError, JobRuntime, access, validation};
+use crate::{JobError, JobRuntime, access, topics, validation};
 
 const JOBS_MAX: usize = 256;
 /// Maximum jobs of an owner who lacks `Alter` on the cluster.
@@ -83,18 +85,21 @@ async fn create(request: JobRequest, body: Bytes) -> Result<(StatusCode, Json<Jo
     let is_limited = !access::is_administrator(caller).await?;
     request.check_room(&name, &owner, is_limited)?;
     runtime.instance_id().await?;
-    let topic = Box::pin(validation::prepare(runtime, caller, id, &owner, &spec)).await?;
+    let topics = Box::pin(validation::prepare(runtime, caller, id, &owner, &spec)).await?;
+    let (start_offsets, start_offsets_by_topic) = offsets_to_store(&spec, &topics, spec.start);
     let definition = Definition {
         owner,
-        topic_id: topic.id,
-        start_offsets: match spec.start {
-            StartPosition::Earliest => topic.start_offsets(),
-            StartPosition::Latest => topic.end_offsets(),
+        topic_id: match spec.has_several_topics() {
+            true => Uuid::nil(),
+            false => topics[0].id,
         },
+        start_offsets,
+        start_offsets_by_topic,
         initial: Arc::new(Settings {
             spec,
             is_paused: false,
             skip_to: Offsets::new(),
+            skip_to_by_topic: BTreeMap::new(),
         }),
     };
     let changing = runtime.changing.lock().await;
@@ -145,15 +150,38 @@ async fn pause(request: JobRequest, Path(name): Path<String>) -> Result<Json<Job
 
 async fn resume(request: JobRequest, Path(name): Path<String>, body: Bytes) -> Result<Json<Job>> {
     let job = request.controlled("resume", &name).await?;
-    let skip_to = match !body.is_empty() && parse::<ResumeRequest>(&body)?.skip_deleted {
-        true => request.topic(&job).await?.start_offsets(),
-        false => job.settings.skip_to.clone(),
-    };
+    let (spec, mut skipped) = (&job.settings.spec, None);
+    if !body.is_empty() && parse::<ResumeRequest>(&body)?.skip_deleted {
+        let topics = Box::pin(validation::snapshots(&request.caller, spec)).await?;
+        skipped = Some(offsets_to_store(spec, &topics, StartPosition::Earliest));
+    }
     request
         .change("resume", &job, |settings| {
-            (settings.is_paused, settings.skip_to) = (false, skip_to)
+            settings.is_paused = false;
+            if let Some(skipped) = skipped {
+                (settings.skip_to, settings.skip_to_by_topic) = skipped;
+            }
         })
         .await
+}
+
+/// Returns the offsets at one end of a job's only topic, or else those of each of its topics by ID.
+fn offsets_to_store(
+    spec: &JobSpec,
+    topics: &[TopicSnapshot],
+    position: StartPosition,
+) -> (Offsets, BTreeMap<Uuid, Offsets>) {
+    let offsets = |topic: &TopicSnapshot| match position {
+        StartPosition::Earliest => topic.start_offsets(),
+        StartPosition::Latest => topic.end_offsets(),
+    };
+    match spec.has_several_topics() {
+        true => (
+            Offsets::new(),
+            topics.iter().map(|it| (it.id, offsets(it))).collect(),
+        ),
+        false => (offsets(&topics[0]), BTreeMap::new()),
+    }
 }
 
 async fn delete(request: JobRequest, Path(name): Path<String>) -> Result<StatusCode> {
@@ -250,8 +278,10 @@ impl JobRequest {
     }
 
     async fn may_see(&self, job: &StoredJob) -> Result<bool> {
+        let status = job.status();
+        let names = topics::known(&job.settings.spec, &status);
         Ok(
-            access::may_read(&self.caller, &job.settings.spec.topic).await?
+            !names.is_empty() && access::may_read(&self.caller, &names).await?
                 || access::is_administrator(&self.caller).await?,
         )
     }
@@ -270,16 +300,12 @@ impl JobRequest {
         Ok(job)
     }
 
-    async fn topic(&self, job: &StoredJob) -> Result<TopicSnapshot> {
-        Ok(
-            TopicSnapshot::load(&mut *self.caller.client().await?, &job.settings.spec.topic)
-                .await?,
-        )
-    }
-
     async fn describe(&self, stored: &StoredJob, deadline: Instant) -> Result<Job> {
         let mut job = self.runtime.state().describe(stored);
-        if !access::may_read(&self.caller, &job.spec.topic).await? {
+        let names = topics::known(&job.spec, &job.status);
+        let may_read = access::may_read(&self.caller, &names).await?;
+        let snapshots = Box::pin(validation::snapshots(&self.caller, &stored.settings.spec));
+        if !may_read {
             // These can quote records.
             for message in [&mut job.status.error, &mut job.status.warning]
                 .into_iter()
@@ -287,8 +313,14 @@ impl JobRequest {
             {
                 *message = format!("hidden, because you may not read topic {}", job.spec.topic);
             }
-        } else if let Ok(Ok(topic)) = timeout_at(deadline, self.topic(stored)).await {
-            set_end_offsets(&mut job.status, &topic, &stored.definition.start_offsets);
+        } else if let Ok(Ok(topics)) = timeout_at(deadline, snapshots).await {
+            for topic in &topics {
+                let start = stored.definition.start_in(topic.id);
+                set_end_offsets(&mut job.status, &job.spec, topic, &start);
+            }
+            if job.status.warning.is_none() {
+                job.status.warning = topics::unmatched_warning(&job.spec, &job.status);
+            }
         }
         Ok(job)
     }

@@ -1,10 +1,10 @@
-//! One attempt to run a job: from opening its output until an error or a stop.
+//! One attempt to run a job on one of its topics: from opening its output until an error or a stop.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tailwater_analytics_api::{JobState, JobStatus, PartitionProgress};
+use tailwater_analytics_api::{JobSpec, JobState, JobStatus, PartitionProgress};
 use tailwater_service::lock;
 use tailwater_source::{Offsets, RecordChunk, SourceError, TopicReader, TopicSnapshot};
 use tokio::time::Instant;
@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use crate::dead_letters::DeadLetters;
 use crate::login::OwnerLogin;
 use crate::runner::Runner;
+use crate::topics;
 use crate::{JobContext, JobError, JobWriter, Rejection, now_ms, shorten};
 
 const POLL_WAIT: Duration = Duration::from_millis(200);
@@ -40,32 +41,37 @@ pub(crate) struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    pub(crate) async fn open(runner: &'a Runner) -> Result<Self, JobError> {
+    pub(crate) async fn open(runner: &'a Runner, name: &str) -> Result<Self, JobError> {
         let (runtime, job, spec) = (&runner.runtime, &runner.job, &runner.job.settings.spec);
         let job_type = runtime.job_type(spec.kind());
         let mut login = Box::pin(OwnerLogin::open(runtime, &job.definition.owner, spec)).await?;
-        let topic = TopicSnapshot::load(&mut login.client, &spec.topic).await;
+        let topic = TopicSnapshot::load(&mut login.client, name).await;
         runner.is_topic_deleted.store(
             matches!(topic, Err(SourceError::UnknownTopic(_))),
             Ordering::Relaxed,
         );
         let topic = topic?;
-        if topic.id != job.definition.topic_id && !job_type.mirrors_topic() {
+        let is_one_of_several = spec.has_several_topics();
+        if !job.definition.had_topic(topic.id)
+            && !job_type.mirrors_topic()
+            && topics::is_named(spec, name)
+        {
             let error = SourceError::Recreated(topic.name);
             return Err(JobError::Fatal(format!(
                 "{error}; delete this {} and create a new one",
                 spec.kind()
             )));
         }
-        set_end_offsets(
-            &mut lock(&runner.status),
-            &topic,
-            &job.definition.start_offsets,
-        );
+        let start = job.definition.start_in(topic.id);
+        set_end_offsets(&mut lock(&runner.status), spec, &topic, &start);
         let registry = runtime.config.registry.as_ref();
         let context = JobContext {
             id: job.id,
-            spec: spec.clone(),
+            spec: JobSpec {
+                topic: name.to_owned(),
+                ..spec.clone()
+            },
+            is_one_of_several,
             topic,
             registry: registry.map(|registry| registry.with_credentials(login.kafka.sasl.as_ref())),
             kafka: login.kafka,
@@ -73,9 +79,10 @@ impl<'a> Session<'a> {
         };
         let writer = job_type.open(context.clone()).await?;
         let committed = writer.committed();
-        if committed.is_empty() {
+        if committed.is_empty() && !is_one_of_several {
             let mut status = lock(&runner.status);
             (status.records_written, status.records_rejected) = (0, 0);
+            status.records_overflowed = 0;
         }
         Ok(Self {
             runner,
@@ -99,8 +106,9 @@ impl<'a> Session<'a> {
         // The backlog is committed as soon as it has been read, without waiting for the commit interval.
         let mut backlog = Some(self.context.topic.end_offsets());
         // A job that was retrying keeps that state until it has made progress.
-        if lock(&self.runner.status).state == JobState::Starting {
-            self.runner.set_state(JobState::Running, None);
+        let name = Arc::clone(&self.context.topic.name);
+        if self.runner.state_of(&name) == JobState::Starting {
+            self.runner.set_state(&name, JobState::Running, None);
         }
         while !self.runner.is_stopping() && now_ms() < self.login_due_ms {
             if Instant::now() >= self.refresh_due {
@@ -135,7 +143,7 @@ impl<'a> Session<'a> {
                 || Instant::now() >= self.commit_due
             {
                 self.commit().await?;
-                self.runner.set_state(JobState::Running, None);
+                self.runner.set_state(&name, JobState::Running, None);
             }
         }
         self.commit().await
@@ -146,22 +154,18 @@ impl<'a> Session<'a> {
         let job = &self.runner.job;
         // A sink commits all partitions, so one that its table lacks was added later and must be read from offset 0.
         let continues_table = !self.mirrors_topic && !self.committed.is_empty();
-        let uses_start = topic.id == job.definition.topic_id && !continues_table;
+        let start_offsets = job.definition.start_in(topic.id);
+        let skip_to = job.settings.skip_to_by_topic.get(&topic.id);
+        let skip_to = skip_to.unwrap_or(&job.settings.skip_to);
         for (&partition, available) in &topic.partitions {
-            let start = job
-                .definition
-                .start_offsets
-                .get(&partition)
-                .filter(|_| uses_start);
+            let start = start_offsets.get(&partition).filter(|_| !continues_table);
             let committed = *self
                 .committed
                 .entry(partition)
                 .or_insert(start.copied().unwrap_or(0));
             let current = self.positions.get(&partition).copied();
             let mut position = current.unwrap_or(committed);
-            let is_loss_accepted = job
-                .settings
-                .skip_to
+            let is_loss_accepted = skip_to
                 .get(&partition)
                 .is_some_and(|limit| position < *limit);
             if position < available.start && (self.mirrors_topic || is_loss_accepted) {
@@ -183,7 +187,8 @@ impl<'a> Session<'a> {
                 self.reader.assign(partition, position..i64::MAX);
             }
         }
-        set_end_offsets(&mut lock(&self.runner.status), topic, &self.committed);
+        let spec = &job.settings.spec;
+        set_end_offsets(&mut lock(&self.runner.status), spec, topic, &self.committed);
         self.report_committed();
         self.refresh_due = Instant::now() + REFRESH_INTERVAL;
         self.writer.maintain(&topic.start_offsets()).await
@@ -247,13 +252,16 @@ impl<'a> Session<'a> {
         if offsets == self.committed {
             return Ok(());
         }
+        let turn = self.runner.committing.lock().await;
         self.writer.commit(&offsets).await?;
+        drop(turn);
         self.committed = offsets;
         self.commit_due = Instant::now() + self.writer.commit_interval();
         {
             let mut status = lock(&self.runner.status);
             status.records_written += std::mem::take(&mut self.records_written);
             status.records_rejected += std::mem::take(&mut self.records_rejected);
+            status.records_overflowed += self.writer.take_overflowed();
             status.last_commit_ms = Some(now_ms());
         }
         self.report_committed();
@@ -262,7 +270,8 @@ impl<'a> Session<'a> {
     }
 
     fn report_committed(&self) {
-        for progress in &mut lock(&self.runner.status).partitions {
+        let (mut status, name) = (lock(&self.runner.status), &*self.context.topic.name);
+        for progress in status.partitions.iter_mut().filter(|it| is_of(it, name)) {
             progress.committed_offset = self
                 .committed
                 .get(&progress.partition)
@@ -273,19 +282,50 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Sets a status's partitions and end offsets to the topic's. A partition without progress is at its offset in `start`.
-pub(crate) fn set_end_offsets(status: &mut JobStatus, topic: &TopicSnapshot, start: &Offsets) {
+fn is_of(progress: &PartitionProgress, topic: &str) -> bool {
+    progress.topic.as_ref().is_none_or(|name| name == topic)
+}
+
+/// Replaces a topic's progress with a warning that says what has happened to it.
+pub(crate) fn forget_topic(status: &mut JobStatus, topic: &str, event: &str) {
+    let partitions = status.partitions.extract_if(.., |it| is_of(it, topic));
+    let lag: i64 = partitions.map(|it| it.lag()).sum();
+    status.warning = Some(format!(
+        "topic {topic} {event}, so its last records may be missing; the last known lag was {lag}"
+    ));
+}
+
+/// Sets a status's partitions of a topic, and their end offsets. A partition without progress is at its offset in `start`.
+pub(crate) fn set_end_offsets(
+    status: &mut JobStatus,
+    spec: &JobSpec,
+    topic: &TopicSnapshot,
+    start: &Offsets,
+) {
+    let id = spec.has_several_topics().then(|| topic.id.to_string());
+    if status
+        .partitions
+        .iter()
+        .any(|it| is_of(it, &topic.name) && it.topic_id != id)
+    {
+        forget_topic(status, &topic.name, "was recreated");
+    }
     let mut committed = start.clone();
-    committed.extend(
-        status
-            .partitions
-            .iter()
-            .map(|progress| (progress.partition, progress.committed_offset)),
-    );
+    let known = status
+        .partitions
+        .extract_if(.., |it| is_of(it, &topic.name));
+    committed.extend(known.map(|progress| (progress.partition, progress.committed_offset)));
     let progress = |(partition, end_offset)| PartitionProgress {
+        topic: spec.has_several_topics().then(|| topic.name.to_string()),
+        topic_id: id.clone(),
         partition,
         committed_offset: committed.get(&partition).copied().unwrap_or(0),
         end_offset,
     };
-    status.partitions = topic.end_offsets().into_iter().map(progress).collect();
+    status
+        .partitions
+        .extend(topic.end_offsets().into_iter().map(progress));
+    status
+        .partitions
+        .sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
 }

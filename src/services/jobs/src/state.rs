@@ -40,10 +40,28 @@ pub(crate) trait Entry: Serialize + DeserializeOwned {
 pub(crate) struct Definition {
     /// The name of a principal of type `User`.
     pub(crate) owner: String,
+    /// The ID of the job's topic and where the job starts in it. Nil and empty if it has several.
     pub(crate) topic_id: Uuid,
     pub(crate) start_offsets: Offsets,
+    /// Where a job with several topics starts in those that existed when it was created, by topic ID.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) start_offsets_by_topic: BTreeMap<Uuid, Offsets>,
     /// The settings until there is a record of type `settings`.
     pub(crate) initial: Arc<Settings>,
+}
+
+impl Definition {
+    /// Returns whether the job had this topic when it was created.
+    pub(crate) fn had_topic(&self, topic_id: Uuid) -> bool {
+        topic_id == self.topic_id || self.start_offsets_by_topic.contains_key(&topic_id)
+    }
+
+    /// Returns where the job starts in a topic. It reads one that was created later from offset 0.
+    pub(crate) fn start_in(&self, topic_id: Uuid) -> Offsets {
+        let only = (topic_id == self.topic_id).then_some(&self.start_offsets);
+        let start = self.start_offsets_by_topic.get(&topic_id).or(only);
+        start.cloned().unwrap_or_default()
+    }
 }
 
 /// The mutable part of a job.
@@ -53,6 +71,9 @@ pub(crate) struct Settings {
     pub(crate) is_paused: bool,
     /// The offsets below which a user has accepted the loss of deleted records.
     pub(crate) skip_to: Offsets,
+    /// The same for a job with several topics, by topic ID.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) skip_to_by_topic: BTreeMap<Uuid, Offsets>,
 }
 
 /// The assignment of a job.
@@ -324,6 +345,7 @@ mod tests {
             spec,
             is_paused: false,
             skip_to: Offsets::new(),
+            skip_to_by_topic: BTreeMap::new(),
         });
         append(
             state,
@@ -331,6 +353,7 @@ mod tests {
                 owner: "alice".to_owned(),
                 topic_id: id,
                 start_offsets: Offsets::new(),
+                start_offsets_by_topic: BTreeMap::new(),
                 initial,
             }
             .record(id),

@@ -1,6 +1,6 @@
 //! The checks of a new or changed job, so that its creator sees mistakes at once.
 
-use tailwater_analytics_api::{ErrorPolicy, JobSpec};
+use tailwater_analytics_api::{ErrorPolicy, JobKind, JobSpec};
 use tailwater_client::{Client, ErrorCode, NewTopic, Tokio};
 use tailwater_security::Operation;
 use tailwater_service::{Caller, ServiceError};
@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::dead_letters::start_producer;
 use crate::login::OwnerLogin;
-use crate::{JobError, JobRuntime, log};
+use crate::{JobError, JobRuntime, log, topics};
 
 const NAME_BYTES_MAX: usize = 100;
 /// The room for the headers that a dead letter has in addition to the original's.
@@ -38,7 +38,7 @@ pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), Job
     ) {
         (true, None) => "the error policy dead-letter needs a dead-letter topic",
         (false, Some(_)) => "a dead-letter topic needs the error policy dead-letter",
-        (_, Some(topic)) if *topic == spec.topic => {
+        (_, Some(topic)) if topics::selectors(spec).any(|it| it == topic) => {
             "the dead-letter topic must differ from the job's topic"
         }
         (_, Some(topic))
@@ -46,6 +46,10 @@ pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), Job
         {
             "the dead-letter topic must not be an internal topic"
         }
+        _ if spec.has_several_topics() && spec.kind() != JobKind::Sink => {
+            "only a sink can have several topics or a pattern"
+        }
+        _ if topics::selectors(spec).any(str::is_empty) => "the name of a topic is empty",
         _ if spec.credentials_secret.is_some() && !runtime.authenticates() => {
             "the job cannot use credentials, because the service's Kafka listener has no SASL"
         }
@@ -54,18 +58,20 @@ pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), Job
     Err(JobError::Invalid(reason.to_owned()))
 }
 
-/// Checks that a job can run as its user, and creates its dead-letter topic. Returns the source topic.
+/// Checks that a job can run as its user, and creates its dead-letter topic. Returns the source topics.
 pub(crate) async fn prepare(
     runtime: &JobRuntime,
     caller: &Caller,
     id: Uuid,
     owner: &str,
     spec: &JobSpec,
-) -> Result<TopicSnapshot, JobError> {
-    let topic = TopicSnapshot::load(&mut *caller.client().await?, &spec.topic).await?;
+) -> Result<Vec<TopicSnapshot>, JobError> {
+    let topics = Box::pin(snapshots(caller, spec)).await?;
     runtime.job_type(spec.kind()).validate(spec, caller).await?;
     let mut login = Box::pin(OwnerLogin::open(runtime, owner, spec)).await?;
-    require(&mut login.client, &spec.topic, &[Operation::Read]).await?;
+    for topic in topics::selectors(spec).filter(|it| !it.contains('*')) {
+        require(&mut login.client, topic, &[Operation::Read]).await?;
+    }
     if let Some(dead_letter_topic) = &spec.dead_letter_topic {
         require(
             &mut login.client,
@@ -77,11 +83,25 @@ pub(crate) async fn prepare(
         Box::pin(create_dead_letter_topic(
             &mut *caller.client().await?,
             dead_letter_topic,
-            &spec.topic,
+            &topics,
         ))
         .await?;
     }
-    Ok(topic)
+    Ok(topics)
+}
+
+/// Returns the job's topics, as the caller sees them.
+pub(crate) async fn snapshots(
+    caller: &Caller,
+    spec: &JobSpec,
+) -> Result<Vec<TopicSnapshot>, JobError> {
+    let (mut client, mut snapshots) = (caller.client().await?, Vec::new());
+    let names = topics::resolve(&mut client, spec).await?;
+    topics::check_count(spec, names.len()).map_err(JobError::Invalid)?;
+    for name in names {
+        snapshots.push(TopicSnapshot::load(&mut client, &name).await?);
+    }
+    Ok(snapshots)
 }
 
 async fn require(
@@ -112,11 +132,11 @@ async fn check_not_compacted(client: &mut Client<Tokio>, name: &str) -> Result<(
     }
 }
 
-/// Creates the topic unless it exists, with room for the largest record of `source`.
+/// Creates the topic unless it exists, with room for the largest record of `sources`.
 async fn create_dead_letter_topic(
     client: &mut Client<Tokio>,
     name: &str,
-    source: &str,
+    sources: &[TopicSnapshot],
 ) -> Result<(), JobError> {
     const SIZE: &str = "max.message.bytes";
     match TopicSnapshot::load(client, name).await {
@@ -126,11 +146,12 @@ async fn create_dead_letter_topic(
     }
     let mut configs = vec![("cleanup.policy".to_owned(), "delete".to_owned())];
     // Without DescribeConfigs on the source, the broker's default applies.
+    let sources: Vec<&str> = sources.iter().map(|topic| &*topic.name).collect();
     let sizes = client
-        .topic_config_values(&[source], SIZE)
+        .topic_config_values(&sources, SIZE)
         .await
         .unwrap_or_default();
-    if let Some(Ok(bytes)) = sizes.get(source).map(|bytes| bytes.parse::<i32>()) {
+    if let Some(bytes) = sizes.values().flat_map(|bytes| bytes.parse::<i32>()).max() {
         configs.push((
             SIZE.to_owned(),
             bytes.saturating_add(HEADER_BYTES).to_string(),

@@ -8,7 +8,7 @@ use tailwater_source::Offsets;
 
 use crate::error::Result;
 use crate::files::DataFile;
-use crate::partitioning::Partitioning;
+use crate::partitioning::PartitionField;
 
 /// Maximum attempts of a commit that conflicts with unrelated ones, such as compactions.
 pub(crate) const COMMIT_ATTEMPTS_MAX: usize = 5;
@@ -22,7 +22,8 @@ pub(crate) trait Committer: Send + Sync {
     /// Returns the schema that rows must have, or `None` if the table does not exist.
     fn schema(&self) -> Option<SchemaRef>;
 
-    /// Sets the first schema, or one that adds columns to [`Self::schema`]. It is stored with the next commit at the latest.
+    /// Sets the first schema, or one that adds or widens columns of [`Self::schema`]. It is stored with the next commit at the latest.
+    /// If another writer was faster, [`Self::schema`] can become that writer's instead.
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()>;
 
     /// Stores a file where readers do not see it yet.
@@ -43,12 +44,12 @@ pub(crate) trait Committer: Send + Sync {
 pub(crate) struct TableOptions {
     /// The key of the offsets in the table, `TOPIC.TOPIC_ID`. It does not name the job, so a new job continues them.
     pub source: String,
-    pub partitioning: Option<Partitioning>,
+    pub partitioning: Vec<PartitionField>,
 }
 
 impl TableOptions {
     pub(crate) fn partition_names(&self) -> Vec<String> {
-        self.partitioning.iter().map(Partitioning::name).collect()
+        self.partitioning.iter().map(PartitionField::name).collect()
     }
 
     /// Checks the partition fields of an existing table.
@@ -63,13 +64,10 @@ impl TableOptions {
 
     /// Returns a file's name in a Hive-style layout.
     pub(crate) fn hive_name(&self, file: &DataFile) -> String {
-        match &self.partitioning {
-            Some(partitioning) => format!(
-                "{}/{}.parquet",
-                partitioning.directory(&file.partition),
-                file.id
-            ),
-            None => format!("{}.parquet", file.id),
-        }
+        let fields = self.partitioning.iter().zip(&file.partition);
+        let directories: String = fields
+            .map(|(by, value)| by.directory(value) + "/")
+            .collect();
+        format!("{directories}{}.parquet", file.id)
     }
 }

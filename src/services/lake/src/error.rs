@@ -20,7 +20,7 @@ impl<T, E: Display> OrFatal<T> for Result<T, E> {
 
 /// Returns the error of a writer whose view of the table is out of date.
 pub(crate) fn conflict() -> JobError {
-    JobError::Unavailable(
+    JobError::Conflict(
         "another writer has changed the table; continuing from the offsets in the table".to_owned(),
     )
 }

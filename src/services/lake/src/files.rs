@@ -1,11 +1,11 @@
 //! The Parquet writer: rows in, one file for each partition out.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
-use arrow::array::{RecordBatch, UInt32Array};
+use arrow::array::{AsArray as _, RecordBatch, UInt32Array};
 use arrow::compute::{interleave_record_batch, take_record_batch};
-use arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
+use arrow::datatypes::{DataType, FieldRef, Float64Type, Schema, SchemaRef};
 use bytes::Bytes;
 use parquet::arrow::ArrowWriter;
 use parquet::arrow::arrow_writer::ArrowWriterOptions;
@@ -16,7 +16,7 @@ use parquet::file::properties::WriterProperties;
 use parquet::file::statistics::Statistics;
 use uuid::Uuid;
 
-use crate::partitioning::PartitionValue;
+use crate::partitioning::Partition;
 
 /// The number of columns in all open files above which no further file is opened. Each has its own buffers and codec.
 const OPEN_COLUMNS_MAX: usize = 128;
@@ -28,14 +28,14 @@ const GATHERED_ROWS_MAX: usize = 8192;
 /// A batch, and its rows by partition. A rejected row is in no partition.
 pub(crate) struct PartitionedBatch {
     pub batch: RecordBatch,
-    pub partitions: BTreeMap<PartitionValue, Vec<u32>>,
+    pub partitions: BTreeMap<Partition, Vec<u32>>,
 }
 
 /// The description of a finished Parquet file.
 #[derive(Debug, Clone)]
 pub(crate) struct DataFile {
     pub id: Uuid,
-    pub partition: PartitionValue,
+    pub partition: Partition,
     pub rows: u64,
     pub size_bytes: u64,
     pub columns: Vec<ColumnStatistics>,
@@ -49,11 +49,12 @@ pub(crate) struct ColumnStatistics {
     pub bounds: Option<(Bound, Bound)>,
 }
 
-/// An inclusive bound. Dates and timestamps are integers. Floats have none, because the formats disagree about NaN.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+/// An inclusive bound. Dates and timestamps are integers. A double is finite.
+#[derive(Debug, Clone, PartialEq, PartialOrd)]
 pub(crate) enum Bound {
     Int(i32),
     Long(i64),
+    Double(f64),
     Text(String),
 }
 
@@ -63,11 +64,13 @@ pub(crate) enum Bound {
 /// encoded at the end, one file at a time, so that memory does not grow with the number of partitions.
 pub(crate) struct FileSet {
     compression: Compression,
-    open: BTreeMap<PartitionValue, (SchemaRef, ArrowWriter<Vec<u8>>)>,
+    open: BTreeMap<Partition, (SchemaRef, ArrowWriter<Vec<u8>>)>,
     /// Positions in `batches`, as batch and row.
-    deferred: BTreeMap<PartitionValue, Vec<(usize, usize)>>,
+    deferred: BTreeMap<Partition, Vec<(usize, usize)>>,
     batches: Vec<RecordBatch>,
     deferred_bytes: usize,
+    /// The columns that have had a NaN. They get no bounds, because the formats disagree about its order.
+    with_nan: BTreeSet<String>,
 }
 
 impl FileSet {
@@ -78,6 +81,7 @@ impl FileSet {
             deferred: BTreeMap::new(),
             batches: Vec::new(),
             deferred_bytes: 0,
+            with_nan: BTreeSet::new(),
         }
     }
 
@@ -99,6 +103,12 @@ impl FileSet {
         PartitionedBatch { batch, partitions }: PartitionedBatch,
     ) -> Result<()> {
         let columns = batch.schema_ref().flattened_fields().len();
+        for (field, column) in batch.schema_ref().fields().iter().zip(batch.columns()) {
+            let doubles = column.as_primitive_opt::<Float64Type>();
+            if doubles.is_some_and(|it| it.values().iter().any(|value| value.is_nan())) {
+                self.with_nan.insert(field.name().clone());
+            }
+        }
         let mut deferred_rows = 0;
         for (partition, rows) in partitions {
             let has_room = self.open.len() * columns < OPEN_COLUMNS_MAX;
@@ -154,7 +164,7 @@ impl FileSet {
             partition,
             rows: metadata.file_metadata().num_rows().unsigned_abs(),
             size_bytes: bytes.len() as u64,
-            columns: statistics(&schema, &metadata),
+            columns: statistics(&schema, &metadata, &self.with_nan),
         };
         Ok(Some((file, bytes)))
     }
@@ -176,7 +186,11 @@ pub(crate) fn new_writer(
     ArrowWriter::try_new_with_options(Vec::new(), schema, options)
 }
 
-fn statistics(schema: &Schema, metadata: &ParquetMetaData) -> Vec<ColumnStatistics> {
+fn statistics(
+    schema: &Schema,
+    metadata: &ParquetMetaData,
+    with_nan: &BTreeSet<String>,
+) -> Vec<ColumnStatistics> {
     let leaves = metadata.file_metadata().schema_descr();
     let of_leaf = |leaf| {
         let index = leaves.get_column_root_idx(leaf);
@@ -203,7 +217,13 @@ fn statistics(schema: &Schema, metadata: &ParquetMetaData) -> Vec<ColumnStatisti
         let bounds = bounds
             .into_iter()
             .flatten()
-            .reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
+            .reduce(|a, b| {
+                (
+                    if b.0 < a.0 { b.0 } else { a.0 },
+                    if b.1 > a.1 { b.1 } else { a.1 },
+                )
+            })
+            .filter(|_| !with_nan.contains(field.name()));
         Some(ColumnStatistics {
             field: field.clone(),
             nulls,
@@ -231,6 +251,10 @@ fn bounds(data_type: &DataType, statistics: &Statistics) -> Option<(Bound, Bound
             Bound::Long(*values.min_opt()?),
             Bound::Long(*values.max_opt()?),
         )),
+        (_, Statistics::Double(values)) => {
+            let finite = |value: &f64| value.is_finite().then_some(Bound::Double(*value));
+            finite(values.min_opt()?).zip(finite(values.max_opt()?))
+        }
         (DataType::Utf8, _) => {
             text(statistics.min_bytes_opt()?).zip(text(statistics.max_bytes_opt()?))
         }
@@ -245,6 +269,7 @@ mod tests {
     use arrow::array::Int32Array;
 
     use super::*;
+    use crate::partitioning::PartitionValue;
 
     #[test]
     fn many_partitions_get_one_file_each_with_few_open() {
@@ -256,7 +281,7 @@ mod tests {
             )])
             .unwrap();
             let partitions = (0..500)
-                .map(|row| (PartitionValue::Int(row), vec![row as u32]))
+                .map(|row| (vec![PartitionValue::Int(row)], vec![row as u32]))
                 .collect();
             files.push(PartitionedBatch { batch, partitions }).unwrap();
         }
@@ -266,7 +291,10 @@ mod tests {
         );
         for n in 0..500 {
             let (file, _) = files.pop().unwrap().unwrap();
-            assert_eq!((file.partition, file.rows), (PartitionValue::Int(n), 2));
+            assert_eq!(
+                (file.partition, file.rows),
+                (vec![PartitionValue::Int(n)], 2)
+            );
             assert_eq!(
                 file.columns[0].bounds,
                 Some((Bound::Int(n), Bound::Int(n + 1000)))

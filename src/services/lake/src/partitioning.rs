@@ -1,8 +1,9 @@
 //! The assignment of rows to a table's partitions.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 
-use arrow::array::{Array, AsArray};
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
 use arrow::datatypes::{
     DataType, Date32Type, Int32Type, Int64Type, Schema, TimeUnit, TimestampMicrosecondType,
 };
@@ -16,20 +17,43 @@ use crate::error::Result;
 /// With these two, `COLUMN=VALUE` fits into a file name of 255 bytes.
 const COLUMN_BYTES_MAX: usize = 54;
 const VALUE_BYTES_MAX: usize = 200;
+/// With more, a file's name could exceed the 1,024 bytes that S3 allows.
+const FIELDS_MAX: usize = 3;
 const NULL_DIRECTORY: &str = "__HIVE_DEFAULT_PARTITION__";
 const MICROS_PER_HOUR: i64 = 3_600_000_000;
 /// The years 1 to 9999, in hours since 1970.
 const VALID_HOURS: std::ops::Range<i64> = -719_162 * 24..2_932_897 * 24;
 
-/// A parsed `partition_by` setting.
+/// A row's value of each partition field.
+pub(crate) type Partition = Vec<PartitionValue>;
+
+/// Parses a `partition_by` setting.
+pub(crate) fn parse_fields(setting: Option<&str>) -> Result<Vec<PartitionField>> {
+    let texts = setting.into_iter().flat_map(|it| it.split(','));
+    let fields: Vec<_> = texts.map(PartitionField::parse).collect::<Result<_>>()?;
+    let names: BTreeSet<_> = fields.iter().map(|it| it.name().to_lowercase()).collect();
+    let times: Vec<_> = fields.iter().filter(|it| it.is_derived()).collect();
+    let sources: BTreeSet<_> = times.iter().map(|it| &it.column).collect();
+    match fields.len() <= FIELDS_MAX && (names.len(), sources.len()) == (fields.len(), times.len())
+    {
+        true => Ok(fields),
+        false => Err(JobError::Invalid(format!(
+            "cannot partition by {:?}: expected at most {FIELDS_MAX} different fields",
+            setting.unwrap_or_default()
+        ))),
+    }
+}
+
+/// One of the fields by which a table is partitioned.
 #[derive(Debug, Clone)]
-pub(crate) struct Partitioning {
+pub(crate) struct PartitionField {
+    /// The source column. A time can be in a struct, and then has a dotted name.
     pub column: String,
     /// `Identity`, `Hour`, `Day` or `Month`.
     pub transform: Transform,
 }
 
-/// The partition of a row. Times count from 1970 in UTC, as in Iceberg. An unpartitioned table has only `Null`.
+/// The value of a partition field. Times count from 1970 in UTC, as in Iceberg.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PartitionValue {
     Null,
@@ -42,8 +66,9 @@ pub(crate) enum PartitionValue {
     Month(i32),
 }
 
-impl Partitioning {
-    pub(crate) fn parse(text: &str) -> Result<Self> {
+impl PartitionField {
+    fn parse(text: &str) -> Result<Self> {
+        let text = text.trim();
         let call = text.strip_suffix(')').and_then(|text| text.split_once('('));
         let (transform, column) = match call.unwrap_or((text, tailwater_table::TIMESTAMP)) {
             ("hour", column) => (Transform::Hour, column),
@@ -56,13 +81,15 @@ impl Partitioning {
         let is_identifier = column
             .trim_start_matches('_')
             .starts_with(|c: char| c.is_ascii_alphabetic())
-            && column
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || c == '_');
+            && column.chars().all(|c| {
+                c.is_ascii_alphanumeric()
+                    || c == '_'
+                    || c == '.' && transform != Transform::Identity
+            });
         if !is_identifier || column.len() > COLUMN_BYTES_MAX {
             return Err(JobError::Invalid(format!(
                 "cannot partition by {text:?}: expected hour, day, month, COLUMN or a form like day(COLUMN), \
-                 with a top-level column of up to {COLUMN_BYTES_MAX} letters, digits and '_'"
+                 with a column of up to {COLUMN_BYTES_MAX} letters, digits and '_'; only a time can be a nested field"
             )));
         }
         Ok(Self {
@@ -79,20 +106,41 @@ impl Partitioning {
     /// Returns the partition field's name, such as `timestamp_day`. Readers skip directories that start with `_`.
     pub(crate) fn name(&self) -> String {
         match self.is_derived() {
-            true => format!("{}_{}", self.column.trim_start_matches('_'), self.transform),
+            true => format!(
+                "{}_{}",
+                self.column.trim_start_matches('_').replace('.', "_"),
+                self.transform
+            ),
             false => self.column.clone(),
         }
     }
 
-    /// Finds the column in `schema`, and checks its type.
-    pub(crate) fn column_index(&self, schema: &Schema) -> Result<usize> {
+    /// Returns the type of the source column, if `schema` has it.
+    pub(crate) fn source_type<'a>(&self, schema: &'a Schema) -> Option<&'a DataType> {
+        let mut names = self.column.split('.');
+        let top_level = schema.fields().find(names.next()?)?.1.data_type();
+        names.try_fold(top_level, |parent, name| match parent {
+            DataType::Struct(fields) => Some(fields.find(name)?.1.data_type()),
+            _ => None,
+        })
+    }
+
+    /// Returns the source column of a batch whose schema has passed [`Self::check`]. It is null wherever its struct is.
+    pub(crate) fn source<'a>(&self, batch: &'a RecordBatch) -> &'a ArrayRef {
+        let mut names = self.column.split('.');
+        let top_level = &batch[names.next().unwrap_or_default()];
+        names.fold(top_level, |parent, name| &parent.as_struct()[name])
+    }
+
+    /// Checks that `schema` has the source column, with a suitable type.
+    pub(crate) fn check(&self, schema: &Schema) -> Result<()> {
         use DataType::{Boolean, Date32, Int32, Int64, Timestamp, Utf8};
-        let reason = match schema.column_with_name(&self.column) {
+        let reason = match self.source_type(schema) {
             None => "there is no such column".to_owned(),
-            Some((index, field)) => match (self.is_derived(), field.data_type()) {
+            Some(data_type) => match (self.is_derived(), data_type) {
                 (false, Boolean | Int32 | Int64 | Utf8 | Date32)
-                | (true, Timestamp(TimeUnit::Microsecond, _)) => return Ok(index),
-                (true, Date32) if self.transform != Transform::Hour => return Ok(index),
+                | (true, Timestamp(TimeUnit::Microsecond, _)) => return Ok(()),
+                (true, Date32) if self.transform != Transform::Hour => return Ok(()),
                 (true, other) => format!("its type is {other}, not a timestamp"),
                 (false, other) => {
                     format!("its type is {other}, not a string, integer, boolean or date")
@@ -105,7 +153,7 @@ impl Partitioning {
         )))
     }
 
-    /// Returns the partition of a row in the column at [`Self::column_index`], or the reason to reject the row.
+    /// Returns the value for a row of [`Self::source`], or the reason to reject the row.
     pub(crate) fn value(&self, column: &dyn Array, row: usize) -> Result<PartitionValue, String> {
         let value = match column.data_type() {
             _ if column.is_null(row) => Ok(PartitionValue::Null),
@@ -216,7 +264,7 @@ mod tests {
     use super::*;
 
     fn directory(setting: &str, column: &dyn Array) -> Option<String> {
-        let partitioning = Partitioning::parse(setting).unwrap();
+        let partitioning = PartitionField::parse(setting).unwrap();
         Some(partitioning.directory(&partitioning.value(column, 0).ok()?))
     }
 

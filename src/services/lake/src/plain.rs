@@ -5,6 +5,8 @@
 //! 3. The files are renamed. Any writer can do or repeat this, and does so before it starts the next commit.
 //!
 //! Commits are never deleted, because a stale writer could then create one again.
+//!
+//! Each topic has its own commits. All share the numbered schemas, so that a column has the same type in every file.
 
 use std::collections::BTreeMap;
 
@@ -23,6 +25,7 @@ use crate::location::{CONCURRENT_REQUESTS, Location};
 
 /// The number of abandoned staged files that one opening deletes.
 const ABANDONED_FILES_MAX: usize = 10_000;
+const SCHEMAS: &str = "_tailwater/schemas";
 
 #[derive(Serialize, Deserialize)]
 struct PlainCommit {
@@ -42,6 +45,8 @@ pub(crate) struct PlainCommitter {
     version: u64,
     offsets: Offsets,
     schema: Option<SchemaRef>,
+    /// The number of `schema` among the shared ones, or 0 if there is none.
+    schema_version: u64,
 }
 
 impl PlainCommitter {
@@ -53,6 +58,7 @@ impl PlainCommitter {
             version: 0,
             offsets: Offsets::new(),
             schema: None,
+            schema_version: 0,
         };
         let commits = this.internal_name("commits");
         this.location
@@ -74,7 +80,23 @@ impl PlainCommitter {
                 .map(Into::into);
             this.offsets = commit.offsets;
         }
+        this.load_shared_schema().await?;
         Ok(this)
+    }
+
+    async fn load_shared_schema(&mut self) -> Result<()> {
+        let mut latest = 0;
+        self.location
+            .list(SCHEMAS, |name, _| {
+                latest = latest.max(version_of(name).unwrap_or(0))
+            })
+            .await?;
+        if latest > 0 {
+            let text = self.location.get(&schema_name(latest)).await?;
+            self.schema = Some(schema::parse(&String::from_utf8_lossy(&text))?.into());
+            self.schema_version = latest;
+        }
+        Ok(())
     }
 
     /// Finishes the last commit, and deletes staged files that can no longer be committed.
@@ -127,6 +149,10 @@ impl PlainCommitter {
     }
 }
 
+fn schema_name(version: u64) -> String {
+    format!("{SCHEMAS}/{version:020}.json")
+}
+
 fn version_of(name: &str) -> Option<u64> {
     name.split_once('.')?
         .0
@@ -146,8 +172,19 @@ impl Committer for PlainCommitter {
     }
 
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
-        self.schema = Some(schema);
-        Ok(())
+        let (version, text) = (self.schema_version + 1, schema::format(schema.fields())?);
+        if self
+            .location
+            .create(&schema_name(version), text.into())
+            .await?
+        {
+            (self.schema, self.schema_version) = (Some(schema), version);
+            return Ok(());
+        }
+        self.load_shared_schema().await?;
+        (self.schema_version >= version)
+            .then_some(())
+            .ok_or_else(conflict)
     }
 
     async fn upload(&self, file: &DataFile, bytes: Bytes) -> Result<()> {

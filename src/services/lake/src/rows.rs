@@ -1,30 +1,31 @@
 //! The conversion of records to partitioned rows, and the choice of the table's columns.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use arrow::array::RecordBatch;
+use arrow::array::{Array as _, RecordBatch};
 use arrow::datatypes::{Schema, SchemaRef};
-use tailwater_analytics_api::SchemaMode;
+use tailwater_analytics_api::{SchemaMode, SinkSpec};
 use tailwater_jobs::{JobError, Rejection};
 use tailwater_source::{Record, RecordChunk, RegistryClient};
-use tailwater_table::{AppendError, BatchBuilder, Layout, TableSchema, UnknownFields};
+use tailwater_table::{AppendError, BatchBuilder, OVERFLOW, SinkRules, TableSchema, TopicTypes};
 
 use crate::error::{OrFatal, Result};
 use crate::files::PartitionedBatch;
-use crate::partitioning::{PartitionValue, Partitioning};
+use crate::partitioning::{Partition, PartitionField, parse_fields};
 
 /// The number of following records that help to choose the types of new columns.
 const LOOKAHEAD_RECORDS: usize = 256;
 
 /// The settings of a [`RowDecoder`].
 pub(crate) struct RowOptions {
-    pub topic: String,
+    topic: String,
     pub registry: Option<RegistryClient>,
-    pub schema_mode: SchemaMode,
+    pub rules: Arc<SinkRules>,
     pub stops_at_rejection: bool,
-    pub partitioning: Option<Partitioning>,
-    /// Whether files leave out the column that they are partitioned by, as in Hive-style layouts.
-    pub omits_partition_column: bool,
+    pub partitioning: Vec<PartitionField>,
+    /// Whether files leave out the columns that they are partitioned by, as in Hive-style layouts.
+    omits_partition_columns: bool,
 }
 
 /// The outcome of decoding a part of a chunk.
@@ -32,10 +33,28 @@ pub(crate) struct RowOptions {
 pub(crate) struct DecodedRows {
     pub rows: Option<PartitionedBatch>,
     pub rejections: Vec<Rejection>,
+    /// The number of rows with a value in `_overflow`.
+    pub overflowed: u64,
     /// The index of the record to continue with.
     pub next: usize,
     /// The schema that the record at `next` needs.
     pub new_schema: Option<SchemaRef>,
+}
+
+/// What has become of one record.
+enum Outcome {
+    Appended,
+    Rejected(String),
+    /// It needs this schema first.
+    Needs(SchemaRef),
+}
+
+fn outcome(appended: Result<(), AppendError>, success: Outcome) -> Result<Outcome> {
+    match appended {
+        Ok(()) => Ok(success),
+        Err(AppendError::Source(error)) => Err(error.into()),
+        Err(error) => Ok(Outcome::Rejected(error.to_string())),
+    }
 }
 
 /// The decoder of one sink. Its methods block.
@@ -63,13 +82,10 @@ impl RowDecoder {
         {
             return Ok(());
         }
-        let schema = TableSchema::from_arrow(schema).or_fatal("write to the table")?;
-        let builder = BatchBuilder::new(
-            &schema,
-            None,
-            UnknownFields::Reject,
-            self.options.registry.clone(),
-        );
+        let options = &self.options;
+        let schema =
+            TableSchema::from_arrow(schema, &options.rules).or_fatal("write to the table")?;
+        let builder = BatchBuilder::new(&schema, None, &options.topic, options.registry.clone());
         (self.table, self.sample) = (Some((schema, builder)), Vec::new());
         Ok(())
     }
@@ -78,47 +94,41 @@ impl RowDecoder {
     pub(crate) fn decode(&mut self, chunk: &RecordChunk, start: usize) -> Result<DecodedRows> {
         let mut decoded = DecodedRows {
             next: start,
+            new_schema: self.schema_with_topic(),
             ..DecodedRows::default()
         };
-        let mut indices = Vec::new();
-        while let Some(record) = chunk.records.get(decoded.next) {
-            let (index, rest) = (decoded.next, &chunk.records[decoded.next..]);
-            let rest = &rest[..rest.len().min(LOOKAHEAD_RECORDS)];
-            let schema = match &mut self.table {
-                None => self.first_schema(rest)?,
-                Some((_, builder)) if builder.is_full() => break,
-                Some((schema, builder)) => match builder.append(chunk.partition, record) {
-                    Ok(()) => {
-                        indices.push(index);
-                        decoded.next += 1;
-                        continue;
-                    }
-                    Err(AppendError::Source(error)) => return Err(error.into()),
-                    Err(AppendError::Rejected(reason)) => Err(reason),
-                    Err(unknown) => self
-                        .options
-                        .extend(schema, rest)?
-                        .map_err(|reason| format!("{unknown}, and {reason}")),
-                },
-            };
-            match schema {
-                Ok(schema) => {
+        // The records before `examined` have already had their say about the columns.
+        let (mut indices, mut examined) = (Vec::new(), start);
+        while decoded.next < chunk.records.len()
+            && decoded.new_schema.is_none()
+            && self.table.as_ref().is_none_or(|table| !table.1.is_full())
+        {
+            let index = decoded.next;
+            match self.append(chunk, index, &mut examined)? {
+                Outcome::Appended => indices.push(index),
+                Outcome::Rejected(reason) => decoded.rejections.push(Rejection { index, reason }),
+                Outcome::Needs(schema) => {
                     decoded.new_schema = Some(schema);
                     break;
                 }
-                Err(reason) => decoded.rejections.push(Rejection { index, reason }),
             }
             decoded.next += 1;
-            if self.options.stops_at_rejection {
+            if self.options.stops_at_rejection && !decoded.rejections.is_empty() {
                 break;
             }
         }
         if let Some((_, builder)) = self.table.as_mut().filter(|_| !indices.is_empty()) {
-            decoded.rows = Some(self.options.partition(
-                builder.finish(),
-                &indices,
-                &mut decoded.rejections,
-            )?);
+            let batch = builder.finish();
+            let rows = self
+                .options
+                .partition(batch, &indices, &mut decoded.rejections)?;
+            if let Some(overflow) = rows.batch.column_by_name(OVERFLOW) {
+                let written = rows.partitions.values().flatten();
+                decoded.overflowed = written
+                    .filter(|it| overflow.is_valid(**it as usize))
+                    .count() as u64;
+            }
+            decoded.rows = Some(rows);
         }
         decoded.rejections.sort_by_key(|rejection| rejection.index);
         if self.options.stops_at_rejection && !decoded.rejections.is_empty() {
@@ -128,76 +138,142 @@ impl RowDecoder {
         Ok(decoded)
     }
 
-    /// Returns the schema for a new table, or the reason to reject the first of `records`.
-    fn first_schema(&self, records: &[Record]) -> Result<Result<SchemaRef, String>> {
-        let options = &self.options;
-        let discover = |sample: &[Record]| {
-            TableSchema::discover(
-                &options.topic,
-                options.registry.as_ref(),
-                sample,
-                Layout::Sink,
-            )
+    /// Returns the schema with `_topic`, if an existing table lacks that column and needs it.
+    fn schema_with_topic(&self) -> Option<SchemaRef> {
+        let (schema, _) = self
+            .table
+            .as_ref()
+            .filter(|_| self.options.rules.has_topic)?;
+        let extended = schema.with_topic_column();
+        (extended.arrow() != schema.arrow()).then(|| extended.arrow().clone())
+    }
+
+    fn append(
+        &mut self,
+        chunk: &RecordChunk,
+        index: usize,
+        examined: &mut usize,
+    ) -> Result<Outcome> {
+        let following = &chunk.records[index..chunk.records.len().min(index + LOOKAHEAD_RECORDS)];
+        let Some((schema, builder)) = &mut self.table else {
+            return self.first_schema(following);
         };
-        let narrow = match options.check_names(&discover(&records[..1])?) {
-            Ok(schema) => schema,
-            rejected => return Ok(rejected),
+        let (options, record) = (&self.options, &following[0]);
+        let misfit = match builder.append(chunk.partition, record) {
+            Ok(()) => return Ok(Outcome::Appended),
+            Err(AppendError::Source(error)) => return Err(error.into()),
+            Err(misfit) => misfit,
         };
-        let schema = options
-            .check_names(&discover(&[records, &self.sample].concat())?)
-            .unwrap_or(narrow);
-        if let Some(partitioning) = &options.partitioning {
-            // A later attempt has a new sample, which may have the column.
-            partitioning.column_index(&schema).map_err(|error| {
-                match schema.column_with_name(&partitioning.column) {
-                    Some(_) => error,
-                    None => JobError::Unavailable(format!("{error} in the records so far")),
-                }
-            })?;
+        if !options.rules.has_overflow {
+            return Ok(Outcome::Rejected(match misfit {
+                AppendError::Rejected(reason) => reason,
+                _ => format!("{misfit}, and the sink's --schema-mode is strict"),
+            }));
         }
-        Ok(Ok(schema))
+        if index >= *examined && !matches!(misfit, AppendError::Rejected(_)) {
+            // If a later record has a name that no table can hold, this one is judged alone.
+            for records in [following, &following[..1]] {
+                let extended = schema.extended(options.registry.as_ref(), records)?;
+                if extended.arrow() == schema.arrow() {
+                    *examined = index + records.len();
+                    break;
+                } else if let Ok(extended) = options.check_names(&extended) {
+                    return Ok(Outcome::Needs(extended));
+                }
+            }
+        }
+        if schema.arrow().column_with_name(OVERFLOW).is_none() {
+            // An existing table gets the column only for a record that it can then hold.
+            let extended = schema.with_overflow_column();
+            let mut trial =
+                BatchBuilder::new(&extended, None, &options.topic, options.registry.clone());
+            return outcome(
+                trial.append_with_overflow(chunk.partition, record),
+                Outcome::Needs(extended.arrow().clone()),
+            );
+        }
+        outcome(
+            builder.append_with_overflow(chunk.partition, record),
+            Outcome::Appended,
+        )
+    }
+
+    /// Chooses the schema of a new table, for the first of `records`.
+    fn first_schema(&self, records: &[Record]) -> Result<Outcome> {
+        let (options, rules) = (&self.options, &self.options.rules);
+        let discover = |sample: &[Record]| -> Result<_> {
+            let registry = options.registry.as_ref();
+            let types = TopicTypes::discover(&options.topic, registry, sample, Some(rules))?;
+            Ok(options.check_names(&TableSchema::for_sink(&types, rules)))
+        };
+        let mut schema = discover(&[records, &self.sample].concat())?;
+        if schema.is_err() {
+            schema = discover(&records[..1])?;
+        }
+        if schema.is_err() && rules.has_overflow {
+            // The table starts with the declared fields alone, and this record overflows.
+            schema = discover(&[Record::new("{}")])?;
+        }
+        let schema = match schema {
+            Ok(schema) => schema,
+            Err(reason) => return Ok(Outcome::Rejected(reason)),
+        };
+        for field in &options.partitioning {
+            // A later attempt has a new sample, which may have the column.
+            field
+                .check(&schema)
+                .map_err(|error| match field.source_type(&schema) {
+                    Some(_) => error,
+                    None => JobError::Unavailable(format!("cannot partition by column {}: there is no such column in the records so far; waiting for one that has it", field.column)),
+                })?;
+        }
+        Ok(Outcome::Needs(schema))
     }
 }
 
 impl RowOptions {
-    /// Returns a schema with the unknown fields of the first of `records`, or the reason to reject that record.
-    fn extend(
-        &self,
-        schema: &TableSchema,
-        records: &[Record],
-    ) -> Result<Result<SchemaRef, String>> {
-        if self.schema_mode == SchemaMode::Strict {
-            return Ok(Err("the sink's --schema-mode is strict".to_owned()));
-        }
-        let extend = |records| -> Result<_> {
-            let extended = schema.with_added_columns(self.registry.as_ref(), records)?;
-            Ok(extended
-                .ok_or_else(|| "no column can be added for it".to_owned())
-                .and_then(|schema| self.check_names(&schema)))
+    /// Validates the settings that concern rows.
+    pub(crate) fn new(spec: &SinkSpec, topic: &str) -> Result<Self> {
+        let partitioning = parse_fields(spec.partition_by.as_deref())?;
+        let sources = |is_derived| {
+            let fields = partitioning
+                .iter()
+                .filter(|it| it.is_derived() == is_derived);
+            fields.map(|it| it.column.clone()).collect()
         };
-        // A record is judged alone, so that it is not rejected for a later one's fields.
-        match extend(&records[..1])? {
-            Ok(narrow) => Ok(extend(records)?.or(Ok(narrow))),
-            rejected => Ok(rejected),
+        let mut rules = SinkRules {
+            excluded: spec.exclude.clone(),
+            event_times: sources(true),
+            partition_values: sources(false),
+            promotes_types: spec.iceberg.is_some(),
+            has_overflow: spec.schema_mode == SchemaMode::AddColumns,
+            decodes_keys: spec.decode_keys,
+            ..SinkRules::default()
+        };
+        for hint in &spec.types {
+            rules.add_hint(hint).map_err(JobError::Invalid)?;
         }
+        Ok(Self {
+            topic: topic.to_owned(),
+            registry: None,
+            rules: Arc::new(rules),
+            stops_at_rejection: false,
+            partitioning,
+            omits_partition_columns: spec.iceberg.is_none(),
+        })
     }
 
     /// Rejects names that readers cannot tell apart, such as a column `a.b` beside a struct `a` with a field `b`.
     fn check_names(&self, schema: &TableSchema) -> Result<SchemaRef, String> {
         let columns: &Schema = schema.arrow();
-        if let Some(name) = self
-            .partitioning
-            .as_ref()
-            .filter(|by| by.is_derived())
-            .map(Partitioning::name)
-            && columns
-                .fields()
-                .iter()
-                .any(|field| field.name().eq_ignore_ascii_case(&name))
-        {
-            return Err(format!(
-                "the name {name} is taken by the table's partition field"
-            ));
+        let derived = self.partitioning.iter().filter(|by| by.is_derived());
+        for name in derived.map(PartitionField::name) {
+            let mut fields = columns.fields().iter();
+            if fields.any(|field| field.name().eq_ignore_ascii_case(&name)) {
+                return Err(format!(
+                    "the name {name} is taken by the table's partition field"
+                ));
+            }
         }
         iceberg::arrow::arrow_schema_to_schema_auto_assign_ids(columns)
             .map_err(|error| error.message().to_owned())?;
@@ -211,15 +287,22 @@ impl RowOptions {
         indices: &[usize],
         rejections: &mut Vec<Rejection>,
     ) -> Result<PartitionedBatch> {
-        let Some(partitioning) = &self.partitioning else {
-            let partitions = [(PartitionValue::Null, (0..indices.len() as u32).collect())].into();
+        if self.partitioning.is_empty() {
+            let partitions = [(Partition::new(), (0..indices.len() as u32).collect())].into();
             return Ok(PartitionedBatch { batch, partitions });
-        };
-        let column = partitioning.column_index(batch.schema_ref())?;
-        let mut partitions = BTreeMap::<_, Vec<_>>::new();
+        }
+        let mut sources = Vec::new();
+        for field in &self.partitioning {
+            field.check(batch.schema_ref())?;
+            sources.push((field, field.source(&batch)));
+        }
+        let mut partitions = BTreeMap::<Partition, Vec<_>>::new();
         for (row, &index) in indices.iter().enumerate() {
-            match partitioning.value(batch.column(column).as_ref(), row) {
-                Ok(value) => partitions.entry(value).or_default().push(row as u32),
+            let values = sources
+                .iter()
+                .map(|(field, column)| field.value(column, row));
+            match values.collect() {
+                Ok(partition) => partitions.entry(partition).or_default().push(row as u32),
                 Err(reason) => {
                     rejections.push(Rejection { index, reason });
                     if self.stops_at_rejection {
@@ -228,8 +311,12 @@ impl RowOptions {
                 }
             }
         }
-        if self.omits_partition_column && !partitioning.is_derived() {
-            batch.remove_column(column);
+        for field in self.partitioning.iter().filter(|by| !by.is_derived()) {
+            if self.omits_partition_columns
+                && let Ok(index) = batch.schema_ref().index_of(&field.column)
+            {
+                batch.remove_column(index);
+            }
         }
         Ok(PartitionedBatch { batch, partitions })
     }

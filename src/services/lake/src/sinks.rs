@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use tailwater_analytics_api::{JobKind, JobOutput, JobSpec, SinkSpec};
@@ -14,7 +15,6 @@ use crate::delta::DeltaCommitter;
 use crate::error::{Result, blocking};
 use crate::iceberg::{IcebergCommitter, RestCatalog};
 use crate::location::{Location, StorageVariables};
-use crate::partitioning::Partitioning;
 use crate::plain::PlainCommitter;
 use crate::rows::{RowDecoder, RowOptions};
 use crate::writer::SinkWriter;
@@ -113,7 +113,7 @@ impl Destination {
     }
 }
 
-fn settings(job: &JobSpec) -> Result<(&SinkSpec, Option<Partitioning>)> {
+fn settings(job: &JobSpec) -> Result<(&SinkSpec, RowOptions)> {
     let JobOutput::Sink(spec) = &job.output else {
         return Err(JobError::Invalid(format!("{} is not a sink", job.name)));
     };
@@ -123,13 +123,7 @@ fn settings(job: &JobSpec) -> Result<(&SinkSpec, Option<Partitioning>)> {
             spec.commit_interval_ms
         )));
     }
-    Ok((
-        spec,
-        spec.partition_by
-            .as_deref()
-            .map(Partitioning::parse)
-            .transpose()?,
-    ))
+    Ok((spec, RowOptions::new(spec, &job.topic)?))
 }
 
 #[async_trait]
@@ -150,12 +144,12 @@ impl JobType for Sinks {
     }
 
     async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>> {
-        let (spec, partitioning) = settings(&context.spec)?;
+        let (spec, mut rows) = settings(&context.spec)?;
         // The name is shortened so that the key is a valid file name.
         let source = format!("{:.200}.{}", context.topic.name, context.topic.id);
         let options = TableOptions {
             source,
-            partitioning: partitioning.clone(),
+            partitioning: rows.partitioning.clone(),
         };
         let committer = self.destination(spec).await?.open(options).await?;
         let sample = match committer.schema() {
@@ -165,18 +159,13 @@ impl JobType for Sinks {
                     .await?
             }
         };
-        let options = RowOptions {
-            topic: context.spec.topic.clone(),
-            registry: context.registry.clone(),
-            schema_mode: spec.schema_mode,
-            stops_at_rejection: context.stops_at_rejection(),
-            partitioning,
-            omits_partition_column: spec.iceberg.is_none(),
-        };
+        rows.registry.clone_from(&context.registry);
+        rows.stops_at_rejection = context.stops_at_rejection();
+        Arc::make_mut(&mut rows.rules).has_topic = context.is_one_of_several;
         Ok(Box::new(SinkWriter::new(
             spec,
             committer,
-            RowDecoder::new(options, sample),
+            RowDecoder::new(rows, sample),
         )?))
     }
 }

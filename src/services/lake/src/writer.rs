@@ -9,7 +9,7 @@ use futures_util::{TryStreamExt, stream};
 use parquet::basic::{Compression, GzipLevel, ZstdLevel};
 use tailwater_analytics_api::{SinkCompression, SinkSpec};
 use tailwater_jobs::{JobWriter, Rejection};
-use tailwater_service::lock;
+use tailwater_service::{is_memory_short, lock};
 use tailwater_source::{Offsets, RecordChunk};
 
 use crate::committer::Committer;
@@ -35,6 +35,7 @@ pub(crate) struct SinkWriter {
     encoding: Option<BoxFuture<'static, Result<FileSet>>>,
     uploaded: Vec<DataFile>,
     is_full: bool,
+    overflowed: u64,
     /// The calls of [`JobWriter::maintain`] that will still verify the last commit.
     verifications_left: u8,
 }
@@ -59,6 +60,7 @@ impl SinkWriter {
             encoding: None,
             uploaded: Vec::new(),
             is_full: false,
+            overflowed: 0,
             verifications_left: 0,
         };
         writer.use_table_schema()?;
@@ -84,6 +86,7 @@ impl SinkWriter {
             self.uploaded.len() + files.file_count().max(rows.partitions.len()) >= FILES_MAX;
         // The margin lets the commit come first, which avoids a small file with the rest of the chunk.
         self.is_full |= files.size_bytes() >= BUFFER_BYTES_MAX / 4 * 3;
+        self.is_full |= files.size_bytes() >= BUFFER_BYTES_MAX / 16 && is_memory_short();
         if files.size_bytes() >= BUFFER_BYTES_MAX {
             self.upload(std::mem::replace(
                 &mut files,
@@ -138,13 +141,18 @@ impl JobWriter for SinkWriter {
         self.is_full
     }
 
+    fn take_overflowed(&mut self) -> u64 {
+        std::mem::take(&mut self.overflowed)
+    }
+
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>> {
         let (mut next, mut rejections) = (0, Vec::new());
-        // Each round consumes a record or adds a column, and the number of columns is limited.
+        // Each round consumes a record, or adds or widens a column, and the number of columns is limited.
         while next < chunk.records.len() {
             let (decoder, chunk) = (Arc::clone(&self.decoder), Arc::clone(&chunk));
             let decoded = blocking(move || lock(&decoder).decode(&chunk, next)).await?;
             next = decoded.next;
+            self.overflowed += decoded.overflowed;
             rejections.extend(decoded.rejections);
             if let Some(rows) = decoded.rows {
                 self.encode(rows).await?;

@@ -7,15 +7,16 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use serde_json::Value;
-use tailwater_schema::{CompatibilityLevel, INCOMPATIBILITIES_MAX, Schema, SchemaSource};
+use tailwater_schema::{CompatibilityLevel, INCOMPATIBILITIES_MAX, SchemaSource};
 use tokio::time::Instant;
 
-use crate::cache::ParseCache;
+use crate::cache::TextCache;
 use crate::error::ApiError;
 use crate::model::{Extra, Fingerprint, Mode, ScopeConfig, StoredSchema, Version, is_blank};
 use crate::planner::{Registration, check_registration_mode};
 use crate::references::{Resolved, resolve};
 use crate::state::State;
+use crate::worker::{SchemaText, Task, TaskRunner};
 
 /// The settings with which another registry adds a data contract to each new version.
 const CONTRACT_SETTINGS: [&str; 4] = [
@@ -25,11 +26,11 @@ const CONTRACT_SETTINGS: [&str; 4] = [
     "overrideRuleSet",
 ];
 
-/// The state, and the schemas that have been parsed from it.
+/// The state, and the canonical texts of recently used schemas.
 #[derive(Debug, Default)]
 pub(crate) struct Catalog {
     state: RwLock<State>,
-    cache: ParseCache,
+    cache: TextCache,
 }
 
 /// A schema in a request, with what the state said about its subject and references at one moment.
@@ -155,10 +156,9 @@ impl Candidate {
     }
 }
 
-/// A candidate's parsed schema, and the text that would be stored.
+/// The text with which a candidate would be stored.
 struct Parsed {
-    schema: Arc<Schema>,
-    text: String,
+    text: Arc<str>,
     digest: Fingerprint,
 }
 
@@ -171,64 +171,84 @@ impl Catalog {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn analyzer<'a>(&'a self, run: TaskRunner<'a>) -> Analyzer<'a> {
+        Analyzer { catalog: self, run }
+    }
+}
+
+/// A catalog, and the way in which one request parses schemas.
+pub(crate) struct Analyzer<'a> {
+    catalog: &'a Catalog,
+    run: TaskRunner<'a>,
+}
+
+impl Analyzer<'_> {
     fn dependencies(&self, stored: &StoredSchema) -> Result<Vec<Resolved>, ApiError> {
-        resolve(&self.read(), &stored.source.references, true)
+        resolve(&self.catalog.read(), &stored.source.references, true)
     }
 
     /// Returns a Protobuf schema's descriptor in Base64, and `None` for other formats.
     pub(crate) fn serialized(&self, stored: &StoredSchema) -> Result<Option<String>, ApiError> {
-        let dependencies = self.dependencies(stored)?;
-        Ok(self
-            .cache
-            .parse(&stored.source, &dependencies)?
-            .serialized())
+        let text = SchemaText::new(&stored.source, &self.dependencies(stored)?);
+        Ok((self.run)(text, Task::Serialized)?.pop())
+    }
+
+    fn run_on(&self, candidate: &Candidate, task: Task) -> Result<Vec<String>, ApiError> {
+        let text = SchemaText::new(&candidate.source, &candidate.dependencies);
+        (self.run)(text, task)
+    }
+
+    /// Returns the stored form of `source`, which has the candidate's references.
+    fn text(&self, candidate: &Candidate, source: &SchemaSource) -> Result<Arc<str>, ApiError> {
+        let (cache, dependencies) = (&self.catalog.cache, &candidate.dependencies);
+        cache.text(self.run, source, dependencies, candidate.normalize)
     }
 
     fn parse(&self, candidate: &Candidate) -> Result<Parsed, ApiError> {
-        let schema = self
-            .cache
-            .parse(&candidate.source, &candidate.dependencies)
-            .map_err(|error| match ApiError::from(error) {
+        let text = self
+            .text(candidate, &candidate.source)
+            .map_err(|error| match error {
                 ApiError::InvalidSchema(problem) if candidate.is_type_omitted => {
                     let hint = "parsed as AVRO; set schemaType for PROTOBUF or JSON";
                     ApiError::InvalidSchema(format!("{problem} ({hint})"))
                 }
                 error => error,
             })?;
-        let text = match candidate.normalize {
-            true => schema.normalized(),
-            false => schema.canonical().to_owned(),
-        };
         let digest = Fingerprint::of([text.as_bytes()]);
-        Ok(Parsed {
-            schema,
-            text,
-            digest,
-        })
+        Ok(Parsed { text, digest })
     }
 
     /// Returns whether a stored schema is the candidate's. Each stored schema is parsed for this at most twice.
-    fn is_same(&self, candidate: &Candidate, parsed: &Parsed, stored: &StoredSchema) -> bool {
+    fn is_same(
+        &self,
+        candidate: &Candidate,
+        parsed: &Parsed,
+        stored: &StoredSchema,
+    ) -> Result<bool, ApiError> {
         let (new, old) = (&candidate.source, &stored.source);
         let has_same_references = match candidate.normalize {
             true => BTreeSet::from_iter(&new.references) == BTreeSet::from_iter(&old.references),
             false => new.references == old.references,
         };
         if new.schema_type != old.schema_type || !has_same_references {
-            return false;
+            return Ok(false);
         }
-        if old.schema == parsed.text {
-            return true;
+        if old.schema == *parsed.text {
+            return Ok(true);
         }
-        // The references are the candidate's, and so are the dependencies.
-        let parse = || self.cache.parse(old, &candidate.dependencies).ok();
-        let digest = |text: &str| Fingerprint::of([text.as_bytes()]);
-        let (canonical, normalized) = (&stored.canonical, &stored.normalized);
-        let stored_digest = match candidate.normalize {
-            true => normalized.get_or_init(|| Some(digest(&parse()?.normalized()))),
-            false => canonical.get_or_init(|| Some(digest(parse()?.canonical()))),
+        let known = match candidate.normalize {
+            true => &stored.normalized,
+            false => &stored.canonical,
         };
-        *stored_digest == Some(parsed.digest)
+        if known.get().is_none() {
+            let digest = match self.text(candidate, old) {
+                Ok(text) => Some(Fingerprint::of([text.as_bytes()])),
+                Err(ApiError::InvalidSchema(_)) => None,
+                Err(error) => return Err(error),
+            };
+            known.get_or_init(|| digest);
+        }
+        Ok(known.get() == Some(&Some(parsed.digest)))
     }
 
     /// Returns the highest version that has the candidate's schema and satisfies `filter`. It prefers one that is not
@@ -242,7 +262,7 @@ impl Catalog {
         let deleted = candidate.versions.iter().rev().filter(|it| it.is_deleted);
         for version in candidate.live_versions().chain(deleted) {
             candidate.check_deadline()?;
-            if filter(version) && self.is_same(candidate, parsed, &version.schema) {
+            if filter(version) && self.is_same(candidate, parsed, &version.schema)? {
                 return Ok(Some(version));
             }
         }
@@ -269,17 +289,16 @@ impl Catalog {
         candidate: &Candidate,
         only: Option<i32>,
     ) -> Result<Vec<Conflict>, ApiError> {
-        let schema = self.parse(candidate)?.schema;
-        schema.check_new()?;
-        self.conflicts(candidate, &schema, only)
+        self.parse(candidate)?;
+        self.conflicts(candidate, only)
     }
 
     fn conflicts(
         &self,
         candidate: &Candidate,
-        new: &Schema,
         only: Option<i32>,
     ) -> Result<Vec<Conflict>, ApiError> {
+        self.run_on(candidate, Task::CheckNew)?;
         let level = candidate.level();
         let count = match level {
             CompatibilityLevel::None => 0,
@@ -294,11 +313,15 @@ impl Catalog {
             let mut subjects = BTreeSet::new();
             let compared = self.dependencies(&version.schema).and_then(|resolved| {
                 subjects.extend(resolved.iter().map(|it| it.reference.subject.clone()));
-                let old = self.cache.parse(&version.schema.source, &resolved)?;
-                Ok(level.check(new, &old)?)
+                let old = SchemaText::new(&version.schema.source, &resolved);
+                self.run_on(candidate, Task::Compare(level, old))
             });
-            let mut messages =
-                compared.unwrap_or_else(|error| vec![format!("cannot be compared: {error}")]);
+            let mut messages = match compared {
+                Err(error @ ApiError::InvalidSchema(_)) => {
+                    vec![format!("cannot be compared: {error}")]
+                }
+                compared => compared?,
+            };
             messages.truncate(room);
             room -= messages.len();
             if !messages.is_empty() {
@@ -331,21 +354,22 @@ impl Catalog {
         }
         check_registration_mode(&candidate.subject, candidate.mode, placement)?;
         if candidate.mode != Mode::Import {
-            parsed.schema.check_new()?;
-            let conflicts = self.conflicts(candidate, &parsed.schema, None)?;
+            let conflicts = self.conflicts(candidate, None)?;
             if !conflicts.is_empty() {
                 return Ok(Prepared::Incompatible(conflicts));
             }
         }
-        let imported = placement.id.and_then(|id| self.read().schema(id).cloned());
-        let schema = match imported.filter(|it| self.is_same(candidate, &parsed, it)) {
-            Some(schema) => schema,
-            None => {
+        let imported = placement
+            .id
+            .and_then(|id| self.catalog.read().schema(id).cloned());
+        let schema = match imported {
+            Some(schema) if self.is_same(candidate, &parsed, &schema)? => schema,
+            _ => {
                 // The text of a soft-deleted version leads to its id, whichever registry has written it.
                 let source = same.map(|version| version.schema.source.clone());
                 let source = source.unwrap_or_else(|| SchemaSource {
                     schema_type: candidate.source.schema_type,
-                    schema: parsed.text,
+                    schema: parsed.text.to_string(),
                     references: candidate.source.references.clone(),
                 });
                 StoredSchema::new(source, candidate.inherited_contract()?)

@@ -16,7 +16,7 @@ pub(crate) const KEYS: &[Key] = &[
         name: "registry-client-config",
         shape: "FILE",
         default: None,
-        doc: "Client properties file with the SASL credentials with which the schema registry reads and writes the topic _schemas. Required if the services' listener uses SASL.",
+        doc: "Client properties file with the SASL credentials with which the schema registry reads and writes the topic _schemas. Required if the services' listener uses SASL, except with --secure.",
     },
     Key {
         name: "registry-origins",

@@ -6,7 +6,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `record`, `state` | The record format, and the state machine that records are applied to |
-//! | `catalog` | Parsing, lookups and compatibility checks, on blocking threads |
+//! | `catalog`, `worker` | Lookups and compatibility checks on blocking threads, and the processes that parse schemas for them |
 //! | `planner` | The records that a write appends, and the batching of writes |
 //! | `storage` | The tasks that read and write the topic |
 //! | `api` | Routing, authorization and response bodies |
@@ -40,6 +40,7 @@ mod storage;
 mod subject;
 #[cfg(test)]
 mod tests;
+mod worker;
 
 use std::io;
 use std::sync::Arc;

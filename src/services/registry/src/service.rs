@@ -7,7 +7,7 @@ use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
 use tailwater_settings::Key;
 
 use crate::keys::KEYS;
-use crate::{RegistryConfig, serve};
+use crate::{RegistryConfig, serve, worker};
 
 /// The service `registry`.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ impl Service for RegistryService {
             return Ok(Some(Value::Null));
         }
         let reason = "the registry needs Kafka credentials of its own for the topic _schemas: name a client \
-                      properties file with --registry-client-config";
+                      properties file with --registry-client-config, or use --secure";
         if settings.is_set("services") {
             return Err(reason.to_owned());
         }
@@ -44,5 +44,9 @@ impl Service for RegistryService {
             topic: "_schemas".to_owned(),
         };
         Box::pin(serve(config, context.listener, context.shutdown))
+    }
+
+    fn run_worker(&self) -> io::Result<()> {
+        worker::serve()
     }
 }

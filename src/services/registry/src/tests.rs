@@ -14,6 +14,7 @@ use crate::model::Mode;
 use crate::planner::{Batch, Command, Decision, STATE_BYTES_MAX, VERSIONS_MAX, check_capacity};
 use crate::record::{Change, RecordError};
 use crate::subject::GLOBAL;
+use crate::worker::run_here;
 
 /// A response body, or an error code.
 type Outcome = Result<Value, i32>;
@@ -112,6 +113,7 @@ impl Fixture {
         placement: Placement,
     ) -> Result<Prepared, ApiError> {
         self.catalog
+            .analyzer(&run_here)
             .prepare(&self.candidate(subject, source)?, placement)
     }
 
@@ -313,7 +315,11 @@ fn reports_the_subjects_that_a_conflict_may_reveal() {
     registry.register("secret", fixed(1)).unwrap();
     registry.register("a", referring("secret", 1)).unwrap();
     let candidate = registry.candidate("a", avro(r#""int""#)).unwrap();
-    let conflicts = registry.catalog.check(&candidate, None).unwrap();
+    let conflicts = registry
+        .catalog
+        .analyzer(&run_here)
+        .check(&candidate, None)
+        .unwrap();
     assert_eq!(Vec::from_iter(&conflicts[0].subjects), ["secret"]);
 }
 
@@ -509,6 +515,10 @@ fn limits_records_versions_memory_and_comparison_time() {
         true,
         Instant::now(),
     );
-    let error = registry.catalog.check(&late.unwrap(), None).unwrap_err();
+    let error = registry
+        .catalog
+        .analyzer(&run_here)
+        .check(&late.unwrap(), None)
+        .unwrap_err();
     assert!(error.to_string().contains("took too long"));
 }

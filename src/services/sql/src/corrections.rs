@@ -6,14 +6,16 @@ use std::sync::Arc;
 
 use datafusion::common::tree_node::{Transformed, TreeNode};
 use datafusion::common::{Result, ScalarValue, TableReference, not_impl_err};
-use datafusion::logical_expr::expr::{Exists, InSubquery};
+use datafusion::logical_expr::expr::{Case, Exists, InList, InSubquery};
 use datafusion::logical_expr::expr_rewriter::NamePreserver;
+use datafusion::logical_expr::utils::split_binary_owned;
 use datafusion::logical_expr::{
     BinaryExpr, Expr, LogicalPlan, LogicalPlanBuilder, Operator, Subquery, TableSource, ident, lit,
+    when,
 };
 use datafusion::sql::sqlparser::ast::{
-    JoinConstraint, JoinOperator, Query, Select, SelectItem, SetExpr, SetOperator, SetQuantifier,
-    Statement, TableFactor, Visit, Visitor,
+    self, JoinConstraint, JoinOperator, Query, Select, SelectItem, SetExpr, SetOperator,
+    SetQuantifier, Statement, TableFactor, Visit, Visitor,
 };
 
 use crate::error::{ErrorKind, QueryResult};
@@ -36,6 +38,14 @@ impl Visitor for UnsupportedClauses {
     type Break = String;
 
     fn pre_visit_query(&mut self, query: &Query) -> ControlFlow<String> {
+        for cte in query.with.iter().flat_map(|it| &it.cte_tables) {
+            if is_random(&cte.query) && count_references(query, &cte.alias.name) > 1 {
+                return ControlFlow::Break(format!(
+                    "several uses of {}, which has random values",
+                    cte.alias.name
+                ));
+            }
+        }
         let mut pending = vec![&query.body];
         while let Some(body) = pending.pop() {
             if let SetExpr::SetOperation {
@@ -52,6 +62,29 @@ impl Visitor for UnsupportedClauses {
             }
         }
         ControlFlow::Continue(())
+    }
+
+    fn pre_visit_expr(&mut self, expr: &ast::Expr) -> ControlFlow<String> {
+        let is_row = |it: &_| {
+            matches!(
+                it,
+                ast::FunctionArg::Unnamed(ast::FunctionArgExpr::QualifiedWildcard(_))
+            )
+        };
+        match expr {
+            ast::Expr::Function(ast::Function {
+                args: ast::FunctionArguments::List(list),
+                ..
+            }) if list.args.iter().any(is_row) => {
+                ControlFlow::Break(format!("{expr}; name a column"))
+            }
+            ast::Expr::Interval(it)
+                if it.leading_field.is_some() && it.value.to_string().contains('.') =>
+            {
+                ControlFlow::Break(format!("{expr}; put the unit inside the quotes"))
+            }
+            _ => ControlFlow::Continue(()),
+        }
     }
 
     /// Rejects the outer joins whose shared column DataFusion can take from the side that has no row.
@@ -107,6 +140,68 @@ impl Visitor for UnsupportedClauses {
         };
         ControlFlow::Break(clause.to_owned())
     }
+}
+
+fn is_random(query: &Query) -> bool {
+    let found = ast::visit_expressions(query, |expr| match expr {
+        ast::Expr::Function(it)
+            if ["random", "uuid"].contains(&&*it.name.to_string().to_lowercase()) =>
+        {
+            ControlFlow::Break(())
+        }
+        _ => ControlFlow::Continue(()),
+    });
+    found.is_break()
+}
+
+fn count_references(query: &Query, table: &ast::Ident) -> usize {
+    let mut count = 0;
+    let _ = ast::visit_relations(query, |name| {
+        count += usize::from(
+            name.to_string()
+                .trim_matches('"')
+                .eq_ignore_ascii_case(&table.value),
+        );
+        ControlFlow::<()>::Continue(())
+    });
+    count
+}
+
+/// Makes the filters of an optimized plan evaluate a function only for the rows that need it, as in `n > 0 AND 1 / n < 1`.
+pub(crate) fn guard_filters(plan: LogicalPlan) -> Result<LogicalPlan> {
+    let guarded = plan.transform_up_with_subqueries(|node| match node {
+        LogicalPlan::Filter(_) => node.map_expressions(|it| guard(it).map(Transformed::yes)),
+        other => Ok(Transformed::no(other)),
+    })?;
+    Ok(guarded.data)
+}
+
+fn guard(filter: Expr) -> Result<Expr> {
+    let can_fail = |it: &Expr| {
+        it.exists(|it| Ok(matches!(it, Expr::ScalarFunction(_))))
+            .unwrap_or(true)
+    };
+    let op = match filter {
+        Expr::BinaryExpr(BinaryExpr {
+            op: op @ (Operator::And | Operator::Or),
+            ..
+        }) if can_fail(&filter) => op,
+        other => return Ok(other),
+    };
+    let mut tests = split_binary_owned(filter, op);
+    tests.sort_by_cached_key(can_fail);
+    let branch = |test| {
+        Ok(match op {
+            Operator::And => (guard(test)?.is_not_true().into(), lit(false).into()),
+            _ => (guard(test)?.into(), lit(true).into()),
+        })
+    };
+    let branches = tests.into_iter().map(branch).collect::<Result<_>>()?;
+    Ok(Expr::Case(Case::new(
+        None,
+        branches,
+        Some(lit(op == Operator::And).into()),
+    )))
 }
 
 /// Rewrites an unoptimized plan into an equivalent one that the optimizer handles correctly.
@@ -167,7 +262,6 @@ fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
             ..
         })
     );
-    let is_null = |item: &Expr| item.as_literal().is_some_and(ScalarValue::is_null);
     let expr = expr.map_children(|child| correct_expr(child, null_is_false && is_and_or))?;
     expr.transform_data(|expr| {
         Ok(Transformed::yes(match expr {
@@ -182,19 +276,35 @@ fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
                 Expr::Exists(test)
             }
             Expr::InSubquery(test) if test.negated || !null_is_false => null_aware_in(test)?,
-            // The optimizer merges lists as if null were an ordinary value.
-            Expr::InList(mut test)
-                if test.list.iter().any(is_null) && !test.list.iter().all(is_null) =>
+            Expr::InList(test)
+                if test.negated || !null_is_false || test.list.iter().any(is_null) =>
             {
-                test.list.retain(|item| !is_null(item));
-                match test.negated {
-                    true => Expr::InList(test).and(unknown()),
-                    false => Expr::InList(test).or(unknown()),
-                }
+                null_aware_list(test)?
             }
             other => return Ok(Transformed::no(other)),
         }))
     })
+}
+
+/// Spells out the cases in which `IN (list)` is null. The optimizer merges lists as if there were no nulls.
+fn null_aware_list(mut test: InList) -> Result<Expr> {
+    let (count, is_negated, is_known) = (
+        test.list.len(),
+        test.negated,
+        test.expr.clone().is_not_null(),
+    );
+    test.list.retain(|item| !is_null(item));
+    let result = match test.list.len() {
+        0 => return Ok(unknown()),
+        rest if rest == count => Expr::InList(test),
+        _ if is_negated => Expr::InList(test).and(unknown()),
+        _ => Expr::InList(test).or(unknown()),
+    };
+    when(is_known, result).otherwise(unknown())
+}
+
+fn is_null(item: &Expr) -> bool {
+    item.as_literal().is_some_and(ScalarValue::is_null)
 }
 
 /// Adds the cases in which `IN (subquery)` is null. DataFusion's mark join returns only true or false.

@@ -4,57 +4,43 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{io, thread};
 
-use datafusion::execution::memory_pool::{GreedyMemoryPool, MemoryConsumer, MemoryPool};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
 use serde::de::DeserializeOwned;
 use tailwater_analytics_api::{QueryStatistics, SearchRequest};
-use tailwater_service::{Caller, Quota, QuotaPermit, ServiceContext, lock};
-use tokio::sync::{Notify, mpsc};
+use tailwater_service::{
+    Caller, MemoryReservation, ProcessPool, Quota, QuotaPermit, ServiceContext, WorkerExit,
+    WorkerProcess, admit_request, lock,
+};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::SqlConfig;
 use crate::catalog::table_names;
-use crate::error::{ErrorKind, QueryError, QueryResult};
+use crate::error::{ErrorKind, QueryError, QueryResult, memory_error};
 use crate::query::QueryOptions;
-use crate::worker::{OVERHEAD_BYTES, SearchHit, Task, WorkerMessage, WorkerProcess, WorkerSetup};
+use crate::slots::{QuerySlot, QuerySlots};
+use crate::type_cache::TypeCache;
+use crate::worker::{SearchHit, Task, WorkerMessage, WorkerSetup};
 
-/// Maximum running queries. Others wait for up to [`QUEUE_TIMEOUT`]; the connection limits bound their number.
-const QUERIES_MAX: usize = 16;
-const QUERIES_PER_USER_MAX: usize = 8;
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The memory limit of all queries, as a multiple of the limit of one.
-const TOTAL_MEMORY_FACTOR: usize = 4;
 const THREADS_PER_QUERY_MAX: usize = 8;
-const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// A query whose client has not read for this long gives up its slot.
+const PAUSE_DELAY: Duration = Duration::from_millis(100);
+/// The time that a query gets to end after its client has left. Many clients leave as soon as they have the last row.
+const EXIT_DELAY: Duration = Duration::from_millis(20);
 
-/// The limits and metrics that all queries share.
+/// The limits, workers and metrics that all queries share.
 pub(crate) struct QueryEngine {
     config: SqlConfig,
     threads: usize,
-    slots: Quota<String>,
-    slot_freed: Notify,
-    memory: Arc<dyn MemoryPool>,
-    running: Gauge,
+    slots: QuerySlots,
+    /// The queries of each principal whose output has not been dropped.
+    open: Quota<String>,
+    workers: Arc<ProcessPool>,
+    types: TypeCache,
     finished: Family<[(&'static str, &'static str); 1], Counter>,
     bytes_read: Counter,
-}
-
-/// A query's place in the concurrency limits. It is held until the worker has exited and its output is gone, which also
-/// bounds the memory of results that wait for their clients.
-struct QuerySlot {
-    engine: Arc<QueryEngine>,
-    permit: Option<QuotaPermit<String>>,
-}
-
-impl Drop for QuerySlot {
-    fn drop(&mut self) {
-        self.permit = None;
-        self.engine.running.dec();
-        self.engine.slot_freed.notify_waiters();
-    }
 }
 
 /// The output of a query. Dropping it cancels the query.
@@ -64,16 +50,20 @@ pub(crate) struct RunningQuery<T> {
     started: Instant,
     statistics: Arc<Mutex<QueryStatistics>>,
     /// It holds one item, so a slow client pauses the query.
-    items: mpsc::Receiver<T>,
+    items: mpsc::Receiver<(T, MemoryReservation)>,
+    /// The memory of the last item, which the caller has until it asks for the next.
+    item_memory: Option<MemoryReservation>,
     outcome: JoinHandle<QueryResult<()>>,
-    _slot: Arc<QuerySlot>,
+    _open: QuotaPermit<String>,
 }
 
 impl<T> RunningQuery<T> {
     /// Returns the next item, or `None` if the query has succeeded. It is cancel safe, and must not be called again
     /// after `None` or an error.
     pub(crate) async fn next(&mut self) -> QueryResult<Option<T>> {
-        if let Some(item) = self.items.recv().await {
+        self.item_memory = None;
+        if let Some((item, memory)) = self.items.recv().await {
+            self.item_memory = Some(memory);
             return Ok(Some(item));
         }
         let outcome = (&mut self.outcome).await;
@@ -90,60 +80,136 @@ impl<T> RunningQuery<T> {
     }
 }
 
+/// How the conversation with a worker has ended.
+enum Ending {
+    /// The worker is ready for another query.
+    Idle(QueryResult<()>),
+    /// The worker may still be computing.
+    Busy(QueryResult<()>),
+}
+
 /// The task that passes on one worker's output, answers its requests and enforces its limits.
 struct Supervisor<T> {
-    slot: Arc<QuerySlot>,
+    engine: Arc<QueryEngine>,
     caller: Caller,
+    principal: String,
     statistics: Arc<Mutex<QueryStatistics>>,
-    output: mpsc::Sender<T>,
+    output: mpsc::Sender<(T, MemoryReservation)>,
 }
 
 impl<T: DeserializeOwned + Send> Supervisor<T> {
+    /// Waits for a slot, signals `admitted`, and runs the query.
     async fn run(
         self,
-        mut worker: WorkerProcess,
         setup: WorkerSetup,
         limit: Duration,
+        admitted: oneshot::Sender<()>,
     ) -> QueryResult<()> {
-        let memory_exceeded = self.watch_memory(worker.memory_probe());
-        let ended = tokio::select! {
-            ended = Box::pin(self.serve(&mut worker, setup)) => ended,
-            error = memory_exceeded => Ok(Err(error)),
-            () = sleep(limit) => Ok(Err(ErrorKind::TimeLimit.error(format!("the query exceeded its time limit of {limit:?}")))),
-            () = self.output.closed() => Ok(Err(ErrorKind::Cancelled.error("the client has left"))),
+        let (engine, cancelled) = (&self.engine, || {
+            ErrorKind::Cancelled.error("the client has left")
+        });
+        let slot = tokio::select! {
+            slot = engine.slots.admit(&self.principal) => slot?,
+            () = self.output.closed() => return Err(cancelled()),
         };
-        let exit = worker.stop().await;
-        let outcome = ended.unwrap_or_else(|error| Err(exit.explain(&error)));
-        self.slot.engine.record(&lock(&self.statistics), &outcome);
+        let worker = engine.workers.take(&self.principal, slot.is_background());
+        let mut worker = worker.map_err(|error| {
+            ErrorKind::Busy.error(format!("cannot start the query's process: {error}"))
+        })?;
+        let (mut slot, memory_exceeded, _) = (Some(slot), worker.watch(), admitted.send(()));
+        let failed = |error| Ok(Ending::Busy(Err(error)));
+        let ended = tokio::select! {
+            ended = Box::pin(self.serve(&mut worker, setup, &mut slot)) => ended,
+            () = memory_exceeded => failed(ErrorKind::Busy.error("the services are at their memory limit (--services-memory); retry later")),
+            () = sleep(limit) => failed(ErrorKind::TimeLimit.error(format!("the query exceeded its time limit of {limit:?}"))),
+            () = async { self.output.closed().await; sleep(EXIT_DELAY).await } => failed(cancelled()),
+        };
+        let outcome = match ended {
+            Ok(Ending::Idle(outcome)) => {
+                engine.workers.release(worker);
+                outcome
+            }
+            Ok(Ending::Busy(outcome)) => {
+                worker.stop().await;
+                outcome
+            }
+            Err(error) => Err(explain(worker.stop().await, &error)),
+        };
+        engine.record(&lock(&self.statistics), &outcome);
         outcome
     }
 
-    /// Returns the outcome that the worker reports, or the error of its socket.
-    async fn serve(
-        &self,
+    /// Fails with the error of the worker's socket.
+    async fn serve<'a>(
+        &'a self,
         worker: &mut WorkerProcess,
         setup: WorkerSetup,
-    ) -> io::Result<QueryResult<()>> {
+        slot: &mut Option<QuerySlot<'a>>,
+    ) -> io::Result<Ending> {
+        let (types, principal) = (&self.engine.types, &self.principal);
         worker.send(&setup).await?;
         loop {
-            match worker.receive().await? {
-                // If the client has left, `run` ends the query.
-                WorkerMessage::Output(item) => drop(self.output.send(item).await),
+            let (message, memory) = worker.receive().await?;
+            match message {
+                WorkerMessage::Output(item) => {
+                    if let Err(error) = self.forward((item, memory), slot).await {
+                        return Ok(Ending::Busy(Err(error)));
+                    }
+                }
                 WorkerMessage::Progress(statistics) => *lock(&self.statistics) = statistics,
                 WorkerMessage::ListTables => {
                     worker.send(&table_names(self.caller.clone()).await).await?
                 }
                 WorkerMessage::Search(request) => worker.send(&self.search(*request).await).await?,
-                WorkerMessage::Done(statistics, outcome) => {
+                WorkerMessage::LoadTypes(topic) => {
+                    worker
+                        .send(&QueryResult::Ok(types.get(&topic, principal)))
+                        .await?
+                }
+                WorkerMessage::StoreTypes(topic, found) => types.insert(&topic, principal, found),
+                WorkerMessage::Done {
+                    statistics,
+                    outcome,
+                    is_idle,
+                } => {
                     *lock(&self.statistics) = statistics;
-                    return Ok(outcome);
+                    return Ok(if is_idle {
+                        Ending::Idle(outcome)
+                    } else {
+                        Ending::Busy(outcome)
+                    });
                 }
             }
         }
     }
 
+    /// Passes an item on when the client is ready for it. If the client has left, `run` ends the query.
+    async fn forward<'a>(
+        &'a self,
+        item: (T, MemoryReservation),
+        slot: &mut Option<QuerySlot<'a>>,
+    ) -> QueryResult<()> {
+        let mut room = timeout(PAUSE_DELAY, self.output.reserve())
+            .await
+            .ok()
+            .and_then(Result::ok);
+        if room.is_none() && !self.output.is_closed() {
+            *slot = None;
+            let (reserved, resumed) = self
+                .engine
+                .slots
+                .pause(&self.principal, self.output.reserve())
+                .await?;
+            (room, *slot) = (reserved.ok(), Some(resumed));
+        }
+        if let Some(room) = room {
+            room.send(item);
+        }
+        Ok(())
+    }
+
     async fn search(&self, request: SearchRequest) -> QueryResult<Vec<SearchHit>> {
-        let search = self.slot.engine.config.search.as_ref();
+        let search = self.engine.config.search.as_ref();
         let search = search.ok_or_else(|| ErrorKind::Unsupported.error("search is not enabled"))?;
         let hits = search
             .search(self.caller.clone(), request)
@@ -151,14 +217,19 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
             .map_err(|message| ErrorKind::InvalidQuery.error(message))?;
         Ok(hits.into_iter().map(SearchHit::from).collect())
     }
+}
 
-    /// Completes when this worker grows while all workers together are at their limit.
-    async fn watch_memory(&self, probe: impl Fn() -> Option<usize>) -> QueryError {
-        let share = MemoryConsumer::new("worker").register(&self.slot.engine.memory);
-        while share.try_resize(probe().unwrap_or(0)).is_ok() {
-            sleep(MEMORY_CHECK_INTERVAL).await;
+/// Explains why a worker's socket failed with `error` before the query was done.
+fn explain(exit: WorkerExit, error: &io::Error) -> QueryError {
+    match exit {
+        _ if error.kind() == io::ErrorKind::OutOfMemory => ErrorKind::MemoryLimit.error(error),
+        WorkerExit::OutOfMemory => memory_error(),
+        WorkerExit::StackOverflow => ErrorKind::TooComplex.error("the query is nested too deeply"),
+        WorkerExit::Other(exit) => {
+            tracing::warn!(%error, exit, "query worker ended unexpectedly");
+            ErrorKind::Internal
+                .error("the query's process ended unexpectedly; see the service's log")
         }
-        ErrorKind::Busy.error("the running queries together are at the memory limit; retry later")
     }
 }
 
@@ -168,15 +239,10 @@ impl QueryEngine {
             threads: thread::available_parallelism()
                 .map_or(1, usize::from)
                 .min(THREADS_PER_QUERY_MAX),
-            slots: Quota::new(QUERIES_MAX, QUERIES_PER_USER_MAX),
-            slot_freed: Notify::new(),
-            memory: Arc::new(GreedyMemoryPool::new(
-                config
-                    .query_memory_bytes
-                    .saturating_add(OVERHEAD_BYTES)
-                    .saturating_mul(TOTAL_MEMORY_FACTOR),
-            )),
-            running: Gauge::default(),
+            slots: QuerySlots::new(),
+            open: Quota::new(usize::MAX, usize::MAX),
+            workers: ProcessPool::new(config.worker.service),
+            types: TypeCache::default(),
             finished: Family::default(),
             bytes_read: Counter::default(),
             config,
@@ -184,7 +250,7 @@ impl QueryEngine {
         context.register_metric(
             "queries_running",
             "SQL queries that are running",
-            engine.running.clone(),
+            engine.slots.running.clone(),
         );
         context.register_metric(
             "queries",
@@ -199,15 +265,15 @@ impl QueryEngine {
         engine
     }
 
-    /// Starts a worker for `task`, which must output `T`.
+    /// Hands `task`, which must output `T`, to a worker.
     pub(crate) async fn start<T: DeserializeOwned + Send + 'static>(
         self: &Arc<Self>,
         caller: Caller,
         options: QueryOptions,
         task: Task,
     ) -> QueryResult<RunningQuery<T>> {
-        let (started, config) = (Instant::now(), &self.config);
-        let slot = Arc::new(self.admit(&caller.principal()).await?);
+        let (started, config, principal) = (Instant::now(), &self.config, caller.principal());
+        let open = admit_request(&self.open, &principal)?;
         let kafka = caller.kafka()?;
         let setup = WorkerSetup {
             task,
@@ -219,13 +285,11 @@ impl QueryEngine {
             threads: self.threads,
             memory_bytes: config.query_memory_bytes,
         };
-        let worker = WorkerProcess::spawn(&config.worker).map_err(|error| {
-            ErrorKind::Busy.error(format!("cannot start the query's process: {error}"))
-        })?;
         let ((output, items), statistics) = (mpsc::channel(1), Arc::default());
         let supervisor = Supervisor {
-            slot: Arc::clone(&slot),
+            engine: Arc::clone(self),
             caller,
+            principal,
             statistics: Arc::clone(&statistics),
             output,
         };
@@ -233,13 +297,18 @@ impl QueryEngine {
             .timeout
             .unwrap_or(Duration::MAX)
             .min(config.query_timeout);
+        let (admit, admitted) = oneshot::channel();
+        let outcome = tokio::spawn(supervisor.run(setup, limit, admit));
+        // Without a slot, the first call of `next` returns the reason.
+        let _ = admitted.await;
         Ok(RunningQuery {
             deadline: Instant::now() + limit,
             started,
-            _slot: slot,
             statistics,
             items,
-            outcome: tokio::spawn(supervisor.run(worker, setup, limit)),
+            item_memory: None,
+            outcome,
+            _open: open,
         })
     }
 
@@ -255,26 +324,6 @@ impl QueryEngine {
             .await?
             .expect("a successful task outputs its value");
         running.next().await.map(|_| value)
-    }
-
-    async fn admit(self: &Arc<Self>, user: &str) -> QueryResult<QuerySlot> {
-        let acquire = async {
-            loop {
-                let freed = self.slot_freed.notified();
-                match self.slots.try_acquire(user.to_owned()) {
-                    Some(permit) => return permit,
-                    None => freed.await,
-                }
-            }
-        };
-        let permit = timeout(QUEUE_TIMEOUT, acquire).await.map_err(|_| {
-            ErrorKind::Busy.error(format!("too many running queries (at most {QUERIES_PER_USER_MAX} per user and {QUERIES_MAX} in total); retry later"))
-        })?;
-        self.running.inc();
-        Ok(QuerySlot {
-            engine: Arc::clone(self),
-            permit: Some(permit),
-        })
     }
 
     fn record(&self, statistics: &QueryStatistics, outcome: &QueryResult<()>) {

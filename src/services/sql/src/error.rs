@@ -32,6 +32,7 @@ pub(crate) enum ErrorKind {
     Denied,
     UnknownTable,
     UnknownStatement,
+    ResultChanged,
     TopicChanged,
     InvalidValue,
     InvalidRecord,
@@ -59,6 +60,7 @@ impl ErrorKind {
             Self::Denied => (40301, "42501"),
             Self::UnknownTable => (40401, "42P01"),
             Self::UnknownStatement => (40001, "26000"),
+            Self::ResultChanged => (40910, "0A000"),
             Self::TopicChanged => (40910, "40001"),
             Self::InvalidValue => (42210, "22000"),
             Self::InvalidRecord => (42211, "22P02"),
@@ -161,6 +163,12 @@ impl From<DataFusionError> for QueryError {
             DataFusionError::SQL(..)
             | DataFusionError::Plan(_)
             | DataFusionError::SchemaError(..) => ErrorKind::InvalidQuery,
+            // The rest of this message is a dump of the plan.
+            DataFusionError::NotImplemented(text)
+                if text.starts_with("Physical plan does not support") =>
+            {
+                return ErrorKind::Unsupported.error("not supported: this use of a subquery or of an outer query's column; use a join");
+            }
             DataFusionError::NotImplemented(_) => return ErrorKind::Unsupported.error(root),
             DataFusionError::ArrowError(..) | DataFusionError::Execution(_) => {
                 ErrorKind::InvalidValue
@@ -184,13 +192,19 @@ fn reword(kind: ErrorKind, message: &str) -> String {
     if message.starts_with("table '") && message.ends_with("' not found") {
         return format!("{message}: put a topic name with dots in double quotes");
     }
-    match message.split_once("Did you mean") {
+    if message.ends_with("not found in struct") {
+        return format!("{message}: put a name with capitals in double quotes");
+    }
+    match message
+        .split_once("Did you mean")
+        .or(message.split_once("Valid fields"))
+    {
         Some((_, name))
             if kind == ErrorKind::UnknownColumn && name.contains(char::is_uppercase) =>
         {
             format!(
                 "{} Put a column name with capitals in double quotes.",
-                message.trim_end_matches('.')
+                message.replace("?.", "?")
             )
         }
         _ => message.to_owned(),
@@ -206,6 +220,7 @@ impl From<ArrowError> for QueryError {
 impl From<ServiceError> for QueryError {
     fn from(error: ServiceError) -> Self {
         let kind = match error.status() {
+            _ if matches!(error, ServiceError::Busy(_)) => ErrorKind::Busy,
             StatusCode::UNAUTHORIZED | StatusCode::TOO_MANY_REQUESTS => ErrorKind::Unauthenticated,
             StatusCode::FORBIDDEN => ErrorKind::Denied,
             _ => ErrorKind::Unavailable,

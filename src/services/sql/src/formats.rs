@@ -3,17 +3,24 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{ArrayRef, RecordBatch, RecordBatchOptions, StringBuilder};
+use datafusion::arrow::array::{
+    Array, ArrayRef, AsArray as _, RecordBatch, RecordBatchOptions, StringArray, StringBuilder,
+    make_array,
+};
 use datafusion::arrow::csv::WriterBuilder;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef};
-use datafusion::arrow::json::writer::{EncoderOptions, make_encoder};
+use datafusion::arrow::error::ArrowError;
+use datafusion::arrow::json::writer::{
+    Encoder, EncoderFactory, EncoderOptions, NullableEncoder, make_encoder,
+};
 use datafusion::common::Result;
-use datafusion::logical_expr::ScalarFunctionArgs;
-use datafusion_functions_json::udfs::json_union_to_text_udf;
 use parquet::arrow::ArrowWriter;
 use parquet::basic::Compression;
 use parquet::file::properties::WriterProperties;
 use tailwater_analytics_api::{Column, QueryFormat};
+use tailwater_table::JSON;
+
+use crate::dialect::{NUMERIC, Type, Value, is_valid_json, output_name, to_json};
 
 const ROW_GROUP_BYTES: usize = 16 << 20;
 /// The approximate memory for the metadata of a column chunk, which is kept for the footer.
@@ -23,10 +30,11 @@ const COLUMN_CHUNK_BYTES: usize = 4 << 10;
 pub(crate) fn describe_columns(schema: &Schema) -> Vec<Column> {
     let mut taken = HashSet::new();
     let describe = |field: &FieldRef| {
-        let (mut name, mut suffix) = (field.name().clone(), 1);
+        let shown = output_name(field.name());
+        let (mut name, mut suffix) = (shown.to_owned(), 1);
         while !taken.insert(name.clone()) {
             suffix += 1;
-            name = format!("{}_{suffix}", field.name());
+            name = format!("{shown}_{suffix}");
         }
         Column {
             name,
@@ -36,7 +44,7 @@ pub(crate) fn describe_columns(schema: &Schema) -> Vec<Column> {
     schema.fields().iter().map(describe).collect()
 }
 
-fn type_name(data_type: &DataType) -> String {
+pub(crate) fn type_name(data_type: &DataType) -> String {
     use DataType as T;
     let name = match data_type {
         T::Int8 | T::Int16 | T::UInt8 => "smallint",
@@ -44,13 +52,14 @@ fn type_name(data_type: &DataType) -> String {
         T::Int64 | T::UInt32 | T::UInt64 => "bigint",
         T::Float32 => "real",
         T::Float64 => "double",
-        T::Utf8 | T::LargeUtf8 | T::Utf8View => "text",
+        T::Utf8 | T::Utf8View => "text",
+        &NUMERIC => "numeric",
         T::Binary | T::LargeBinary | T::BinaryView => "bytea",
         T::Date32 | T::Date64 => "date",
         T::Time32(_) | T::Time64(_) => "time",
         T::Timestamp(..) => "timestamp",
         T::Interval(_) | T::Duration(_) => "interval",
-        T::Union(..) => "json",
+        &JSON => "json",
         T::Map(..) => "map",
         T::Decimal128(precision, scale) | T::Decimal256(precision, scale) => {
             return format!("decimal({precision},{scale})");
@@ -70,25 +79,79 @@ fn type_name(data_type: &DataType) -> String {
     name.to_owned()
 }
 
+fn json_options() -> EncoderOptions {
+    let options = EncoderOptions::default().with_explicit_nulls(true);
+    options.with_encoder_factory(Arc::new(ExactValues))
+}
+
+/// Returns whether Arrow would print a value of the array differently than PostgreSQL, or as null.
+fn needs_own_text(array: &dyn Array) -> bool {
+    use datafusion::arrow::datatypes::{Float32Type, Float64Type};
+    match array.data_type() {
+        DataType::Float32 => !array
+            .as_primitive::<Float32Type>()
+            .values()
+            .iter()
+            .all(|it| it.is_finite()),
+        DataType::Float64 => !array
+            .as_primitive::<Float64Type>()
+            .values()
+            .iter()
+            .all(|it| it.is_finite()),
+        other => matches!(Type::of(other), Type::Numeric | Type::Interval),
+    }
+}
+
+/// Encodes JSON as it is, and the values for which [`needs_own_text`] holds.
+#[derive(Debug)]
+struct ExactValues;
+
+struct ValueEncoder(Vec<Value>);
+
+impl EncoderFactory for ExactValues {
+    fn make_default_encoder<'a>(
+        &self,
+        _: &'a FieldRef,
+        array: &'a dyn Array,
+        _: &'a EncoderOptions,
+    ) -> Result<Option<NullableEncoder<'a>>, ArrowError> {
+        if *array.data_type() != JSON && !needs_own_text(array) {
+            return Ok(None);
+        }
+        let values = Value::from_array(&make_array(array.to_data()))?;
+        Ok(Some(NullableEncoder::new(
+            Box::new(ValueEncoder(values)),
+            array.logical_nulls(),
+        )))
+    }
+}
+
+impl Encoder for ValueEncoder {
+    fn encode(&mut self, row: usize, out: &mut Vec<u8>) {
+        let mut json = to_json(&self.0[row]).0;
+        if !is_valid_json(&json) {
+            json = to_json(&Value::Text(json)).0;
+        }
+        // In valid JSON, line breaks are only whitespace. An event must stay on one line.
+        out.extend(json.bytes().filter(|byte| !matches!(byte, b'\n' | b'\r')));
+    }
+}
+
+/// Converts each value to PostgreSQL's text form, and nested ones to JSON.
+fn to_text(array: &ArrayRef) -> Result<ArrayRef> {
+    if array.data_type().is_nested() {
+        return to_json_text(array);
+    }
+    let texts = Value::from_array(array)?.into_iter();
+    Ok(Arc::new(StringArray::from_iter(
+        texts.map(|it| (it != Value::Null).then(|| it.to_string())),
+    )))
+}
+
 /// Converts each value to JSON text.
 pub(crate) fn to_json_text(array: &ArrayRef) -> Result<ArrayRef> {
     let field = Arc::new(Field::new("", array.data_type().clone(), true));
-    // The operator `->` returns a union.
-    if let DataType::Union(..) = array.data_type() {
-        let call = ScalarFunctionArgs {
-            args: vec![Arc::clone(array).into()],
-            arg_fields: vec![field],
-            number_rows: array.len(),
-            return_field: Arc::new(Field::new("", DataType::Utf8View, true)),
-            config_options: Arc::default(),
-        };
-        return json_union_to_text_udf()
-            .inner()
-            .invoke_with_args(call)?
-            .cast_to(&DataType::Utf8, None)?
-            .into_array(array.len());
-    }
-    let options = EncoderOptions::default().with_explicit_nulls(true);
+    let options = json_options();
     let mut encoder = make_encoder(&field, array, &options)?;
     let (mut texts, mut text) = (StringBuilder::new(), Vec::new());
     for row in 0..array.len() {
@@ -126,10 +189,16 @@ impl ResultEncoder {
             .iter()
             .zip(describe_columns(schema))
             .map(|(field, column)| {
-                let is_text = matches!(
-                    field.data_type(),
-                    DataType::Union(..) | DataType::Interval(_)
-                ) || (format == QueryFormat::Csv && field.data_type().is_nested());
+                let is_text = match (format, Type::of(field.data_type())) {
+                    (QueryFormat::Json, _) => false,
+                    (QueryFormat::Csv, family) => matches!(
+                        family,
+                        Type::Json | Type::Array | Type::Numeric | Type::Interval
+                    ),
+                    (QueryFormat::Parquet, family) => {
+                        family == Type::Interval || *field.data_type() == JSON
+                    }
+                };
                 Field::new(
                     column.name,
                     if is_text {
@@ -160,11 +229,9 @@ impl ResultEncoder {
 
     /// Returns the next bytes of the output. There may be none yet.
     pub(crate) fn encode(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
-        let convert = |(column, field): (&ArrayRef, &FieldRef)| match column.data_type().is_nested()
-            && !field.data_type().is_nested()
-        {
-            true => to_json_text(column),
-            false => Ok(datafusion::arrow::compute::cast(column, field.data_type())?),
+        let convert = |(column, field): (&ArrayRef, &FieldRef)| match field.data_type() {
+            DataType::Utf8 if *column.data_type() != DataType::Utf8 => to_text(column),
+            other => Ok(datafusion::arrow::compute::cast(column, other)?),
         };
         let columns = batch
             .columns()
@@ -216,7 +283,7 @@ impl ResultEncoder {
 }
 
 fn json_rows(batch: &RecordBatch) -> Result<Vec<u8>> {
-    let options = EncoderOptions::default().with_explicit_nulls(true);
+    let options = json_options();
     let columns = batch.schema_ref().fields().iter().zip(batch.columns());
     let mut encoders = columns
         .map(|(field, column)| make_encoder(field, column, &options))

@@ -23,8 +23,8 @@ use crate::catalog::{TopicCatalog, table_names};
 use crate::engine::{QueryEngine, RunningQuery};
 use crate::error::{ErrorKind, QueryResult};
 use crate::formats::{ResultEncoder, describe_columns};
-use crate::planner::QueryPlanner;
 use crate::query::{QueryContext, QueryOptions};
+use crate::result::ResultRows;
 use crate::worker::Task;
 
 /// A response without events is held back up to this size and time, so that most errors get an error status. The time
@@ -139,20 +139,26 @@ fn event_line(event: &QueryEvent) -> Vec<u8> {
     line
 }
 
-/// Runs the query in a worker, and outputs the response body except for the events `Progress`, `Done` and `Error`.
+/// Runs the query in a worker, and outputs the response body except for the events `Done` and `Error`, and later `Progress`.
 pub(crate) async fn write_result(
     request: &QueryRequest,
     query: &Arc<QueryContext>,
 ) -> QueryResult<()> {
     let output = |bytes: Vec<u8>| query.service.output(ByteBuf::from(bytes));
-    let planner = QueryPlanner::new(Arc::clone(query), &request.sql, &[]).await?;
-    let mut rows = planner.execute(&[]).await?;
+    // With its first event, the response gets its status, and progress is reported.
+    let on_hold = || match request.events {
+        true => output(event_line(&QueryEvent::Progress(
+            query.current_statistics(),
+        ))),
+        false => Ok(()),
+    };
+    let mut rows = ResultRows::start(query, &request.sql, &[], request.max_rows, on_hold).await?;
     let (mut encoder, memory) = (
-        ResultEncoder::new(request.format, &rows.schema())?,
+        ResultEncoder::new(request.format, rows.schema())?,
         query.reservation("output"),
     );
     let (columns, is_json) = (
-        describe_columns(&rows.schema()),
+        describe_columns(rows.schema()),
         request.format == QueryFormat::Json,
     );
     if request.events {

@@ -1,8 +1,8 @@
 //! SQL over topics, through HTTP and the PostgreSQL protocol (docs/sql.md).
 //!
-//! `http` and `postgres` hand each query to the `engine`, which starts a `worker` process for it. There, `parser` and
-//! `planner` turn it into a DataFusion plan over the caller's `catalog`, and `tables` reads the topics with the caller's
-//! credentials.
+//! `http` and `postgres` hand each query to the `engine`, which gives it one of its `slots` and a `worker` process. There,
+//! `parser` and `planner` turn it into a DataFusion plan with PostgreSQL's `dialect` over the caller's `catalog`, `tables`
+//! reads the topics with the caller's credentials, and `result` starts again if their columns turn out too narrow.
 //!
 //! ```no_run
 //! use std::{sync::Arc, time::Duration};
@@ -22,6 +22,7 @@
 
 mod catalog;
 mod corrections;
+mod dialect;
 mod engine;
 mod error;
 mod formats;
@@ -32,8 +33,11 @@ mod planner;
 mod position;
 mod postgres;
 mod query;
+mod result;
 mod size;
+mod slots;
 mod tables;
+mod type_cache;
 mod worker;
 
 use std::io;
@@ -55,13 +59,13 @@ pub struct SqlConfig {
     pub worker: WorkerCommand,
     /// The indexes behind the table function `search`.
     pub search: Option<Arc<dyn TopicSearch>>,
-    /// The memory limit of one query. All queries together may use four times as much.
+    /// The memory limit of one query.
     pub query_memory_bytes: usize,
     /// The time limit of one query, which includes sending its result.
     pub query_timeout: Duration,
 }
 
-/// The SQL service. It has no threads or processes while no query is running.
+/// The SQL service. It has no threads, and keeps a process only for 30 seconds after a query.
 pub struct SqlService {
     engine: Arc<QueryEngine>,
     context: Arc<ServiceContext>,

@@ -2,7 +2,7 @@
 
 use std::any::TypeId;
 
-use datafusion::sql::sqlparser::ast::Statement;
+use datafusion::sql::sqlparser::ast::{Expr, Statement};
 use datafusion::sql::sqlparser::dialect::{Dialect, PostgreSqlDialect, Precedence};
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::parser::{Parser, ParserError};
@@ -36,9 +36,24 @@ pub(crate) fn is_whitespace(token: &TokenWithSpan) -> bool {
     matches!(token.token, Token::Whitespace(_))
 }
 
+/// Splits the sign from an operator, as in `a>-1`. PostgreSQL does that unless the operator has an unusual character.
+fn split_sign(token: TokenWithSpan) -> Vec<TokenWithSpan> {
+    if let Token::CustomBinaryOperator(text) = &token.token
+        && let Some(operator) = text.strip_suffix(['+', '-'])
+        && operator.chars().all(|it| "+-*/<>=".contains(it))
+        && let Ok(parts) = tokenize(&format!("{operator} {}", &text[operator.len()..]))
+    {
+        return parts
+            .into_iter()
+            .map(|it| TokenWithSpan::new(it.token, token.span))
+            .collect();
+    }
+    vec![token]
+}
+
 /// Parses exactly one statement, which must be a query.
 pub(crate) fn parse(sql: &str) -> QueryResult<Statement> {
-    let tokens = tokenize(sql)?;
+    let tokens = Vec::from_iter(tokenize(sql)?.into_iter().flat_map(split_sign));
     let end = tokens
         .iter()
         .rfind(|token| !is_whitespace(token))
@@ -108,6 +123,28 @@ macro_rules! as_in_postgres {
 }
 
 impl Dialect for QueryDialect {
+    /// Parses `IS DISTINCT FROM`, whose right operand the library would extend over `AND` and `OR`.
+    fn parse_infix(
+        &self,
+        parser: &mut Parser,
+        left: &Expr,
+        precedence: u8,
+    ) -> Option<Result<Expr, ParserError>> {
+        use Keyword::{DISTINCT, FROM, IS, NOT};
+        let test = if parser.parse_keywords(&[IS, DISTINCT, FROM]) {
+            Expr::IsDistinctFrom
+        } else if parser.parse_keywords(&[IS, NOT, DISTINCT, FROM]) {
+            Expr::IsNotDistinctFrom
+        } else {
+            return None;
+        };
+        Some(
+            parser
+                .parse_subexpr(precedence)
+                .map(|right| test(left.clone().into(), right.into())),
+        )
+    }
+
     fn supports_select_wildcard_exclude(&self) -> bool {
         true
     }

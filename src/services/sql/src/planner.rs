@@ -2,58 +2,57 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, LazyLock};
 
-use datafusion::arrow::array::{AsArray, RecordBatch};
+use datafusion::arrow::array::AsArray;
 use datafusion::arrow::datatypes::{Schema, SchemaRef};
 use datafusion::catalog::{
     CatalogProvider, CatalogProviderList, MemoryCatalogProvider, MemoryCatalogProviderList,
     MemorySchemaProvider,
 };
 use datafusion::common::{Result, ScalarValue, TableReference};
-use datafusion::datasource::empty::EmptyTable;
+use datafusion::datasource::provider_as_source;
 use datafusion::execution::disk_manager::{DiskManagerBuilder, DiskManagerMode};
 use datafusion::execution::object_store::ObjectStoreUrl;
 use datafusion::execution::runtime_env::RuntimeEnvBuilder;
 use datafusion::execution::{SendableRecordBatchStream, SessionState, SessionStateBuilder};
-use datafusion::logical_expr::{ColumnarValue, LogicalPlan, ScalarUDF, Volatility, create_udf};
+use datafusion::logical_expr::{
+    ColumnarValue, LogicalPlan, LogicalPlanBuilder, ScalarUDF, Volatility, create_udf,
+};
 use datafusion::physical_plan::execute_stream;
 use datafusion::prelude::{SQLOptions, SessionConfig, SessionContext};
 use datafusion::sql::parser::Statement as DataFusionStatement;
 use datafusion::sql::planner::object_name_to_table_reference;
 use datafusion::sql::sqlparser::ast::{
-    Expr, Function, FunctionArguments, Ident, ObjectName, Spanned, Statement, TableFactor, Value,
-    Visit, Visitor, visit_expressions_mut,
+    Expr, ObjectName, Select, SelectItem, Spanned, Statement, TableFactor, Value, Visit, Visitor,
+    visit_expressions_mut,
 };
 use datafusion::sql::sqlparser::tokenizer::Location;
 use datafusion_pg_catalog::pg_catalog::context::EmptyContextProvider;
-use datafusion_pg_catalog::pg_catalog::oid_type_planner::PgOidTypePlanner;
 use datafusion_pg_catalog::setup_pg_catalog;
 use datafusion_pg_catalog::sql::PostgresCompatibilityParser;
 use datafusion_pg_catalog::sql::rules::{
     FixVersionColumnName, SqlStatementRewriteRule, StripCallableQualifier,
 };
 use futures_util::TryStreamExt as _;
-use tailwater_service::lock;
 
 use crate::catalog::{DATABASE, SCHEMA, TopicCatalog};
 use crate::error::{ErrorKind, QueryResult};
-use crate::pg_catalog::{self, PG_CATALOG, PgCatalog, TableListing};
+use crate::pg_catalog::{self, INFORMATION_SCHEMA, PG_CATALOG, PgCatalog, TableListing};
 use crate::postgres::SERVER_VERSION;
 use crate::query::{BATCH_ROWS, QueryContext};
 use crate::tables::{LatestFunction, SearchFunction};
 use crate::worker::WorkerMessage;
-use crate::{corrections, parser, position, size};
+use crate::{corrections, dialect, formats, parser, position};
 
-/// The size at which a batch of the result is split, which bounds the encoded data that waits for the client.
-const SLICE_BYTES: usize = 1 << 20;
-const ROW_BYTES_MAX: usize = 32 << 20;
+/// The functions and settings that every query starts with.
+static TEMPLATE: LazyLock<SessionState> =
+    LazyLock::new(|| template().expect("the session has the catalog that it is given"));
 
-/// Returns the functions and settings that every query starts with.
 fn template() -> Result<SessionState> {
     let mut config = SessionConfig::new()
         .with_default_catalog_and_schema(DATABASE, SCHEMA)
-        .with_information_schema(true)
         .with_batch_size(BATCH_ROWS)
         // Scans are parallel already, and small ones stay in offset order this way.
         .with_round_robin_repartition(false)
@@ -61,13 +60,15 @@ fn template() -> Result<SessionState> {
     let options = config.options_mut();
     options.execution.time_zone = Some("+00:00".to_owned());
     options.sql_parser.collect_spans = true;
+    options.sql_parser.parse_float_as_decimal = true;
     options.sql_parser.map_string_types_to_utf8view = false;
     // As in PostgreSQL, a LIMIT on a sorted subquery returns its first rows.
     options.sql_parser.enable_subquery_sort_elimination = false;
     // It allocates for the whole LIMIT up front.
     options.optimizer.enable_topk_aggregation = false;
-    let mut context = SessionContext::new_with_config(config);
-    datafusion_functions_json::register_all(&mut context)?;
+    // It moves the access to a field of an element before `unnest`.
+    options.optimizer.enable_leaf_expression_pushdown = false;
+    let context = SessionContext::new_with_config(config);
     setup_pg_catalog(&context, DATABASE, EmptyContextProvider).map_err(|error| *error)?;
     let version = format!(
         "PostgreSQL {SERVER_VERSION} (Tailwater {})",
@@ -75,7 +76,7 @@ fn template() -> Result<SessionState> {
     );
     context.register_udf(constant_function("version", version.into()));
     context.register_udf(constant_function("current_catalog", DATABASE.into()));
-    Ok(context.state())
+    Ok(dialect::install(context.state()))
 }
 
 fn constant_function(name: &str, value: ScalarValue) -> ScalarUDF {
@@ -100,10 +101,11 @@ pub(crate) struct QueryPlanner {
 impl QueryPlanner {
     /// Parses `sql` and loads its tables. `parameters` are the values of `$1`, `$2` and so on, as far as they are known.
     pub(crate) async fn new(
-        query: Arc<QueryContext>,
+        catalog: &Arc<TopicCatalog>,
         sql: &str,
         parameters: &[ScalarValue],
     ) -> QueryResult<Self> {
+        let sql = pg_catalog::substitute(sql);
         let mut statement = parser::parse(sql)?;
         corrections::check_clauses(&statement)?;
         // These rewrites can change results, for example by replacing a subquery with NULL, so other queries skip them.
@@ -113,13 +115,12 @@ impl QueryPlanner {
                 .map_err(|error| parser::syntax_error(error, Location::empty()))?;
             statement = rewritten.into_iter().next().unwrap_or(statement);
         }
-        pg_catalog::rewrite_operators(&mut statement);
-        let catalog = Arc::new(TopicCatalog::new(Arc::clone(&query)));
+        pg_catalog::rewrite(&mut statement);
         let planner = Self {
-            context: new_session(&query, &catalog)?,
+            context: new_session(&catalog.query, catalog)?,
             system: PgCatalog::default(),
-            query,
-            catalog,
+            query: Arc::clone(&catalog.query),
+            catalog: Arc::clone(catalog),
             statement: FixVersionColumnName.rewrite(StripCallableQualifier.rewrite(statement)),
         };
         Box::pin(planner.register_tables(parameters)).await?;
@@ -140,20 +141,32 @@ impl QueryPlanner {
         ))
     }
 
-    pub(crate) async fn execute(&self, parameters: &[ScalarValue]) -> QueryResult<ResultRows> {
-        let started = async { self.execute_plan(&self.plan(parameters).await?).await };
-        let batches = self.locate(started.await, parameters).await?;
-        Ok(ResultRows {
-            query: Arc::clone(&self.query),
-            rest: RecordBatch::new_empty(batches.schema()),
-            batches,
-        })
+    /// Starts the statement, which returns at most `rows_max` rows.
+    pub(crate) async fn execute(
+        &self,
+        parameters: &[ScalarValue],
+        rows_max: Option<u64>,
+    ) -> QueryResult<SendableRecordBatchStream> {
+        let started = async {
+            let mut plan = self.plan(parameters).await?;
+            if let (Some(rows), Statement::Query(_)) = (rows_max, &self.statement) {
+                plan = LogicalPlanBuilder::from(plan)
+                    .limit(0, Some(rows.min(i64::MAX as u64) as usize))?
+                    .build()?;
+            }
+            self.execute_plan(&plan).await
+        };
+        self.locate(started.await, parameters).await
     }
 
     async fn execute_plan(&self, plan: &LogicalPlan) -> QueryResult<SendableRecordBatchStream> {
         let state = self.context.state();
+        let plan = corrections::guard_filters(state.optimize(plan)?)?;
         Ok(execute_stream(
-            state.create_physical_plan(plan).await?,
+            state
+                .query_planner()
+                .create_physical_plan(&plan, &state)
+                .await?,
             state.task_ctx(),
         )?)
     }
@@ -198,6 +211,7 @@ impl QueryPlanner {
         mut statement: Statement,
         parameters: &[ScalarValue],
     ) -> QueryResult<LogicalPlan> {
+        dialect::rewrite_statement(&mut statement)?;
         self.bind(&mut statement, parameters)?;
         let plan = self
             .context
@@ -211,7 +225,10 @@ impl QueryPlanner {
         read_only.verify_plan(&plan).map_err(|error| {
             ErrorKind::ReadOnly.error(format!("SQL is read-only: {}", error.message()))
         })?;
-        Ok(corrections::correct_plan(plan)?)
+        Ok(match plan {
+            LogicalPlan::DescribeTable(table) => describe(&table.schema)?,
+            plan => corrections::correct_plan(dialect::rewrite_plan(plan)?)?,
+        })
     }
 
     /// Replaces parameters with calls of constant functions. Unlike DataFusion's placeholders, these have their type
@@ -226,16 +243,7 @@ impl QueryPlanner {
                 bytes += value.size();
                 self.context
                     .register_udf(constant_function(name, value.clone()));
-                *expr = Expr::Function(Function {
-                    name: vec![Ident::new(name)].into(),
-                    uses_odbc_syntax: false,
-                    parameters: FunctionArguments::None,
-                    args: FunctionArguments::None,
-                    filter: None,
-                    null_treatment: None,
-                    over: None,
-                    within_group: Vec::new(),
-                });
+                *expr = dialect::call(name, []);
             }
             ControlFlow::<()>::Continue(())
         });
@@ -247,6 +255,9 @@ impl QueryPlanner {
         let references = self.context.state().resolve_table_references(&statement)?;
         let mut locations = TableLocations::default();
         let _ = self.statement.visit(&mut locations);
+        self.catalog
+            .has_wildcard
+            .store(locations.has_wildcard, Ordering::Relaxed);
         for reference in references
             .iter()
             .filter(|reference| reference.schema().is_none_or(|schema| schema == SCHEMA))
@@ -265,24 +276,20 @@ impl QueryPlanner {
         }
         if !references
             .iter()
-            .any(|reference| matches!(reference.schema(), Some(PG_CATALOG | "information_schema")))
+            .any(|reference| matches!(reference.schema(), Some(PG_CATALOG | INFORMATION_SCHEMA)))
         {
             return Ok(());
         }
         let listing = self.list_tables(parameters).await?;
-        for reference in references
-            .iter()
-            .filter(|reference| reference.schema() == Some(PG_CATALOG))
-        {
-            self.register_system_table(reference.table(), &listing)
-                .await?;
-        }
-        // The statement does not read these. They only appear in information_schema.
-        for (name, schema) in listing {
-            let name = TableReference::bare(name);
-            if !self.context.table_exist(name.clone())? {
-                self.context
-                    .register_table(name, Arc::new(EmptyTable::new(schema)))?;
+        for reference in references {
+            if reference.schema() == Some(PG_CATALOG) {
+                self.register_system_table(reference.table(), &listing)
+                    .await?;
+            } else if reference.schema() == Some(INFORMATION_SCHEMA)
+                && let Some(view) = pg_catalog::view(reference.table(), &listing)?
+            {
+                self.context.deregister_table(reference.clone())?;
+                self.context.register_table(reference, view)?;
             }
         }
         Ok(())
@@ -340,6 +347,21 @@ impl QueryPlanner {
     }
 }
 
+/// Returns the result of `DESCRIBE`.
+fn describe(schema: &Schema) -> Result<LogicalPlan> {
+    let rows = schema.fields().iter().map(|field| {
+        let is_nullable = if field.is_nullable() { "YES" } else { "NO" };
+        let texts = [
+            field.name(),
+            &formats::type_name(field.data_type()),
+            is_nullable,
+        ];
+        texts.map(|text| dialect::Value::Text(text.into())).into()
+    });
+    let table = pg_catalog::table("column_name data_type is_nullable", &Vec::from_iter(rows))?;
+    LogicalPlanBuilder::scan("columns", provider_as_source(table), None)?.build()
+}
+
 /// Returns 0 for `$1`, and so on.
 pub(crate) fn parameter_index(name: &str) -> Option<usize> {
     usize::from(name.strip_prefix('$')?.parse::<u16>().ok()?).checked_sub(1)
@@ -358,14 +380,13 @@ fn new_session(query: &Arc<QueryContext>, topics: &Arc<TopicCatalog>) -> Result<
         MemoryCatalogProviderList::new(),
         MemoryCatalogProvider::new(),
     );
-    for schema in [SCHEMA, PG_CATALOG] {
+    for schema in [SCHEMA, PG_CATALOG, INFORMATION_SCHEMA] {
         database.register_schema(schema, Arc::new(MemorySchemaProvider::new()))?;
     }
     databases.register_catalog(DATABASE.to_owned(), Arc::new(database));
-    let mut state = SessionStateBuilder::new_from_existing(template()?)
+    let mut state = SessionStateBuilder::new_from_existing(TEMPLATE.clone())
         .with_runtime_env(runtime)
         .with_catalog_list(Arc::new(databases))
-        .with_type_planner(Arc::new(PgOidTypePlanner))
         .build();
     state.config_mut().options_mut().execution.target_partitions = query.threads;
     let context = SessionContext::new_with_state(state);
@@ -383,10 +404,22 @@ fn new_session(query: &Arc<QueryContext>, topics: &Arc<TopicCatalog>) -> Result<
 struct TableLocations {
     tables: BTreeMap<TableReference, Location>,
     is_in_call: bool,
+    has_wildcard: bool,
 }
 
 impl Visitor for TableLocations {
     type Break = ();
+
+    fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<()> {
+        let mut items = select.projection.iter();
+        self.has_wildcard |= items.any(|it| {
+            matches!(
+                it,
+                SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..)
+            )
+        });
+        ControlFlow::Continue(())
+    }
 
     fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
         self.is_in_call = matches!(table, TableFactor::Table { args: Some(_), .. });
@@ -400,42 +433,5 @@ impl Visitor for TableLocations {
             self.tables.entry(reference).or_insert(name.span().start);
         }
         ControlFlow::Continue(())
-    }
-}
-
-/// The result of a query, in batches of limited size.
-pub(crate) struct ResultRows {
-    query: Arc<QueryContext>,
-    batches: SendableRecordBatchStream,
-    rest: RecordBatch,
-}
-
-impl ResultRows {
-    pub(crate) fn schema(&self) -> SchemaRef {
-        self.batches.schema()
-    }
-
-    /// Returns the next batch, which is not empty.
-    pub(crate) async fn next(&mut self) -> QueryResult<Option<RecordBatch>> {
-        while self.rest.num_rows() == 0 {
-            match self.batches.try_next().await? {
-                Some(batch) => self.rest = batch,
-                None => return Ok(None),
-            }
-        }
-        let (mut rows, mut bytes) = (0, 0);
-        while rows < self.rest.num_rows().min(BATCH_ROWS) && bytes < SLICE_BYTES {
-            bytes += size::row_bytes(self.rest.columns(), rows);
-            rows += 1;
-        }
-        if bytes > ROW_BYTES_MAX + SLICE_BYTES {
-            return Err(ErrorKind::MemoryLimit.error(format!(
-                "a row of the result exceeds the limit of {ROW_BYTES_MAX} bytes"
-            )));
-        }
-        let slice = self.rest.slice(0, rows);
-        self.rest = self.rest.slice(rows, self.rest.num_rows() - rows);
-        lock(&self.query.statistics).rows += rows as u64;
-        Ok(Some(slice))
     }
 }

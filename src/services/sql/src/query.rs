@@ -11,6 +11,7 @@ use tailwater_client::{Client, Config, Tokio};
 use tailwater_service::{ServiceError, lock};
 use tailwater_source::RegistryClient;
 
+use crate::catalog::Misfit;
 use crate::error::QueryResult;
 use crate::worker::ServiceChannel;
 
@@ -31,7 +32,7 @@ pub(crate) struct QueryContext {
     pub(crate) kafka: Config,
     /// The registry, with the caller's credentials.
     pub(crate) registry: Option<RegistryClient>,
-    pub(crate) service: ServiceChannel,
+    pub(crate) service: Arc<ServiceChannel>,
     pub(crate) skips_invalid: bool,
     pub(crate) started: Instant,
     pub(crate) threads: usize,
@@ -40,6 +41,8 @@ pub(crate) struct QueryContext {
     /// The number of readers in the plan so far. Each has its own Kafka client.
     pub(crate) readers: AtomicUsize,
     pub(crate) statistics: Mutex<QueryStatistics>,
+    /// The first record that a reader has found to need wider types.
+    pub(crate) misfit: Mutex<Option<Misfit>>,
 }
 
 impl fmt::Debug for QueryContext {

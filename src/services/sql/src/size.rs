@@ -47,10 +47,6 @@ fn value_bytes(array: &dyn Array, rows: Range<usize>) -> usize {
                 field.name().len() / 8 * rows.len() + value_bytes(column, rows.clone())
             })
             .sum(),
-        DataType::Union(..) => rows
-            .clone()
-            .map(|row| value_bytes(&array.as_union().value(row), 0..1))
-            .sum(),
         fixed if fixed.is_primitive() || *fixed == DataType::Boolean => 0,
         _ => array.get_buffer_memory_size() / array.len().max(1) * rows.len(),
     };

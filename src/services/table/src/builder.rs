@@ -6,12 +6,15 @@ use std::mem::take;
 use arrow::array::{RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
 use jiter::{Jiter, Peek};
+use serde::de::IgnoredAny;
 use tailwater_schema::SchemaType;
 use tailwater_source::{DecodedValue, Record, RegistryClient, SourceError, ValueDecoder};
 
 use crate::column::{Column, ROW_BYTES_MAX, RowContext};
-use crate::error::{RowResult, rejected};
+use crate::error::RowResult;
 use crate::metadata::MetadataColumn;
+use crate::overflow::Overflow;
+use crate::rules::FilteringDecoder;
 use crate::struct_columns::StructColumns;
 use crate::{AppendError, TableSchema};
 
@@ -20,13 +23,15 @@ const BATCH_BYTES: usize = 8 << 20;
 /// The end of the year 9999. Many readers fail on a later timestamp.
 const TIMESTAMP_MAX_MS: i64 = 253_402_300_799_999;
 
-/// The handling of a field that is not null and has no column.
+/// The way in which a record's value is converted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UnknownFields {
-    /// The field is skipped.
-    Ignore,
-    /// The record fails with [`AppendError::UnknownField`].
-    Reject,
+enum Conversion {
+    /// Every field must fit a column.
+    Strict,
+    /// What fits no column goes to `_overflow`.
+    Partial,
+    /// The whole value goes to `_overflow`.
+    Whole,
 }
 
 /// A record batch under construction.
@@ -38,8 +43,11 @@ pub struct BatchBuilder {
     /// The projected metadata columns with their positions.
     metadata: Vec<(usize, MetadataColumn)>,
     keys: ValueDecoder,
-    values: ValueDecoder,
-    unknown_fields: UnknownFields,
+    values: FilteringDecoder,
+    topic: String,
+    is_sink: bool,
+    has_overflow: bool,
+    skips_unknown_fields: bool,
     reads_fields: bool,
     reads_whole_value: bool,
     fixed_row_bytes: usize,
@@ -50,8 +58,8 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Creates a builder for the columns at the positions in `projection`, or for all. Other fields are not checked
-    /// against their types, and values are not even decoded if no column needs them.
+    /// Creates a builder for the columns at the positions in `projection`, or for all. Unless it has all value columns,
+    /// other fields are skipped, and values are not even decoded if no column needs them.
     ///
     /// # Panics
     /// A position is not in the schema.
@@ -59,16 +67,19 @@ impl BatchBuilder {
     pub fn new(
         schema: &TableSchema,
         projection: Option<&[usize]>,
-        unknown_fields: UnknownFields,
+        topic: &str,
         registry: Option<RegistryClient>,
     ) -> Self {
         let fields = schema.arrow().fields();
         let projection = projection.map_or_else(|| (0..fields.len()).collect(), <[_]>::to_vec);
         let projected: BTreeSet<_> = projection.iter().copied().collect();
-        let table = StructColumns::new(fields, String::new(), |position| {
+        let mut table = StructColumns::new(fields, String::new(), |position| {
             projected.contains(&position)
         })
         .expect("a table schema has only supported types");
+        if let Some(rules) = &schema.sink {
+            table.apply_hints(rules, "");
+        }
         let metadata: Vec<_> = projected
             .iter()
             .filter_map(|&position| Some((position, MetadataColumn::of(&fields[position])?)))
@@ -76,6 +87,7 @@ impl BatchBuilder {
         let reads_whole_value = metadata
             .iter()
             .any(|column| column.1 == MetadataColumn::Value);
+        let (is_sink, value_columns) = (schema.sink.is_some(), projected.len() - metadata.len());
         Self {
             schema: schema
                 .arrow()
@@ -83,9 +95,12 @@ impl BatchBuilder {
                 .expect("the positions are in the schema")
                 .into(),
             keys: ValueDecoder::new(registry.clone().filter(|_| schema.decodes_keys)),
-            values: ValueDecoder::new(registry),
-            reads_fields: metadata.len() < projected.len()
-                || (unknown_fields == UnknownFields::Reject && !reads_whole_value),
+            values: FilteringDecoder::new(registry, schema.sink.as_deref()),
+            topic: topic.to_owned(),
+            is_sink,
+            has_overflow: schema.sink.as_ref().is_some_and(|it| it.has_overflow),
+            skips_unknown_fields: value_columns < schema.value_column_count(),
+            reads_fields: value_columns > 0 || (is_sink && !reads_whole_value),
             reads_whole_value,
             fixed_row_bytes: projected
                 .iter()
@@ -94,11 +109,15 @@ impl BatchBuilder {
             projection,
             table,
             metadata,
-            unknown_fields,
             rows: 0,
             size_bytes: 0,
             rejected_bytes: 0,
         }
+    }
+
+    /// Sets whether top-level fields without a column are skipped, and returns the previous setting.
+    pub fn skip_unknown_fields(&mut self, skips: bool) -> bool {
+        std::mem::replace(&mut self.skips_unknown_fields, skips)
     }
 
     /// Appends a row. The value columns of a tombstone are null.
@@ -109,16 +128,77 @@ impl BatchBuilder {
     /// # Panics
     /// The caller has ignored [`BatchBuilder::is_full`] until the batch reached the 2 GiB that Arrow's offsets allow.
     pub fn append(&mut self, partition: i32, record: &Record) -> Result<(), AppendError> {
+        self.convert(partition, record, Conversion::Strict)
+    }
+
+    /// Appends a row, with what fits no column in `_overflow`. That is the whole value if it is not an object with unique
+    /// names.
+    ///
+    /// # Errors
+    /// Like [`BatchBuilder::append`]. Any JSON is accepted, unless it lacks a required column.
+    ///
+    /// # Panics
+    /// The table has no `_overflow`, or as in [`BatchBuilder::append`].
+    pub fn append_with_overflow(
+        &mut self,
+        partition: i32,
+        record: &Record,
+    ) -> Result<(), AppendError> {
+        let mut columns = self.metadata.iter();
+        assert!(columns.any(|column| column.1 == MetadataColumn::Overflow));
+        match self.convert(partition, record, Conversion::Partial) {
+            Err(error @ (AppendError::Rejected(_) | AppendError::Mismatch(_))) => self
+                .convert(partition, record, Conversion::Whole)
+                .map_err(|_| error),
+            other => other,
+        }
+    }
+
+    #[inline]
+    fn convert(
+        &mut self,
+        partition: i32,
+        record: &Record,
+        conversion: Conversion,
+    ) -> Result<(), AppendError> {
+        let mut context = self.context(conversion, self.is_sink);
+        match self.try_convert(partition, record, conversion, &mut context) {
+            // The record has a column's name in two cases.
+            Err(AppendError::Rejected(_)) if context.has_ignored_case => {
+                let mut context = self.context(conversion, false);
+                self.try_convert(partition, record, conversion, &mut context)
+            }
+            other => other,
+        }
+    }
+
+    #[inline]
+    fn context(&self, conversion: Conversion, ignores_case: bool) -> RowContext {
+        RowContext {
+            is_sink: self.is_sink,
+            has_schema: false,
+            keeps_originals: false,
+            allows_quotes: false,
+            skips_unknown_fields: self.skips_unknown_fields,
+            ignores_case,
+            has_ignored_case: false,
+            overflow: (conversion != Conversion::Strict).then(Overflow::default),
+            size_bytes: self.fixed_row_bytes,
+        }
+    }
+
+    fn try_convert(
+        &mut self,
+        partition: i32,
+        record: &Record,
+        conversion: Conversion,
+        context: &mut RowContext,
+    ) -> Result<(), AppendError> {
         assert!(
             self.size_bytes + ROW_BYTES_MAX <= i32::MAX as usize,
             "a full batch was not finished"
         );
-        let mut context = RowContext {
-            unknown_fields: self.unknown_fields,
-            allows_quotes: false,
-            size_bytes: self.fixed_row_bytes,
-        };
-        if let Err(error) = self.write_row(partition, record, &mut context) {
+        if let Err(error) = self.write_row(partition, record, conversion, context) {
             self.table
                 .columns
                 .iter_mut()
@@ -139,13 +219,18 @@ impl BatchBuilder {
         &mut self,
         partition: i32,
         record: &Record,
+        conversion: Conversion,
         context: &mut RowContext,
     ) -> RowResult {
         let row = self.rows;
         let mut value = None;
-        if self.reads_fields {
+        if self.reads_fields || self.values.is_filtering() {
             value = self.values.value(record).map_err(AppendError::from)?;
             match &value {
+                _ if !self.reads_fields => {}
+                Some(value) if conversion == Conversion::Whole => {
+                    self.write_whole(value, context)?
+                }
                 Some(value) => self.write_fields(value, context)?,
                 None => self.table.check_required(row)?,
             }
@@ -170,6 +255,13 @@ impl BatchBuilder {
                     column.set_bytes(row, value.as_ref().map(|value| &*value.bytes), context)
                 }
                 MetadataColumn::RawKey => column.set_bytes(row, record.key.as_deref(), context),
+                MetadataColumn::Topic => column.set_text(row, Some(self.topic.as_bytes()), context),
+                MetadataColumn::Overflow => {
+                    let overflow = context.overflow.as_ref().zip(value.as_ref());
+                    let json =
+                        overflow.and_then(|(overflow, value)| overflow.to_json(&value.bytes));
+                    column.set_text(row, json.as_deref(), context)
+                }
                 MetadataColumn::Tombstone => {
                     column.set_integer(row, Some(record.value.is_none().into()))
                 }
@@ -178,15 +270,28 @@ impl BatchBuilder {
         Ok(())
     }
 
+    fn write_whole(&mut self, value: &DecodedValue<'_>, context: &mut RowContext) -> RowResult {
+        // This parser has no limit on the depth of what it skips.
+        let text = str::from_utf8(&value.bytes).ok();
+        if text.is_none_or(|text| serde_json::from_str::<IgnoredAny>(text).is_err()) {
+            return Err(AppendError::Rejected("the value is not valid JSON".to_owned()).into());
+        }
+        let overflow = context.overflow.get_or_insert_default();
+        overflow.push(0..value.bytes.len());
+        self.table.check_required(self.rows)
+    }
+
     fn write_fields(&mut self, value: &DecodedValue<'_>, context: &mut RowContext) -> RowResult {
         let format = value
             .schema
             .as_ref()
             .map(|writer| writer.schema.schema_type());
+        context.has_schema = format.is_some();
+        context.keeps_originals = self.has_overflow && !context.has_schema;
         context.allows_quotes = format == Some(SchemaType::Protobuf);
         let mut json = Jiter::new(&value.bytes);
         if !matches!(json.peek(), Ok(Peek::Object)) {
-            return Err(rejected("the value is not a JSON object".to_owned()));
+            return Err(AppendError::Rejected("the value is not a JSON object".to_owned()).into());
         }
         self.table.read(self.rows, &mut json, context)?;
         Ok(json.finish()?)

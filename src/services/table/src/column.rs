@@ -16,23 +16,60 @@ use arrow::datatypes::{DataType, FieldRef, TimeUnit};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use jiter::{Jiter, Peek};
 use tailwater_client::Header;
+use tailwater_schema::ValueType;
 
 use crate::error::{RowResult, excerpt, rejected};
+use crate::overflow::Overflow;
+use crate::rules::SinkRules;
 use crate::struct_columns::StructColumns;
-use crate::{UnknownFields, UnsupportedColumn, scalar};
+use crate::{AppendError, JSON, UnsupportedColumn, scalar};
 
 /// Maximum size of one row. A list of empty objects can be thousands of times larger in columns than in JSON.
 pub(crate) const ROW_BYTES_MAX: usize = 64 << 20;
 
 /// The state of converting one record.
 pub(crate) struct RowContext {
-    pub(crate) unknown_fields: UnknownFields,
-    /// Whether integers may be strings, as in Protobuf's JSON mapping.
+    /// A sink's text columns hold any value, and its timestamps may be numbers. A query's types are strict.
+    pub(crate) is_sink: bool,
+    pub(crate) has_schema: bool,
+    /// Whether a value that its column changes is also kept in `_overflow`.
+    pub(crate) keeps_originals: bool,
+    /// Whether integers may be strings and enums numbers, as in Protobuf's JSON mapping.
     pub(crate) allows_quotes: bool,
+    /// Whether a top-level field without a column is skipped. A nested one never is.
+    pub(crate) skips_unknown_fields: bool,
+    /// Whether a field may fill a column whose name differs in case, and whether one has.
+    pub(crate) ignores_case: bool,
+    pub(crate) has_ignored_case: bool,
+    /// The values that fit no column, or `None` if the first one rejects the record.
+    pub(crate) overflow: Option<Overflow>,
     pub(crate) size_bytes: usize,
 }
 
 impl RowContext {
+    #[inline]
+    pub(crate) fn overflow_count(&self) -> usize {
+        self.overflow.as_ref().map_or(0, Overflow::len)
+    }
+
+    /// Names the member or item that has the values which have overflowed since there were `first`.
+    #[inline]
+    pub(crate) fn nest_overflow(
+        &mut self,
+        first: usize,
+        name: impl FnOnce() -> String,
+    ) -> RowResult {
+        let Some(overflow) = self.overflow.as_ref().filter(|it| it.len() > first) else {
+            return Ok(());
+        };
+        let name = name();
+        self.reserve(overflow.pointer_bytes(first, &name))?;
+        self.overflow
+            .iter_mut()
+            .for_each(|it| it.nest(first, &name));
+        Ok(())
+    }
+
     /// Counts memory before it is allocated.
     #[inline]
     fn reserve(&mut self, bytes: usize) -> RowResult {
@@ -78,6 +115,8 @@ pub(crate) struct Column {
     path: String,
     /// The size of a row without its variable-length parts, which is also the size of a null.
     pub(crate) fixed_bytes: usize,
+    /// Whether a sink's text column has strings as JSON too.
+    is_json: bool,
     validity: Vec<bool>,
     values: Values,
 }
@@ -130,9 +169,20 @@ impl Column {
             field: field.clone(),
             path,
             fixed_bytes: 1 + value_bytes,
+            is_json: false,
             validity: Vec::new(),
             values,
         })
+    }
+
+    /// Marks the columns that have the hint `json`. `path` is this one's name in hints.
+    pub(crate) fn apply_hints(&mut self, rules: &SinkRules, path: &str) {
+        self.is_json = rules.hints.get(path) == Some(&ValueType::Any);
+        match &mut self.values {
+            Values::List { item, .. } => item.apply_hints(rules, path),
+            Values::Struct(fields) => fields.apply_hints(rules, &format!("{path}.")),
+            _ => {}
+        }
     }
 
     /// Appends nulls until there are `rows` rows.
@@ -230,6 +280,16 @@ impl Column {
         self.set_bytes_with(row, value, context, scalar::write_as_text)
     }
 
+    /// Sets UTF-8 text as it is.
+    pub(crate) fn set_text(
+        &mut self,
+        row: usize,
+        value: Option<&[u8]>,
+        context: &mut RowContext,
+    ) -> RowResult {
+        self.set_bytes_with(row, value, context, |text, out| out.extend_from_slice(text))
+    }
+
     fn set_bytes_with(
         &mut self,
         row: usize,
@@ -318,14 +378,16 @@ impl Column {
         let (start, data_type) = (json.current_index(), self.field.data_type());
         let converted = match (&mut self.values, peek) {
             (Values::Integer(values), _) => {
-                scalar::integer(json, peek, data_type, context.allows_quotes)
-                    .map(|value| values.push(value))
+                scalar::integer(json, peek, data_type, context).map(|value| values.push(value))
             }
-            (Values::Float(values), _) => scalar::float(json, peek)
-                .filter(|&value| {
-                    matches!(data_type, DataType::Float64) || scalar::fits_float32(value)
-                })
-                .map(|value| values.push(value)),
+            (Values::Float(values), _) => {
+                scalar::float(json, peek, context.is_sink || context.has_schema)
+                    .filter(|&value| {
+                        matches!(data_type, DataType::Float64) || scalar::fits_float32(value)
+                    })
+                    // SQL has no negative zero in comparisons, and Arrow has.
+                    .map(|value| values.push(if context.is_sink { value } else { value + 0.0 }))
+            }
             (
                 Values::Decimal {
                     values,
@@ -333,7 +395,7 @@ impl Column {
                     limit,
                 },
                 _,
-            ) => scalar::decimal(json, peek, *scale, true)
+            ) => scalar::decimal(json, peek, *scale, context.is_sink || context.has_schema)
                 .filter(|value| value.unsigned_abs() < *limit)
                 .map(|value| values.push(value)),
             (
@@ -344,7 +406,12 @@ impl Column {
                 },
                 _,
             ) => {
-                let text = read_text(json, peek)?;
+                let text = match self.is_json || !context.is_sink && *data_type == JSON {
+                    true => read_json(json, peek)?,
+                    false if peek == Peek::String => json.known_str()?,
+                    false if context.is_sink || context.allows_quotes => read_json(json, peek)?,
+                    false => return self.mismatch(row, json, start, context),
+                };
                 context.reserve(text.len())?;
                 bytes.extend_from_slice(text.as_bytes());
                 offsets.push(bytes.len() as i32);
@@ -362,7 +429,7 @@ impl Column {
                 match (data_type, peek) {
                     (DataType::List(_), Peek::Array) => item.read_items(json, context)?,
                     (DataType::Map(..), Peek::Object) => item.read_entries(json, context)?,
-                    _ => return self.reject_value(json, start),
+                    _ => return self.mismatch(row, json, start, context),
                 }
                 offsets.push(item.validity.len() as i32);
                 Some(())
@@ -371,31 +438,69 @@ impl Column {
             _ => None,
         };
         if converted.is_none() {
-            return self.reject_value(json, start);
+            return self.mismatch(row, json, start, context);
+        }
+        if context.keeps_originals && self.has_changed(json.slice_to_current(start)) {
+            match &mut context.overflow {
+                Some(overflow) => overflow.push(start..json.current_index()),
+                None => return self.mismatch(row, json, start, context),
+            }
         }
         self.validity.push(true);
         Ok(())
     }
 
+    /// Returns whether the last value was rounded, or has become a string. `original` is its JSON.
+    #[inline]
+    fn has_changed(&self, original: &[u8]) -> bool {
+        match (&self.values, self.field.data_type()) {
+            (Values::Float(values), _) => {
+                !scalar::is_same_number(original, values[values.len() - 1])
+            }
+            (Values::Bytes { .. }, _) => {
+                !self.is_json && !matches!(original[0], b'"' | b'[' | b'{')
+            }
+            (_, DataType::Timestamp(..)) => scalar::has_nanoseconds(original),
+            _ => false,
+        }
+    }
+
+    /// Handles the value at `start`, which does not fit: it overflows, or else it rejects the record.
     #[cold]
-    fn reject_value(&self, json: &mut Jiter<'_>, start: usize) -> RowResult {
+    fn mismatch(
+        &mut self,
+        row: usize,
+        json: &mut Jiter<'_>,
+        start: usize,
+        context: &mut RowContext,
+    ) -> RowResult {
         if json.current_index() == start {
             json.next_skip()?;
         }
+        if let Some(overflow) = &mut context.overflow
+            && self.field.is_nullable()
+        {
+            overflow.push(start..json.current_index());
+            self.truncate(row);
+            return self.set_null(row);
+        }
         let value = excerpt(json.slice_to_current(start));
         let data_type = excerpt(self.field.data_type().to_string().as_bytes());
-        Err(rejected(format!(
+        let reason = format!(
             "column {} of type {data_type} cannot hold {value}",
             self.path
-        )))
+        );
+        Err(AppendError::Mismatch(reason).into())
     }
 
     /// Appends the items of an array to this column.
     fn read_items(&mut self, json: &mut Jiter<'_>, context: &mut RowContext) -> RowResult {
-        let mut next = json.known_array()?;
+        let (first, mut next) = (self.len(), json.known_array()?);
         while next.is_some() {
             context.reserve(self.fixed_bytes)?;
-            self.read(self.validity.len(), json, context)?;
+            let (row, overflowed) = (self.len(), context.overflow_count());
+            self.read(row, json, context)?;
+            context.nest_overflow(overflowed, || (row - first).to_string())?;
             next = json.array_step()?;
         }
         Ok(())
@@ -408,10 +513,11 @@ impl Column {
         while let Some(name) = next {
             let index = self.add_entry(context)?;
             let [key, value] = self.entry_columns();
-            key.set_bytes_with(index, Some(name.as_bytes()), context, |text, out| {
-                out.extend_from_slice(text)
-            })?;
+            key.set_text(index, Some(name.as_bytes()), context)?;
+            let name = context.overflow.is_some().then(|| name.to_owned());
+            let overflowed = context.overflow_count();
             value.read(index, json, context)?;
+            context.nest_overflow(overflowed, || name.unwrap_or_default())?;
             next = json.next_key()?;
         }
         // Some readers fail on a whole Parquet file if one map in it has a duplicate key.
@@ -493,12 +599,9 @@ fn is_map_entry(entry: &FieldRef) -> bool {
         && matches!(entry.data_type(), DataType::Struct(pair) if pair.len() == 2 && pair[0].data_type().is_string())
 }
 
-/// Reads the content of a string, or the JSON text of any other value.
+/// Reads the JSON text of a value.
 #[inline]
-fn read_text<'a>(json: &'a mut Jiter<'_>, peek: Peek) -> RowResult<&'a str> {
-    if peek == Peek::String {
-        return Ok(json.known_str()?);
-    }
+fn read_json<'a>(json: &'a mut Jiter<'_>, peek: Peek) -> RowResult<&'a str> {
     let start = json.current_index();
     json.known_skip(peek)?;
     str::from_utf8(json.slice_to_current(start))

@@ -15,9 +15,12 @@ pub struct UnsupportedColumn(pub FieldRef);
 /// The reason why a record was not appended to a batch.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum AppendError {
-    /// The record cannot be decoded, or a value does not fit its column.
+    /// The record cannot be decoded, or is not a valid row.
     #[error("{0}")]
     Rejected(String),
+    /// A value does not fit its column. Another type might hold it.
+    #[error("{0}")]
+    Mismatch(String),
     /// The field with this path has a value but no column.
     #[error("the table has no column for the field {0}")]
     UnknownField(String),

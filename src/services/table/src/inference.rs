@@ -4,43 +4,98 @@ use std::collections::BTreeSet;
 
 use jiter::{Jiter, NumberAny, NumberInt, Peek};
 use tailwater_schema::{
-    RegisteredSchema, SchemaType, ValueType, schema_id_header, split_schema_id,
+    RegisteredSchema, RegistryError, SchemaType, ValueType, schema_id_header, split_schema_id,
+    subject_name,
 };
-use tailwater_source::{Record, RegistryClient, SourceError, ValueDecoder};
+use tailwater_source::{Record, RegistryClient, SourceError};
 
-use crate::schema::{COLUMNS_MAX, DEPTH_MAX};
+use crate::extension::{COLUMNS_MAX, DEPTH_MAX, NESTED_FIELDS_MAX};
+use crate::rules::FilteringDecoder;
+use crate::{SinkRules, scalar};
 
 /// Maximum number of schemas in a sample that contribute columns.
 const SCHEMAS_MAX: usize = 32;
 /// Maximum number of undecodable records before the rest of a sample is ignored. Each may cost a registry request.
 const UNDECODABLE_MAX: usize = 100;
-/// Maximum number of fields of a nested object. One with more is probably a map, and stays JSON.
-const NESTED_FIELDS_MAX: usize = 200;
 /// Maximum number of fields that are tracked, including those of objects that turn out to be maps.
 const TRACKED_FIELDS_MAX: usize = 10 * COLUMNS_MAX;
 /// Maximum work for a sample, in bytes of JSON and comparisons of names.
 const STEPS_MAX: usize = 64 << 20;
 
-/// The types found in a sample. Each is a struct, or `Null` if there was none.
-#[derive(Debug, Default)]
-pub(crate) struct SampleTypes {
+/// The types of a topic's values, as far as they have been seen. Each is a struct, or `Null` if there was none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TopicTypes {
     /// The merged types of the schemas.
-    pub(crate) declared: ValueType,
+    pub declared: ValueType,
     /// The type of the JSON values. JSON Schema records count, since they may have undeclared properties.
-    pub(crate) inferred: ValueType,
-    /// Whether most values are something other than objects.
+    pub inferred: ValueType,
+    /// Whether most values of the sample are something other than objects.
     pub(crate) is_unstructured: bool,
+    pub(crate) has_key_schema: bool,
+    /// The most members that one value has had.
+    pub(crate) members_max: usize,
 }
 
-impl SampleTypes {
-    pub(crate) fn new(
+impl TopicTypes {
+    /// Finds the types in the latest version of the subject `TOPIC-value`, and in a sample of records. `sink` is `None` for
+    /// a query.
+    ///
+    /// # Errors
+    /// The registry is unavailable or denies access. Undecodable records are ignored.
+    pub fn discover(
+        topic: &str,
         registry: Option<&RegistryClient>,
-        latest: Option<&RegisteredSchema>,
         sample: &[Record],
+        sink: Option<&SinkRules>,
     ) -> Result<Self, SourceError> {
         let mut types = Self::default();
-        let mut decoder = ValueDecoder::new(registry.cloned());
-        let mut inference = JsonInference::default();
+        let last_payload = types.observe_for(sink, registry, sample)?;
+        if let Some(latest) = latest_schema(registry, &subject_name(topic, false))? {
+            // The latest version decides the order of the columns.
+            let earlier = std::mem::take(&mut types.declared);
+            types.declare(latest.schema.value_type(last_payload.as_deref()));
+            types.declare(earlier);
+        }
+        types.has_key_schema =
+            sink.is_none() && latest_schema(registry, &subject_name(topic, true))?.is_some();
+        Ok(types)
+    }
+
+    /// Widens a query's types so that they also hold `records`.
+    ///
+    /// # Errors
+    /// Like [`TopicTypes::discover`].
+    pub fn observe(
+        &mut self,
+        registry: Option<&RegistryClient>,
+        records: &[Record],
+    ) -> Result<(), SourceError> {
+        let is_unstructured = self.is_unstructured;
+        self.observe_for(None, registry, records)?;
+        self.is_unstructured = is_unstructured;
+        Ok(())
+    }
+
+    /// Widens the types so that they also hold those that were seen elsewhere.
+    pub fn merge(&mut self, declared: ValueType, inferred: ValueType) {
+        self.declare(declared);
+        widen(&mut self.inferred, inferred);
+    }
+
+    /// Widens the types, and returns the last Protobuf payload.
+    pub(crate) fn observe_for(
+        &mut self,
+        sink: Option<&SinkRules>,
+        registry: Option<&RegistryClient>,
+        sample: &[Record],
+    ) -> Result<Option<Vec<u8>>, SourceError> {
+        let mut decoder = FilteringDecoder::new(registry.cloned(), sink);
+        let mut inference = JsonInference {
+            steps: 0,
+            fields: count_fields(&self.inferred),
+            members_max: self.members_max,
+            is_exact: sink.is_none(),
+        };
         let (mut seen, mut last_payload) = (BTreeSet::new(), None);
         let (mut objects, mut others, mut undecodable) = (0, 0, 0);
         for record in sample {
@@ -68,7 +123,7 @@ impl SampleTypes {
                 if seen.len() < SCHEMAS_MAX
                     && seen.insert((writer.id, payload.as_deref().map(message_indexes)))
                 {
-                    types.declare(writer.schema.value_type(payload.as_deref()));
+                    self.declare(writer.schema.value_type(payload.as_deref()));
                 }
                 last_payload = payload;
             }
@@ -76,25 +131,40 @@ impl SampleTypes {
                 Some(SchemaType::Avro | SchemaType::Protobuf) => {}
                 _ if is_object(&value.bytes) => {
                     objects += 1;
-                    inference.observe(&mut Jiter::new(&value.bytes), &mut types.inferred, 0);
+                    inference.observe(&mut Jiter::new(&value.bytes), &mut self.inferred, 0);
                 }
                 _ => others += 1,
             }
         }
-        if let Some(latest) = latest {
-            // The latest version decides the order of the columns.
-            let earlier = std::mem::take(&mut types.declared);
-            types.declare(latest.schema.value_type(last_payload.as_deref()));
-            types.declare(earlier);
-        }
-        types.is_unstructured = others > objects;
-        Ok(types)
+        (self.is_unstructured, self.members_max) = (others > objects, inference.members_max);
+        Ok(last_payload)
     }
 
     fn declare(&mut self, declared: ValueType) {
         if matches!(declared, ValueType::Struct(_)) {
             widen(&mut self.declared, declared);
         }
+    }
+}
+
+fn latest_schema(
+    registry: Option<&RegistryClient>,
+    subject: &str,
+) -> Result<Option<RegisteredSchema>, SourceError> {
+    match registry
+        .map(|registry| registry.latest(subject))
+        .transpose()
+    {
+        Err(RegistryError::Rejected { status: 404, .. } | RegistryError::Schema(_)) => Ok(None),
+        result => result.map_err(SourceError::Registry),
+    }
+}
+
+fn count_fields(value: &ValueType) -> usize {
+    match value {
+        ValueType::Struct(fields) => fields.iter().map(|it| 1 + count_fields(&it.1)).sum(),
+        ValueType::List(item) => count_fields(item),
+        _ => 0,
     }
 }
 
@@ -142,6 +212,17 @@ fn widen(known: &mut ValueType, other: ValueType) {
         (same, other) if *same == other => {}
         (Int32 | Int64, Int32 | Int64) => *known = Int64,
         (Int32 | Int64 | Float32 | Float64, Int32 | Int64 | Float32 | Float64) => *known = Float64,
+        (Int32 | Int64, decimal @ Decimal { .. }) => {
+            *known = decimal;
+            widen(known, Int64);
+        }
+        (Decimal { .. }, Int32 | Int64) => widen(
+            known,
+            Decimal {
+                precision: 19,
+                scale: 0,
+            },
+        ),
         (
             Decimal { precision, scale },
             Decimal {
@@ -158,10 +239,12 @@ fn widen(known: &mut ValueType, other: ValueType) {
 }
 
 /// The resources spent on inferring a type from JSON.
-#[derive(Default)]
 struct JsonInference {
     steps: usize,
     fields: usize,
+    members_max: usize,
+    /// Whether a column must hold every value. A sink keeps a numeric column, and has `_overflow` for the rest.
+    is_exact: bool,
 }
 
 impl JsonInference {
@@ -176,10 +259,26 @@ impl JsonInference {
             Peek::Array => ValueType::List(Box::default()),
             Peek::Object => ValueType::Struct(Vec::new()),
             _ => match json.clone().known_number(peek) {
+                Ok(NumberAny::Int(NumberInt::Int(value))) if i32::try_from(value).is_ok() => {
+                    ValueType::Int32
+                }
+                Ok(NumberAny::Int(_))
+                    if self.is_exact
+                        && *known == ValueType::Float64
+                        && scalar::float(&mut json.clone(), peek, false).is_none() =>
+                {
+                    ValueType::Any
+                }
                 Ok(NumberAny::Int(NumberInt::Int(_))) => ValueType::Int64,
                 // The parser reports every integer with 19 digits as big.
                 Ok(NumberAny::Int(NumberInt::BigInt(big))) if i64::try_from(&big).is_ok() => {
                     ValueType::Int64
+                }
+                Ok(NumberAny::Int(NumberInt::BigInt(big))) if big.bits() <= 126 => {
+                    ValueType::Decimal {
+                        precision: ValueType::PRECISION_MAX,
+                        scale: 0,
+                    }
                 }
                 Ok(NumberAny::Float(float)) if float.is_finite() => ValueType::Float64,
                 _ => ValueType::Any,
@@ -195,8 +294,8 @@ impl JsonInference {
                 }
             }
             (Peek::Object, ValueType::Struct(fields)) => {
-                self.observe_fields(json, fields, depth)?;
-                if depth > 0 && fields.len() > NESTED_FIELDS_MAX {
+                let is_complete = self.observe_fields(json, fields, depth)?;
+                if depth > 0 && (!is_complete || fields.len() > NESTED_FIELDS_MAX) {
                     *known = ValueType::Any;
                 }
             }
@@ -205,13 +304,14 @@ impl JsonInference {
         Some(())
     }
 
+    /// Returns whether all members are among `fields` now.
     fn observe_fields(
         &mut self,
         json: &mut Jiter<'_>,
         fields: &mut Vec<(String, ValueType)>,
         depth: usize,
-    ) -> Option<()> {
-        let mut expected = 0;
+    ) -> Option<bool> {
+        let (mut expected, mut members, mut is_complete) = (0, 0, true);
         let mut next = json.known_object().ok()?;
         while let Some(name) = next {
             let mut position = expected;
@@ -232,9 +332,13 @@ impl JsonInference {
                 Some(field) => self.observe(json, &mut field.1, depth + 1)?,
                 None => json.next_skip().ok()?,
             }
-            expected = position + 1;
+            is_complete &= position < fields.len();
+            (expected, members) = (position + 1, members + 1);
             next = json.next_key().ok()?;
         }
-        Some(())
+        if depth == 0 {
+            self.members_max = self.members_max.max(members);
+        }
+        Some(is_complete)
     }
 }

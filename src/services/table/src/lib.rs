@@ -1,16 +1,16 @@
 //! Topics as Arrow tables: column types from schemas or JSON, and record batches from records.
 //!
-//! A [`TableSchema`] has a column for each field of the records' values, and metadata columns. A [`BatchBuilder`]
-//! converts records to rows, and rejects a record rather than change a value. Both block on the schema registry.
-//! `docs/sql.md` has the mapping of types and the limits.
+//! [`TopicTypes`] are the types that schemas declare and that JSON values show. A [`TableSchema`] has a column for each of
+//! their fields, and metadata columns. A [`BatchBuilder`] converts records to rows, and never changes a value: it rejects the
+//! record, or puts the value in `_overflow`. All three block on the schema registry. `docs/sql.md` has the mapping of types.
 //!
 //! ```no_run
 //! use tailwater_source::Record;
-//! use tailwater_table::{BatchBuilder, Layout, TableSchema, UnknownFields};
+//! use tailwater_table::{BatchBuilder, TableSchema, TopicTypes};
 //!
 //! let records = [Record::new(r#"{"item": "tea", "price": 2.5}"#)];
-//! let schema = TableSchema::discover("orders", None, &records, Layout::Query)?;
-//! let mut builder = BatchBuilder::new(&schema, None, UnknownFields::Ignore, None);
+//! let schema = TableSchema::for_query(&TopicTypes::discover("orders", None, &records, None)?);
+//! let mut builder = BatchBuilder::new(&schema, None, "orders", None);
 //! builder.append(0, &records[0])?;
 //! assert!(builder.finish().column_by_name("price").is_some());
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -19,16 +19,21 @@
 mod builder;
 mod column;
 mod error;
+mod extension;
 mod inference;
 mod metadata;
 mod names;
+mod overflow;
+mod rules;
 mod scalar;
 mod schema;
 mod struct_columns;
 #[cfg(test)]
 mod tests;
 
-pub use builder::{BatchBuilder, UnknownFields};
+pub use builder::BatchBuilder;
 pub use error::{AppendError, UnsupportedColumn};
-pub use metadata::{HEADERS, KEY, OFFSET, PARTITION, RAW_KEY, TIMESTAMP, TOMBSTONE, VALUE};
-pub use schema::{Layout, TableSchema};
+pub use inference::TopicTypes;
+pub use metadata::{JSON, OFFSET, OVERFLOW, PARTITION, TIMESTAMP, VALUE};
+pub use rules::SinkRules;
+pub use schema::TableSchema;

@@ -2,8 +2,6 @@
 
 use arrow::datatypes::{DataType, Field, TimeUnit};
 
-use crate::Layout;
-
 /// The column with the partition index.
 pub const PARTITION: &str = "_partition";
 /// The column with the offset.
@@ -11,15 +9,23 @@ pub const OFFSET: &str = "_offset";
 /// The column with the record's timestamp, or null if it has none.
 pub const TIMESTAMP: &str = "_timestamp";
 /// The column with the key: text in queries, and the exact bytes in sinks.
-pub const KEY: &str = "_key";
+pub(crate) const KEY: &str = "_key";
 /// The column with the list of headers.
-pub const HEADERS: &str = "_headers";
+pub(crate) const HEADERS: &str = "_headers";
 /// The column with the whole value as text.
 pub const VALUE: &str = "_value";
 /// The column with the exact bytes of the key.
-pub const RAW_KEY: &str = "_raw_key";
+pub(crate) const RAW_KEY: &str = "_raw_key";
 /// The column that is true if the value is null.
-pub const TOMBSTONE: &str = "_tombstone";
+pub(crate) const TOMBSTONE: &str = "_tombstone";
+
+/// The column with the values that fit no other: a JSON object whose names are their JSON Pointers.
+pub const OVERFLOW: &str = "_overflow";
+/// The column with the topic's name.
+pub(crate) const TOPIC: &str = "_topic";
+
+/// The type of a query's column that holds any JSON value, as JSON text. Strings are never large, so it has no other use.
+pub const JSON: DataType = DataType::LargeUtf8;
 
 pub(crate) const UTC: &str = "+00:00";
 
@@ -33,10 +39,12 @@ pub(crate) enum MetadataColumn {
     Value,
     RawKey,
     Tombstone,
+    Overflow,
+    Topic,
 }
 
 impl MetadataColumn {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 10] = [
         Self::Partition,
         Self::Offset,
         Self::Timestamp,
@@ -45,6 +53,8 @@ impl MetadataColumn {
         Self::Value,
         Self::RawKey,
         Self::Tombstone,
+        Self::Overflow,
+        Self::Topic,
     ];
 
     pub(crate) fn of(field: &Field) -> Option<Self> {
@@ -63,13 +73,16 @@ impl MetadataColumn {
             Self::Value => VALUE,
             Self::RawKey => RAW_KEY,
             Self::Tombstone => TOMBSTONE,
+            Self::Overflow => OVERFLOW,
+            Self::Topic => TOPIC,
         }
     }
 
-    pub(crate) fn field(self, layout: Layout) -> Field {
-        let bytes = match layout {
-            Layout::Query => DataType::Utf8,
-            Layout::Sink => DataType::Binary,
+    /// Returns the column. With `has_text`, keys and the values of headers are text and not bytes.
+    pub(crate) fn field(self, has_text: bool) -> Field {
+        let bytes = match has_text {
+            true => DataType::Utf8,
+            false => DataType::Binary,
         };
         let data_type = match self {
             Self::Partition => DataType::Int32,
@@ -83,7 +96,7 @@ impl MetadataColumn {
                 ];
                 list_type(DataType::Struct(header.into()))
             }
-            Self::Value => DataType::Utf8,
+            Self::Value | Self::Overflow | Self::Topic => DataType::Utf8,
             Self::RawKey => DataType::Binary,
             Self::Tombstone => DataType::Boolean,
         };
@@ -99,6 +112,7 @@ impl MetadataColumn {
             | (Self::Timestamp, DataType::Timestamp(TimeUnit::Microsecond, _))
             | (Self::Tombstone, DataType::Boolean) => true,
             (Self::Key | Self::Value | Self::RawKey, _) => is_bytes(data_type),
+            (Self::Overflow | Self::Topic, _) => data_type.is_string(),
             (Self::Headers, DataType::List(item)) => match item.data_type() {
                 DataType::Struct(pair) => {
                     pair.len() == 2 && pair.iter().all(|field| is_bytes(field.data_type()))

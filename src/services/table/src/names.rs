@@ -19,6 +19,8 @@ pub(crate) struct ColumnNames {
     taken: HashSet<String>,
     /// The position of each field's column.
     pub(crate) positions: BTreeMap<String, usize>,
+    /// The position of the first column of each field name in lower case.
+    by_lower_case: BTreeMap<String, usize>,
 }
 
 impl ColumnNames {
@@ -50,7 +52,14 @@ impl ColumnNames {
         Some(column)
     }
 
+    /// Returns the position of the first column whose field has this name in any case.
+    pub(crate) fn ignoring_case(&self, field: &str) -> Option<usize> {
+        self.by_lower_case.get(&field.to_lowercase()).copied()
+    }
+
     fn insert(&mut self, column: &str, position: usize) {
+        let lower_case = self.field_of(column).to_lowercase();
+        self.by_lower_case.entry(lower_case).or_insert(position);
         self.positions
             .insert(self.field_of(column).to_owned(), position);
         self.taken.insert(column.to_lowercase());

@@ -7,7 +7,11 @@ use arrow::compute::kernels::cast_utils::{Parser, string_to_datetime};
 use arrow::datatypes::{DataType, Date32Type};
 use jiter::{Jiter, NumberAny, NumberInt, Peek};
 
+use crate::column::RowContext;
 use crate::metadata::UTC;
+
+/// The fewest digits of a Unix time, so that `20240301` is not taken for one.
+const EPOCH_DIGITS_MIN: u32 = 9;
 
 static UTC_ZONE: LazyLock<Tz> = LazyLock::new(|| UTC.parse().expect("the offset is valid"));
 
@@ -17,11 +21,13 @@ pub(crate) fn integer(
     json: &mut Jiter<'_>,
     peek: Peek,
     data_type: &DataType,
-    allows_quotes: bool,
+    context: &RowContext,
 ) -> Option<i64> {
     let mut number = || {
         if peek == Peek::String {
-            return decimal(json, peek, 0, allows_quotes)?.try_into().ok();
+            return decimal(json, peek, 0, context.allows_quotes)?
+                .try_into()
+                .ok();
         }
         let start = json.current_index();
         match json.known_number(peek).ok()? {
@@ -41,11 +47,16 @@ pub(crate) fn integer(
                 .filter(|text| text.len() == "YYYY-MM-DD".len())?;
             Date32Type::parse(text).map(i64::from)
         }
-        DataType::Timestamp(..) => Some(
-            string_to_datetime(&*UTC_ZONE, json.next_str().ok()?)
-                .ok()?
-                .timestamp_micros(),
-        ),
+        DataType::Timestamp(..) if peek == Peek::String => {
+            let text = json.known_str().ok()?;
+            match string_to_datetime(&*UTC_ZONE, text) {
+                Ok(time) => Some(time.timestamp_micros()),
+                Err(_) if context.is_sink => epoch(text.as_bytes()).or_else(|| iso_variant(text)),
+                Err(_) => None,
+            }
+        }
+        DataType::Timestamp(..) if context.is_sink => epoch(json.known_number_bytes(peek).ok()?),
+        DataType::Timestamp(..) => None,
         DataType::Int8 => i8::try_from(number()?).ok().map(i64::from),
         DataType::Int16 => i16::try_from(number()?).ok().map(i64::from),
         DataType::Int32 => i32::try_from(number()?).ok().map(i64::from),
@@ -53,9 +64,77 @@ pub(crate) fn integer(
     }
 }
 
-/// Reads a double. A fraction is rounded to the nearest one, but an integer must keep its digits.
+/// Parses the forms of ISO 8601 that Arrow lacks, `20240301T100000Z` and a decimal comma, as microseconds.
+fn iso_variant(text: &str) -> Option<i64> {
+    let mut text = text.replace(',', ".");
+    if text.is_ascii() && text.get(8..9) == Some("T") {
+        text.insert(6, '-');
+        text.insert(4, '-');
+    }
+    Some(
+        string_to_datetime(&*UTC_ZONE, &text)
+            .ok()?
+            .timestamp_micros(),
+    )
+}
+
+/// Returns whether the JSON of a timestamp or a Unix time has digits below the microsecond.
+pub(crate) fn has_nanoseconds(json: &[u8]) -> bool {
+    let text = str::from_utf8(json).unwrap_or_default().trim_matches('"');
+    match epoch(text.as_bytes()) {
+        Some(micros) => significant_digits(text) != significant_digits(&micros.to_string()),
+        None => {
+            let fraction = text.split(['.', ',']).nth(1).unwrap_or_default();
+            fraction
+                .bytes()
+                .take_while(u8::is_ascii_digit)
+                .skip(6)
+                .any(|digit| digit != b'0')
+        }
+    }
+}
+
+/// Returns whether a double has all the digits of the JSON that it was read from.
 #[inline]
-pub(crate) fn float(json: &mut Jiter<'_>, peek: Peek) -> Option<f64> {
+pub(crate) fn is_same_number(json: &[u8], value: f64) -> bool {
+    if json.len() <= f64::DIGITS as usize && value.is_normal() || json == b"0" {
+        return true;
+    }
+    let digits = significant_digits(str::from_utf8(json).unwrap_or_default());
+    // C's `%.17g` prints more digits than the shortest form has.
+    let places = digits.len().clamp(1, 100) - 1;
+    digits == significant_digits(&format!("{value:e}"))
+        || digits == significant_digits(&format!("{value:.places$e}"))
+}
+
+fn significant_digits(number: &str) -> String {
+    let mantissa = number.split(['e', 'E']).next().unwrap_or_default();
+    mantissa
+        .replace(|c: char| !c.is_ascii_digit(), "")
+        .trim_matches('0')
+        .to_owned()
+}
+
+/// Converts a Unix time to microseconds. Its size tells whether it is in seconds, milliseconds, microseconds or nanoseconds,
+/// which is right from March 1973 to the year 5138.
+fn epoch(text: &[u8]) -> Option<i64> {
+    let (nanos, mut per_micro) = (parse_decimal(text, 9)?, 1000);
+    if nanos.unsigned_abs() < 10_u128.pow(EPOCH_DIGITS_MIN - 1 + 9) {
+        return None;
+    }
+    while per_micro <= 1000_i128.pow(4) {
+        if (nanos / per_micro).unsigned_abs() < 10_u128.pow(17) {
+            return nanos.div_euclid(per_micro).try_into().ok();
+        }
+        per_micro *= 1000;
+    }
+    None
+}
+
+/// Reads a double. A fraction is rounded to the nearest one, but an integer must keep its digits. Without
+/// `allows_large` it must also be below 2^53, from where it would compare equal to its neighbours.
+#[inline]
+pub(crate) fn float(json: &mut Jiter<'_>, peek: Peek, allows_large: bool) -> Option<f64> {
     const EXACT_MAX: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
     if peek == Peek::String {
         return match json.known_str().ok()? {
@@ -72,8 +151,7 @@ pub(crate) fn float(json: &mut Jiter<'_>, peek: Peek) -> Option<f64> {
     }
     let text = str::from_utf8(json.slice_to_current(start)).ok()?;
     let is_kept = text.contains(['.', 'e', 'E'])
-        || text == value.to_string()
-        || text == format!("{value:.0}");
+        || allows_large && (text == value.to_string() || text == format!("{value:.0}"));
     (value.is_finite() && is_kept).then_some(value)
 }
 

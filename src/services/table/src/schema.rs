@@ -2,86 +2,91 @@
 
 use std::sync::Arc;
 
-use arrow::datatypes::{DataType, Field, FieldRef, Fields, Schema, SchemaRef};
-use tailwater_schema::{RegisteredSchema, RegistryError, ValueType, subject_name};
+use arrow::datatypes::{Fields, Schema, SchemaRef};
+use tailwater_schema::ValueType;
 use tailwater_source::{Record, RegistryClient, SourceError};
 
-use crate::UnsupportedColumn;
 use crate::column::Column;
-use crate::inference::SampleTypes;
-use crate::metadata::{MetadataColumn, list_type, timestamp_type};
-use crate::names::ColumnNames;
-
-/// Maximum number of value columns, counting each scalar in a nested type.
-pub(crate) const COLUMNS_MAX: usize = 1000;
-/// The nesting depth at which objects and arrays stay JSON text. A top-level column has depth 1.
-pub(crate) const DEPTH_MAX: usize = 10;
-/// Maximum number of records that are examined for added columns, which any record can trigger.
-const LOOKAHEAD_RECORDS_MAX: usize = 256;
-
-/// The use of a table, which decides its metadata columns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Layout {
-    /// Keys and headers are text, and there is always a `_value`.
-    Query,
-    /// Keys and header values are bytes, there is a `_tombstone`, and a `_value` only if there is no value column.
-    /// A field that was always null has no column, so that its first value can decide the type.
-    Sink,
-}
+use crate::extension::SchemaExtension;
+use crate::metadata::MetadataColumn::{
+    self, Headers, Key, Offset, Overflow, Partition, RawKey, Timestamp, Tombstone, Topic, Value,
+};
+use crate::{SinkRules, TopicTypes, UnsupportedColumn};
 
 /// An Arrow schema that a [`BatchBuilder`](crate::BatchBuilder) can fill.
 #[derive(Debug, Clone)]
 pub struct TableSchema {
     arrow: SchemaRef,
-    /// Whether keys have a subject. Without one, a binary key that looks as if it had a schema ID is not looked up.
+    /// Whether keys are looked up in the registry. Otherwise a binary key could look as if it had a schema ID.
     pub(crate) decodes_keys: bool,
+    /// `None` for a query.
+    pub(crate) sink: Option<Arc<SinkRules>>,
 }
 
 impl TableSchema {
-    /// Derives the columns from the latest version of the subject `TOPIC-value`, and from a sample of records.
-    ///
-    /// # Errors
-    /// The registry is unavailable or denies access. Undecodable records are ignored.
-    pub fn discover(
-        topic: &str,
-        registry: Option<&RegistryClient>,
-        sample: &[Record],
-        layout: Layout,
-    ) -> Result<Self, SourceError> {
-        use MetadataColumn::{Headers, Key, Offset, Partition, Timestamp, Tombstone, Value};
-        let latest = latest_schema(registry, &subject_name(topic, false))?;
-        let mut types = SampleTypes::new(registry, latest.as_ref(), sample)?;
+    /// Returns the columns for a query. Keys and headers are text, there is always a `_value`, and a field without a single
+    /// type is [`JSON`](crate::JSON).
+    #[must_use]
+    pub fn for_query(types: &TopicTypes) -> Self {
+        let metadata = [Partition, Offset, Timestamp, Key, Headers, Value];
+        Self::with_value_columns(types, None).with_metadata_columns(metadata)
+    }
+
+    /// Returns the columns of a sink's new table. Keys and header values are bytes, there is a `_tombstone`, and a `_value`
+    /// only if the values have no fields.
+    #[must_use]
+    pub fn for_sink(types: &TopicTypes, rules: &Arc<SinkRules>) -> Self {
+        let table = Self::with_value_columns(types, Some(rules));
+        let has_fields = !table.arrow.fields().is_empty()
+            || rules.has_overflow && !types.is_unstructured && types.inferred != ValueType::Null;
+        let metadata = [
+            (Topic, rules.has_topic),
+            (Partition, true),
+            (Offset, true),
+            (Timestamp, true),
+            (Key, true),
+            (RawKey, rules.decodes_keys),
+            (Headers, true),
+            (Tombstone, true),
+            (Value, !has_fields),
+            (Overflow, has_fields && rules.has_overflow),
+        ];
+        let wanted = metadata.into_iter().filter(|(_, is_wanted)| *is_wanted);
+        table.with_metadata_columns(wanted.map(|(column, _)| column))
+    }
+
+    fn with_value_columns(types: &TopicTypes, sink: Option<&Arc<SinkRules>>) -> Self {
+        let mut types = types.clone();
         if types.is_unstructured {
             types.inferred = ValueType::Null;
         }
-        let fields = SchemaExtension::apply(&Fields::empty(), &types, layout);
-        let mut metadata = vec![Partition, Offset, Timestamp, Key, Headers];
-        metadata.extend((layout == Layout::Sink).then_some(Tombstone));
-        metadata.extend((layout == Layout::Query || fields.is_empty()).then_some(Value));
-        let decodes_keys = layout == Layout::Query
-            && latest_schema(registry, &subject_name(topic, true))?.is_some();
-        let arrow = Arc::new(Schema::new(fields));
-        Ok(Self {
-            arrow,
-            decodes_keys,
+        let fields = SchemaExtension::apply(&Fields::empty(), &types, sink.map(|it| &**it), true);
+        Self {
+            arrow: Arc::new(Schema::new(fields)),
+            decodes_keys: sink.map_or(types.has_key_schema, |rules| rules.decodes_keys),
+            sink: sink.cloned(),
         }
-        .with_metadata_columns(&metadata, layout))
     }
 
-    /// Uses the schema of an existing table. Batches have exactly this schema, including its metadata.
+    /// Uses the schema of a sink's existing table. Batches have exactly this schema, including its metadata.
     ///
     /// # Errors
     /// A column has a type that records cannot be converted to.
-    pub fn from_arrow(arrow: SchemaRef) -> Result<Self, UnsupportedColumn> {
+    pub fn from_arrow(arrow: SchemaRef, rules: &Arc<SinkRules>) -> Result<Self, UnsupportedColumn> {
         for field in arrow.fields() {
             Column::new(field, "")?;
-            if MetadataColumn::of(field).is_some_and(|column| !column.accepts(field.data_type())) {
+            let accepts = |column: MetadataColumn| {
+                column.accepts(field.data_type())
+                    && (column != Key || !rules.decodes_keys || field.data_type().is_string())
+            };
+            if !MetadataColumn::of(field).is_none_or(accepts) {
                 return Err(UnsupportedColumn(field.clone()));
             }
         }
         Ok(Self {
             arrow,
-            decodes_keys: false,
+            decodes_keys: rules.decodes_keys,
+            sink: Some(Arc::clone(rules)),
         })
     }
 
@@ -91,45 +96,50 @@ impl TableSchema {
         &self.arrow
     }
 
-    /// Returns whether any column holds a field of the value.
+    /// Returns the number of columns that hold a field of the value.
     #[must_use]
-    pub fn has_value_columns(&self) -> bool {
-        self.arrow
-            .fields()
-            .iter()
-            .any(|field| MetadataColumn::of(field).is_none())
+    pub fn value_column_count(&self) -> usize {
+        let fields = self.arrow.fields().iter();
+        fields.filter(|it| MetadataColumn::of(it).is_none()).count()
     }
 
-    /// Appends `_raw_key` and `_tombstone`, which are needed to find the current value of each key.
+    /// Appends `_overflow`, unless the table has it.
     #[must_use]
-    pub fn with_compaction_columns(&self) -> Self {
-        self.with_metadata_columns(
-            &[MetadataColumn::RawKey, MetadataColumn::Tombstone],
-            Layout::Query,
-        )
+    pub fn with_overflow_column(&self) -> Self {
+        self.with_metadata_columns([Overflow])
     }
 
-    /// Appends columns, also inside structs, for the unknown fields of the first 256 records. Existing columns keep their
-    /// positions, types and metadata. Returns `None` if there is nothing to add within the limits.
+    /// Appends `_topic`, unless the table has it.
+    #[must_use]
+    pub fn with_topic_column(&self) -> Self {
+        self.with_metadata_columns([Topic])
+    }
+
+    /// Adds columns to a sink's table, also inside structs, for the unknown fields of `records`, and widens types where the
+    /// rules allow it. Existing columns keep their positions and metadata.
     ///
     /// # Errors
     /// The registry is unavailable or denies access.
-    pub fn with_added_columns(
+    pub fn extended(
         &self,
         registry: Option<&RegistryClient>,
         records: &[Record],
-    ) -> Result<Option<Self>, SourceError> {
-        let types = SampleTypes::new(
-            registry,
-            None,
-            &records[..records.len().min(LOOKAHEAD_RECORDS_MAX)],
-        )?;
-        let fields = SchemaExtension::apply(self.arrow.fields(), &types, Layout::Sink);
-        Ok((fields != *self.arrow.fields()).then(|| self.with_fields(fields)))
+    ) -> Result<Self, SourceError> {
+        let (mut fields, sink) = (self.arrow.fields().clone(), self.sink.as_deref());
+        // Names that differ only in case need two columns only if they occur in one record.
+        for (records, separates_cases) in [(records, false), (&records[..1], true)] {
+            let mut types = TopicTypes::default();
+            types.observe_for(sink, registry, records)?;
+            fields = SchemaExtension::apply(&fields, &types, sink, separates_cases);
+        }
+        Ok(self.with_fields(fields))
     }
 
-    fn with_metadata_columns(&self, columns: &[MetadataColumn], layout: Layout) -> Self {
-        let added = columns.iter().map(|column| Arc::new(column.field(layout)));
+    fn with_metadata_columns(&self, columns: impl IntoIterator<Item = MetadataColumn>) -> Self {
+        let is_missing = |column: &MetadataColumn| self.arrow.index_of(column.name()).is_err();
+        let has_text = |column| self.sink.is_none() || column == Key && self.decodes_keys;
+        let added = columns.into_iter().filter(is_missing);
+        let added = added.map(|column| Arc::new(column.field(has_text(column))));
         self.with_fields(self.arrow.fields().iter().cloned().chain(added).collect())
     }
 
@@ -138,140 +148,9 @@ impl TableSchema {
             fields,
             self.arrow.metadata().clone(),
         ));
-        Self { arrow, ..*self }
-    }
-}
-
-fn latest_schema(
-    registry: Option<&RegistryClient>,
-    subject: &str,
-) -> Result<Option<RegisteredSchema>, SourceError> {
-    match registry
-        .map(|registry| registry.latest(subject))
-        .transpose()
-    {
-        Err(RegistryError::Rejected { status: 404, .. } | RegistryError::Schema(_)) => Ok(None),
-        result => result.map_err(SourceError::Registry),
-    }
-}
-
-/// The state of adding columns to a schema.
-struct SchemaExtension {
-    layout: Layout,
-    columns_left: usize,
-}
-
-impl SchemaExtension {
-    /// Adds the declared fields and then the inferred ones, so that a declared type takes precedence.
-    fn apply(existing: &Fields, types: &SampleTypes, layout: Layout) -> Fields {
-        let values = existing
-            .iter()
-            .filter(|field| MetadataColumn::of(field).is_none());
-        let used = values.map(|field| count_scalars(field.data_type())).sum();
-        let mut extension = Self {
-            layout,
-            columns_left: COLUMNS_MAX.saturating_sub(used),
-        };
-        let declared = extension.extend_struct(existing, &types.declared, 0);
-        extension.extend_struct(&declared, &types.inferred, 0)
-    }
-
-    fn extend_struct(&mut self, existing: &Fields, value: &ValueType, depth: usize) -> Fields {
-        let ValueType::Struct(fields) = value else {
-            return existing.clone();
-        };
-        let mut names = ColumnNames::new(existing, depth == 0);
-        let (mut columns, mut added) = (existing.to_vec(), Vec::new());
-        for (name, field) in fields {
-            if let Some(&position) = names.positions.get(name) {
-                columns[position] = self.extend_column(&columns[position], field, depth + 1);
-            } else if self.columns_left > 0
-                && (self.layout == Layout::Query || *field != ValueType::Null)
-                && let Some(column) = names.add(name, columns.len() + added.len())
-            {
-                self.columns_left -= 1;
-                added.push((column, field));
-            }
+        Self {
+            arrow,
+            ..self.clone()
         }
-        // Every field has reserved one column by now, so a large nested type cannot displace its siblings.
-        for (name, field) in added {
-            columns.push(Field::new(name, self.data_type(field, depth + 1), true).into());
-        }
-        columns.into()
-    }
-
-    fn extend_column(&mut self, column: &FieldRef, value: &ValueType, depth: usize) -> FieldRef {
-        let with_type =
-            |field: &Field, data_type| Arc::new(field.clone().with_data_type(data_type));
-        let data_type = match (column.data_type(), value) {
-            (DataType::Struct(fields), _) => {
-                DataType::Struct(self.extend_struct(fields, value, depth))
-            }
-            (DataType::List(item), ValueType::List(value)) => {
-                DataType::List(self.extend_column(item, value, depth + 1))
-            }
-            (DataType::Map(entry, is_sorted), ValueType::Map(value)) => {
-                let DataType::Struct(pair) = entry.data_type() else {
-                    unreachable!("a map's entry is a struct");
-                };
-                let pair = [
-                    pair[0].clone(),
-                    self.extend_column(&pair[1], value, depth + 1),
-                ];
-                DataType::Map(with_type(entry, DataType::Struct(pair.into())), *is_sorted)
-            }
-            _ => return column.clone(),
-        };
-        with_type(column, data_type)
-    }
-
-    /// Returns the type of a new column, for which one scalar is already counted.
-    fn data_type(&mut self, value: &ValueType, depth: usize) -> DataType {
-        match value {
-            ValueType::Boolean => DataType::Boolean,
-            ValueType::Int32 => DataType::Int32,
-            ValueType::Int64 => DataType::Int64,
-            ValueType::Float32 => DataType::Float32,
-            ValueType::Float64 => DataType::Float64,
-            ValueType::Decimal { precision, scale } => {
-                DataType::Decimal128(*precision, *scale as i8)
-            }
-            ValueType::Date => DataType::Date32,
-            ValueType::Timestamp => timestamp_type(),
-            ValueType::Bytes => DataType::Binary,
-            ValueType::List(item) if depth < DEPTH_MAX => {
-                list_type(self.data_type(item, depth + 1))
-            }
-            ValueType::Map(item) if depth < DEPTH_MAX && self.columns_left > 0 => {
-                self.columns_left -= 1;
-                let key = Field::new("key", DataType::Utf8, false);
-                let value = Field::new("value", self.data_type(item, depth + 1), true);
-                DataType::Map(
-                    Field::new_struct("key_value", vec![key, value], false).into(),
-                    false,
-                )
-            }
-            ValueType::Struct(fields) if depth < DEPTH_MAX && fields.len() <= self.columns_left => {
-                let fields = self.extend_struct(&Fields::empty(), value, depth);
-                // Parquet has no empty structs.
-                if fields.is_empty() {
-                    return DataType::Utf8;
-                }
-                self.columns_left += 1;
-                DataType::Struct(fields)
-            }
-            _ => DataType::Utf8,
-        }
-    }
-}
-
-pub(crate) fn count_scalars(data_type: &DataType) -> usize {
-    match data_type {
-        DataType::Struct(fields) => fields
-            .iter()
-            .map(|field| count_scalars(field.data_type()))
-            .sum(),
-        DataType::List(item) | DataType::Map(item, _) => count_scalars(item.data_type()),
-        _ => 1,
     }
 }

@@ -8,7 +8,8 @@ use jiter::{Jiter, Peek};
 use crate::column::{Column, RowContext};
 use crate::error::{RowResult, excerpt};
 use crate::names::ColumnNames;
-use crate::{AppendError, UnknownFields, UnsupportedColumn};
+use crate::rules::SinkRules;
+use crate::{AppendError, UnsupportedColumn};
 
 /// A field that has a column.
 #[derive(Debug)]
@@ -26,6 +27,7 @@ pub(crate) struct StructColumns {
     fields: Vec<KnownField>,
     /// Indexes into `fields`.
     by_name: BTreeMap<String, usize>,
+    by_lower_case: BTreeMap<String, usize>,
     /// The field that last came first, followed by the one that last came after each field. Producers keep their order
     /// of fields, so one comparison usually replaces the lookup by name.
     successors: Vec<usize>,
@@ -43,6 +45,11 @@ impl StructColumns {
     ) -> Result<Self, UnsupportedColumn> {
         let positions = ColumnNames::new(schema, prefix.is_empty()).positions;
         let by_name = positions.keys().cloned().zip(0..).collect();
+        let by_lower_case = positions
+            .keys()
+            .map(|it| it.to_lowercase())
+            .zip(0..)
+            .collect();
         let is_required =
             |&position: &usize| is_projected(position) && !schema[position].is_nullable();
         let known = |(name, position)| KnownField {
@@ -59,8 +66,16 @@ impl StructColumns {
             required: positions.values().copied().filter(is_required).collect(),
             fields: positions.into_iter().map(known).collect(),
             by_name,
+            by_lower_case,
             prefix,
         })
+    }
+
+    /// See [`Column::apply_hints`].
+    pub(crate) fn apply_hints(&mut self, rules: &SinkRules, prefix: &str) {
+        for field in &self.fields {
+            self.columns[field.position].apply_hints(rules, &format!("{prefix}{}", field.name));
+        }
     }
 
     /// Reads the object at the parser's position into `row`.
@@ -84,22 +99,46 @@ impl StructColumns {
             }
             match found.map(|index| &self.fields[index]) {
                 Some(field) if field.is_projected => {
-                    self.columns[field.position].read(row, json, context)?
+                    let overflowed = context.overflow_count();
+                    self.columns[field.position].read(row, json, context)?;
+                    context.nest_overflow(overflowed, || field.name.clone())?;
                 }
-                None if context.unknown_fields == UnknownFields::Reject => {
-                    let name = excerpt(name.as_bytes());
-                    if json.peek()? != Peek::Null {
-                        return Err(
-                            AppendError::UnknownField(format!("{}{name}", self.prefix)).into()
-                        );
-                    }
-                    json.known_null()?;
+                None if !(context.skips_unknown_fields && self.prefix.is_empty()) => {
+                    self.read_unknown(name.to_owned(), row, json, context)?;
                 }
                 _ => json.next_skip()?,
             }
             next = json.next_key()?;
         }
         self.check_required(row)
+    }
+
+    /// Reads the value of a member for which no column has exactly its name.
+    #[cold]
+    fn read_unknown(
+        &mut self,
+        name: String,
+        row: usize,
+        json: &mut Jiter<'_>,
+        context: &mut RowContext,
+    ) -> RowResult {
+        if json.peek()? == Peek::Null {
+            return Ok(json.known_null()?);
+        }
+        let (start, overflowed) = (json.current_index(), context.overflow_count());
+        if context.ignores_case
+            && let Some(&index) = self.by_lower_case.get(&name.to_lowercase())
+        {
+            context.has_ignored_case = true;
+            self.columns[self.fields[index].position].read(row, json, context)?;
+        } else if let Some(overflow) = &mut context.overflow {
+            json.next_skip()?;
+            overflow.push(start..json.current_index());
+        } else {
+            let path = format!("{}{}", self.prefix, excerpt(name.as_bytes()));
+            return Err(AppendError::UnknownField(path).into());
+        }
+        context.nest_overflow(overflowed, || name)
     }
 
     #[inline]

@@ -7,25 +7,35 @@ use proptest::prelude::*;
 use tailwater_client::Header;
 use tailwater_source::Record;
 
+use crate::extension::{COLUMNS_MAX, DEPTH_MAX, count_scalars};
 use crate::metadata::{MetadataColumn, list_type, timestamp_type};
-use crate::schema::{COLUMNS_MAX, DEPTH_MAX, count_scalars};
 use crate::*;
 
 fn record(json: &str) -> Record {
     Record::new(json.to_owned())
 }
 
-fn discover(sample: &[&str], layout: Layout) -> TableSchema {
+fn types(sample: &[&str], sink: Option<&SinkRules>) -> TopicTypes {
     let sample: Vec<_> = sample.iter().map(|json| record(json)).collect();
-    TableSchema::discover("t", None, &sample, layout).expect("there is no registry")
+    TopicTypes::discover("t", None, &sample, sink).expect("there is no registry")
+}
+
+fn for_query(sample: &[&str]) -> TableSchema {
+    TableSchema::for_query(&types(sample, None))
+}
+
+fn for_sink(sample: &[&str]) -> TableSchema {
+    let rules = Arc::default();
+    TableSchema::for_sink(&types(sample, Some(&rules)), &rules)
 }
 
 fn existing(fields: Vec<Field>) -> TableSchema {
-    TableSchema::from_arrow(Arc::new(Schema::new(fields))).expect("the types are supported")
+    TableSchema::from_arrow(Arc::new(Schema::new(fields)), &Arc::default())
+        .expect("the types are supported")
 }
 
 fn strict(schema: &TableSchema) -> BatchBuilder {
-    BatchBuilder::new(schema, None, UnknownFields::Reject, None)
+    BatchBuilder::new(schema, None, "t", None)
 }
 
 fn batch(schema: &TableSchema, records: &[Record]) -> RecordBatch {
@@ -85,13 +95,13 @@ fn infers_types_that_hold_the_whole_sample() {
         r#"{"i":1,"f":1,"mixed":"a","s":{"a":true},"l":[],"empty":{},"null":null}"#,
         r#"{"f":1.5,"i":9223372036854775807,"mixed":[1],"s":{"b":"x"},"l":[null,2],"big":9223372036854775808}"#,
     ];
-    let schema = discover(&sample, Layout::Query);
+    let schema = for_query(&sample);
     assert_eq!(
         value_columns(&schema),
-        "i Int64, f Float64, mixed Utf8, s Struct(a: Boolean, b: Utf8), l List(Int64), empty Utf8, null Utf8, big Utf8"
+        "i Int64, f Float64, mixed LargeUtf8, s Struct(a: Boolean, b: Utf8), l List(Int64), empty LargeUtf8, null Utf8, big Decimal128(38, 0)"
     );
     let batch = batch(&schema, &sample.map(record));
-    assert_eq!(cells(&batch, "mixed"), ["a", "[1]"]);
+    assert_eq!(cells(&batch, "mixed"), [r#""a""#, "[1]"]);
     assert_eq!(
         cells(&batch, "s"),
         ["{a: true, b: NULL}", "{a: NULL, b: x}"]
@@ -204,14 +214,14 @@ fn rejects_duplicate_names_and_malformed_json() {
 
 #[test]
 fn reads_only_projected_fields() {
-    let schema = discover(&[r#"{"a":1,"b":1}"#], Layout::Query);
+    let schema = for_query(&[r#"{"a":1,"b":1}"#]);
     let value = schema.arrow().index_of(VALUE).expect("a query has it");
     for (projection, json) in [
         (&[1, value, 1][..], r#"{"a":"x","b":2,"c":3}"#),
         (&[value], "text"),
         (&[], "text"),
     ] {
-        let mut builder = BatchBuilder::new(&schema, Some(projection), UnknownFields::Ignore, None);
+        let mut builder = BatchBuilder::new(&schema, Some(projection), "t", None);
         builder.append(0, &record(json)).expect(json);
         let batch = builder.finish();
         assert_eq!(
@@ -232,15 +242,11 @@ fn keeps_binary_keys_and_headers_distinct() {
         ..Record::new(key).with_key(key)
     });
     let text = ["a", r"\xff", r"\x5c786666", r"\x00"];
-    let query = batch(
-        &discover(&[], Layout::Query).with_compaction_columns(),
-        &records,
-    );
-    assert_eq!(cells(&query, KEY), text);
-    let sink = batch(&discover(&["a", "b", r#"{"a":1}"#], Layout::Sink), &records);
-    assert!(sink[KEY].as_binary::<i32>().iter().eq(keys.map(Some)));
-    assert_eq!(&sink[KEY], &query[RAW_KEY]);
-    assert_eq!(cells(&sink, HEADERS)[1], "[{key: h, value: ff}]");
+    let query = batch(&for_query(&[]), &records);
+    assert_eq!(cells(&query, "_key"), text);
+    let sink = batch(&for_sink(&["a", "b", r#"{"a":1}"#]), &records);
+    assert!(sink["_key"].as_binary::<i32>().iter().eq(keys.map(Some)));
+    assert_eq!(cells(&sink, "_headers")[1], "[{key: h, value: ff}]");
     assert_eq!(cells(&sink, VALUE), text);
 }
 
@@ -251,11 +257,11 @@ fn tombstones_and_invalid_timestamps_are_null() {
         ..Record::default()
     };
     let batch = batch(
-        &discover(&[r#"{"a":1}"#], Layout::Sink),
+        &for_sink(&[r#"{"a":1}"#]),
         &[record("{}"), tombstone(-1), tombstone(i64::MAX)],
     );
     assert_eq!(cells(&batch, "a"), ["NULL"; 3]);
-    assert_eq!(cells(&batch, TOMBSTONE), ["false", "true", "true"]);
+    assert_eq!(cells(&batch, "_tombstone"), ["false", "true", "true"]);
     assert_eq!(
         cells(&batch, TIMESTAMP),
         ["1970-01-01T00:00:00Z", "NULL", "NULL"]
@@ -265,9 +271,9 @@ fn tombstones_and_invalid_timestamps_are_null() {
 #[test]
 fn colliding_names_get_columns_that_survive_reopening() {
     let json = r#"{"e":0,"E":1,"E__2":2,"_offset":3,"_KEY":4,"x":5,"x__2":6,"X":7}"#;
-    let fields = discover(&[json], Layout::Sink).arrow().clone();
+    let fields = for_sink(&[json]).arrow().clone();
     let batch = batch(
-        &TableSchema::from_arrow(fields).expect("supported"),
+        &TableSchema::from_arrow(fields, &Arc::default()).expect("supported"),
         &[record(json)],
     );
     for (value, column) in [
@@ -298,10 +304,8 @@ fn adds_nested_columns_and_keeps_existing_ones() {
     );
 
     let added = schema
-        .with_added_columns(None, &records)
-        .ok()
-        .flatten()
-        .expect("new columns");
+        .extended(None, &records)
+        .expect("there is no registry");
     let item = vec![
         id(Field::new("a", DataType::Int32, true)),
         Field::new("b", DataType::Utf8, true),
@@ -315,10 +319,8 @@ fn adds_nested_columns_and_keeps_existing_ones() {
         Field::new("c", DataType::Float64, true),
     ];
     assert_eq!(*batch(&added, &records).schema(), Schema::new(expected));
-    assert!(matches!(
-        added.with_added_columns(None, &[record(r#"{"c":"x","":1}"#)]),
-        Ok(None)
-    ));
+    let again = added.extended(None, &[record(r#"{"c":"x","":1}"#)]);
+    assert_eq!(again.expect("there is no registry").arrow(), added.arrow());
 }
 
 #[test]
@@ -343,11 +345,14 @@ fn rejects_tables_with_unsupported_types() {
     for (name, data_type) in [
         ("a", list_type(DataType::Float16)),
         (OFFSET, DataType::Utf8),
-        (HEADERS, map_type()),
+        ("_headers", map_type()),
     ] {
         assert!(
-            TableSchema::from_arrow(Schema::new(vec![Field::new(name, data_type, true)]).into())
-                .is_err()
+            TableSchema::from_arrow(
+                Schema::new(vec![Field::new(name, data_type, true)]).into(),
+                &Arc::default()
+            )
+            .is_err()
         );
     }
 }
@@ -357,14 +362,14 @@ fn limits_columns_and_depth() {
     let scalars = |json: &str| {
         let count =
             |schema: TableSchema| count_scalars(&DataType::Struct(schema.arrow().fields().clone()));
-        count(discover(&[json], Layout::Query)) - count(discover(&[], Layout::Query))
+        count(for_query(&[json])) - count(for_query(&[]))
     };
     assert_eq!(scalars(&object(1500, "1")), COLUMNS_MAX);
     assert!(scalars(&object(50, &object(50, "1"))) <= COLUMNS_MAX);
     assert_eq!(scalars(&object(1, &object(300, "1"))), 1);
 
     let nested = |depth| format!("{}1{}", r#"{"a":"#.repeat(depth), "}".repeat(depth));
-    let schema = discover(&[&nested(100), &nested(100_000)], Layout::Sink);
+    let schema = for_sink(&[&nested(100), &nested(100_000)]);
     assert_eq!(
         value_columns(&schema).matches("Struct").count(),
         DEPTH_MAX - 1
@@ -375,16 +380,13 @@ fn limits_columns_and_depth() {
 
 #[test]
 fn counts_the_nulls_of_sparse_rows_as_memory() {
-    let mut builder = strict(&discover(&[&object(1000, "1")], Layout::Sink));
+    let mut builder = strict(&for_sink(&[&object(1000, "1")]));
     while !builder.is_full() {
         builder.append(0, &record("{}")).expect("all are nullable");
     }
     assert!(builder.finish().get_array_memory_size() < 9 << 20);
 
-    let mut builder = strict(&discover(
-        &[&format!(r#"{{"l":[{}]}}"#, object(200, "1"))],
-        Layout::Sink,
-    ));
+    let mut builder = strict(&for_sink(&[&format!(r#"{{"l":[{}]}}"#, object(200, "1"))]));
     let sparse = format!(r#"{{"l":[{}{{"f0":1}}]}}"#, "{},".repeat(40_000));
     assert!(rejection(&mut builder, &sparse).contains("exceeds the limit"));
     assert!(builder.finish().get_array_memory_size() < 100_000);
@@ -394,8 +396,8 @@ proptest! {
     #[test]
     fn rejected_records_do_not_affect_other_rows(edits in prop::collection::vec((any::<prop::sample::Index>(), 0..12_usize, any::<Option<u8>>()), 1..20)) {
         let json = r#"{"a":12,"t":"text","l":[{"x":[1.5,2],"y":"é"},null,{}],"m":{"k":1,"kk":2},"s":{"b":true}}"#;
-        let schema = existing(vec![Field::new("m", map_type(), true)]).with_added_columns(None, &[record(json)])?.expect("new columns");
-        let builder = || BatchBuilder::new(&schema, None, UnknownFields::Ignore, None);
+        let schema = existing(vec![Field::new("m", map_type(), true)]).extended(None, &[record(json)])?;
+        let builder = || strict(&schema);
         let (mut all, mut accepted) = (builder(), builder());
         for (at, removed, inserted) in edits {
             let (mut bytes, at) = (json.as_bytes().to_vec(), at.index(json.len()));

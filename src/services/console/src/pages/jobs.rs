@@ -19,7 +19,10 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
     let rows = jobs.iter().map(|Job { spec, status, .. }| {
         vec![
             Cell::link(&spec.name, &Location::job(kind, &spec.name)),
-            Cell::link(&spec.topic, &Location::topic(&spec.topic)),
+            match spec.has_several_topics() {
+                true => Cell::text(&spec.topic),
+                false => Cell::link(&spec.topic, &Location::topic(&spec.topic)),
+            },
             Cell::badge(&status.state.to_string(), tone(status.state)),
             Cell::text(&visible(&spec.output_summary())),
             Cell::integer(status.lag()),
@@ -135,6 +138,9 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
     let body = html! {
         @if let Some(error) = &status.error { p.banner.(tone(status.state).class()) { strong { "Error: " } (message(error)) } }
         @if let Some(warning) = &status.warning { p.banner.warning { strong { "Warning: " } (message(warning)) } }
+        @if status.records_overflowed > 0 {
+            p.banner.warning { "Values of " (format::counted(status.records_overflowed as usize, "message")) " fit no column, and are in " code { "_overflow" } "." }
+        }
         (stats(&[
             ("State", status.state.to_string()),
             ("Lag", format::integer(status.lag())),
@@ -152,7 +158,10 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
 fn tables(job: &Job, location: &Location) -> Markup {
     let partitions = job.status.partitions.iter().map(|one| {
         vec![
-            Cell::id(one.partition.into(), None),
+            match one.topic {
+                Some(_) => Cell::text(&one.name()),
+                None => Cell::id(one.partition.into(), None),
+            },
             Cell::integer(one.committed_offset),
             Cell::integer(one.end_offset),
             Cell::integer(one.lag()),

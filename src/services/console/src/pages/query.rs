@@ -2,9 +2,12 @@
 
 use std::sync::{Arc, Weak};
 
+use axum::http::header;
+use axum::response::{IntoResponse as _, Response};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use maud::{Markup, html};
 use tailwater_analytics_api::{
-    AnalyticsClient, AnalyticsError, Column, QueryEvent, QueryEvents, QueryRequest,
+    AnalyticsClient, AnalyticsError, Column, QueryEvent, QueryEvents, QueryFormat, QueryRequest,
 };
 
 use crate::context::Console;
@@ -22,6 +25,8 @@ const ROWS_MAX: usize = 1000;
 const HTML_BYTES_MAX: usize = 2 << 20;
 const CELL_CHARS_MAX: usize = 2000;
 const EVENT_BYTES_MAX: u64 = 16 << 20;
+/// The largest export. It is buffered, so that a failed query cannot leave a file that looks complete.
+const EXPORT_BYTES_MAX: usize = 16 << 20;
 const TABLES_MAX: usize = 200;
 
 /// Shows the form and the tables.
@@ -31,6 +36,10 @@ pub(super) async fn editor(
     location: &Location,
 ) -> Result<Page> {
     console.check_shows_messages()?;
+    Ok(page(session, location, &tables(console, session).await?))
+}
+
+async fn tables(console: &Console, session: &Session) -> Result<Markup> {
     let mut tables = console.analytics(session, AnalyticsClient::tables).await?;
     tables.retain(|name| !name.starts_with('_'));
     let select =
@@ -41,23 +50,76 @@ pub(super) async fn editor(
             @if tables.len() > TABLES_MAX { span.muted { "and " (tables.len() - TABLES_MAX) " more" } }
         }
     };
-    Ok(page(
-        session,
-        location,
-        &card("Tables", "Every topic that you may read", &links),
-    ))
+    Ok(card("Tables", "Every topic that you may read", &links))
 }
 
-/// Runs a submitted query, and shows the form and the result.
-pub(crate) async fn run(console: &Console, session: &Session, fields: &Location) -> Result<Page> {
-    console.check_shows_messages()?;
-    let sql = fields.required("sql")?.replace("\r\n", "\n");
-    let request = QueryRequest {
-        sql: sql.clone(),
+fn request(fields: &Location) -> Result<QueryRequest> {
+    Ok(QueryRequest {
+        sql: fields.required("sql")?.replace("\r\n", "\n"),
         skip_invalid: fields.get("invalid") == Some("skip"),
         timeout_ms: Some(TIMEOUT_MS),
         ..QueryRequest::default()
+    })
+}
+
+/// Runs a submitted query, and returns its result as a CSV or Parquet file.
+pub(crate) async fn export(
+    console: &Console,
+    session: &Session,
+    fields: &Location,
+) -> Result<Response> {
+    console.check_shows_messages()?;
+    let (format, content_type, extension) = match fields.get("export") {
+        Some("parquet") => (
+            QueryFormat::Parquet,
+            "application/vnd.apache.parquet",
+            "parquet",
+        ),
+        _ => (QueryFormat::Csv, "text/csv; charset=utf-8", "csv"),
     };
+    let request = QueryRequest {
+        format,
+        ..request(fields)?
+    };
+    // This is dropped when the browser disconnects.
+    let connected = Arc::new(());
+    let browser = Arc::downgrade(&connected);
+    let file = console.analytics(session, move |client| {
+        let mut file = Vec::new();
+        for event in client
+            .query(&request)?
+            .take_while(|_| browser.strong_count() > 0)
+        {
+            match event? {
+                QueryEvent::Data(data) if BASE64_STANDARD.decode_vec(&data, &mut file).is_err() => {
+                    break;
+                }
+                QueryEvent::Done(_) => return Ok(Some(file)),
+                _ => {}
+            }
+            if file.len() > EXPORT_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(None)
+    });
+    let file = file.await?.ok_or_else(|| {
+        let reason = "The result exceeds 16 MiB. Export it with `tailwater query --output FILE`.";
+        ConsoleError::Invalid(reason.to_owned())
+    })?;
+    let disposition = format!("attachment; filename=\"result.{extension}\"");
+    let headers = [
+        (header::CONTENT_TYPE, content_type.to_owned()),
+        (header::CONTENT_DISPOSITION, disposition),
+    ];
+    Ok((headers, file).into_response())
+}
+
+/// Runs a submitted query, and shows the form, the result and the tables.
+pub(crate) async fn run(console: &Console, session: &Session, fields: &Location) -> Result<Page> {
+    console.check_shows_messages()?;
+    let request = request(fields)?;
+    let sql = request.sql.clone();
     // This is dropped when the browser disconnects.
     let connected = Arc::new(());
     let browser = Arc::downgrade(&connected);
@@ -72,7 +134,9 @@ pub(crate) async fn run(console: &Console, session: &Session, fields: &Location)
             }
         }
     });
-    Ok(page(session, fields, &result))
+    // The result already shows why the service is unavailable.
+    let tables = tables(console, session).await.unwrap_or_default();
+    Ok(page(session, fields, &html! { (result) (tables) }))
 }
 
 fn page(session: &Session, fields: &Location, below: &Markup) -> Page {
@@ -86,6 +150,8 @@ fn page(session: &Session, fields: &Location, below: &Markup) -> Page {
                 textarea name="sql" rows="6" placeholder=(example) spellcheck="false" required autofocus { (fields.get("sql").unwrap_or_default()) }
             }
             (form::select("Invalid records", "invalid", &policies, fields.get("invalid")))
+            button name="export" value="csv" { "Export CSV" }
+            button name="export" value="parquet" { "Export Parquet" }
             button.primary title="Ctrl+Enter" { "Run" }
         }
         (below)
@@ -126,7 +192,7 @@ fn result(
     });
     let body = html! {
         @match statistics.map(|done| done.records_skipped as usize) {
-            None => { p.banner.warning { "The result is cut off after " (count) ". Use " code { "tailwater query" } " for all of it." } }
+            None => { p.banner.warning { "The result is cut off after " (count) ". Export it, or use " code { "tailwater query" } "." } }
             Some(0) => {}
             Some(skipped) => { p.banner.warning { "Skipped " (format::counted(skipped, "invalid record")) "." } }
         }

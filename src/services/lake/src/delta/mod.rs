@@ -24,6 +24,7 @@ use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::{Bound, DataFile};
 use crate::location::Location;
 use crate::now_ms;
+use crate::partitioning::{PartitionField, PartitionValue};
 
 /// The number of commits between checkpoints, unless the table sets `delta.checkpointInterval`.
 const CHECKPOINT_INTERVAL: u64 = 50;
@@ -39,7 +40,7 @@ pub(crate) struct DeltaCommitter {
     location: Location,
     options: TableOptions,
     state: LogState,
-    /// The table's schema without a derived partition column.
+    /// The table's schema without derived partition columns.
     schema: Option<SchemaRef>,
     /// The `metaData` action for the next commit.
     new_metadata: Option<Value>,
@@ -63,7 +64,7 @@ impl DeltaCommitter {
                     .or_fatal("read the table's partition columns")?;
             this.options.check_partition_names(&names)?;
             let mut fields = this.stored_schema()?.fields().to_vec();
-            if let Some((index, _)) = this.derived_column()? {
+            for (index, _) in this.derived_columns()?.into_iter().rev() {
                 fields.remove(index);
             }
             this.schema = Some(Arc::new(Schema::new(fields)));
@@ -79,16 +80,21 @@ impl DeltaCommitter {
         )
     }
 
-    /// Returns the column for an hour, day or month, and its position in the table. Delta has no hidden partitioning.
-    fn derived_column(&self) -> Result<Option<(usize, Field)>> {
-        let Some(partitioning) = self
+    /// Returns the column for each hour, day or month, by its position in the table. Delta has no hidden partitioning.
+    fn derived_columns(&self) -> Result<Vec<(usize, Field)>> {
+        let derived = self
             .options
             .partitioning
-            .as_ref()
-            .filter(|by| by.is_derived())
-        else {
-            return Ok(None);
-        };
+            .iter()
+            .filter(|by| by.is_derived());
+        let mut columns: Vec<_> = derived
+            .map(|by| self.derived_column(by))
+            .collect::<Result<_>>()?;
+        columns.sort_by_key(|(index, _)| *index);
+        Ok(columns)
+    }
+
+    fn derived_column(&self, partitioning: &PartitionField) -> Result<(usize, Field)> {
         let name = partitioning.name();
         let data_type = if partitioning.transform == Transform::Day {
             DataType::Date32
@@ -96,12 +102,10 @@ impl DeltaCommitter {
             DataType::Utf8
         };
         if self.state.next_version == 0 {
-            return Ok(Some((usize::MAX, Field::new(name, data_type, true))));
+            return Ok((usize::MAX, Field::new(name, data_type, true)));
         }
         match self.stored_schema()?.column_with_name(&name) {
-            Some((index, field)) if *field.data_type() == data_type => {
-                Ok(Some((index, field.clone())))
-            }
+            Some((index, field)) if *field.data_type() == data_type => Ok((index, field.clone())),
             _ => Err(format!("its column {name} must have the type {data_type}"))
                 .or_fatal("write to the table"),
         }
@@ -171,7 +175,7 @@ impl Committer for DeltaCommitter {
 
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
         let mut fields = schema.fields().to_vec();
-        if let Some((index, field)) = self.derived_column()? {
+        for (index, field) in self.derived_columns()? {
             fields.insert(index.min(fields.len()), field.into());
         }
         let mut metadata = match &self.state.metadata {
@@ -255,7 +259,7 @@ fn add_action(options: &TableOptions, file: &DataFile) -> Value {
     let partition: Value = options
         .partition_names()
         .into_iter()
-        .map(|name| (name, file.partition.text()))
+        .zip(file.partition.iter().map(PartitionValue::text))
         .collect();
     json!({"add": {
         "path": utf8_percent_encode(&options.hive_name(file), URI_ESCAPES).to_string(),
@@ -282,6 +286,7 @@ fn bound(data_type: &DataType, bound: &Bound, rounding_us: i64) -> Option<Value>
         }
         (_, Bound::Int(value)) => json!(value),
         (_, Bound::Long(value)) => json!(value),
+        (_, Bound::Double(value)) => json!(value),
         (_, Bound::Text(value)) => json!(value),
     })
 }

@@ -46,6 +46,7 @@ struct OpenTable {
     /// The schema with field IDs, including uncommitted columns.
     schema: SchemaRef,
     last_column_id: i32,
+    changes_schema: bool,
 }
 
 impl IcebergCommitter {
@@ -91,9 +92,10 @@ impl IcebergCommitter {
         let schema = metadata.current_schema();
         let name = |field: &spec::PartitionField| {
             let column = schema.name_by_field_id(field.source_id).unwrap_or_default();
-            match &self.options.partitioning {
-                Some(by) if by.column == column && by.transform == field.transform => by.name(),
-                _ => format!("{}({column})", field.transform),
+            let mut known = self.options.partitioning.iter();
+            match known.find(|by| by.column == column && by.transform == field.transform) {
+                Some(by) => by.name(),
+                None => format!("{}({column})", field.transform),
             }
         };
         self.options.check_partition_names(
@@ -110,6 +112,7 @@ impl IcebergCommitter {
                 .or_fatal("read the table's schema")?
                 .into(),
             last_column_id: metadata.last_column_id(),
+            changes_schema: false,
             metadata: Arc::new(metadata),
         });
         Ok(())
@@ -125,7 +128,7 @@ impl IcebergCommitter {
         const CREATING: &str = "create the table";
         let schema = arrow_schema_to_schema_auto_assign_ids(schema).or_fatal(CREATING)?;
         let mut spec = PartitionSpec::builder(schema.clone());
-        if let Some(by) = &self.options.partitioning {
+        for by in &self.options.partitioning {
             spec = spec
                 .add_partition_field(&by.column, by.name(), by.transform)
                 .or_fatal(CREATING)?;
@@ -153,10 +156,10 @@ impl IcebergCommitter {
         });
 
         let (mut updates, mut schema) = (Vec::new(), latest.current_schema().clone());
-        let adds_columns = table.last_column_id > latest.last_column_id();
-        if adds_columns {
+        let changes_schema = table.changes_schema;
+        if changes_schema {
             schema = next_schema(&latest, &table.schema)
-                .or_fatal("add columns")?
+                .or_fatal("change the table's columns")?
                 .into();
             // -1 stands for the schema that was added last.
             updates.extend([
@@ -202,7 +205,7 @@ impl IcebergCommitter {
         if let Err(error) = delete_manifest_lists(&table.location, &expired).await {
             tracing::warn!(source = self.options.source, %error, "deleting expired manifest lists failed");
         }
-        if adds_columns {
+        if changes_schema {
             self.reload().await?;
         }
         Ok(true)
@@ -222,6 +225,7 @@ impl Committer for IcebergCommitter {
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
         match &mut self.table {
             Some(table) => {
+                table.changes_schema = true;
                 table.schema = Arc::new(Schema::new(with_ids(
                     schema.fields(),
                     &mut table.last_column_id,

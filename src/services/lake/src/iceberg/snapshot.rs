@@ -179,13 +179,13 @@ impl SnapshotWriter {
 
     fn describe(&self, file: &DataFile) -> Result<iceberg::spec::DataFile> {
         use PartitionValue::{Boolean, Day, Hour, Int, Long, Month, Null, Text};
-        let partition = match &file.partition {
+        let partition = file.partition.iter().map(|value| match value {
             Null => None,
             Boolean(value) => Some(Literal::bool(*value)),
             Int(value) | Hour(value) | Day(value) | Month(value) => Some(Literal::int(*value)),
             Long(value) => Some(Literal::long(*value)),
             Text(value) => Some(Literal::string(value)),
-        };
+        });
         let columns = file.columns.iter().filter_map(|column| {
             Some((
                 self.schema
@@ -208,7 +208,7 @@ impl SnapshotWriter {
             .file_format(DataFileFormat::Parquet)
             .file_path(self.location.url_of(&data_name(file)))
             .partition_spec_id(spec.spec_id())
-            .partition(spec.fields().iter().map(|_| partition.clone()).collect())
+            .partition(partition.collect())
             .record_count(file.rows)
             .file_size_in_bytes(file.size_bytes)
             .value_counts(columns.clone().map(|(id, _)| (id, file.rows)).collect())
@@ -262,6 +262,7 @@ fn datum(bound: &Bound) -> Datum {
     match bound {
         Bound::Int(value) => Datum::int(*value),
         Bound::Long(value) => Datum::long(*value),
+        Bound::Double(value) => Datum::double(*value),
         Bound::Text(value) => Datum::string(value),
     }
 }

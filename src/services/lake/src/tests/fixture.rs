@@ -25,7 +25,6 @@ use tempfile::TempDir;
 use crate::Sinks;
 use crate::committer::TableOptions;
 use crate::error::Result;
-use crate::partitioning::Partitioning;
 use crate::rows::{RowDecoder, RowOptions};
 use crate::writer::SinkWriter;
 
@@ -160,28 +159,16 @@ impl Fixture {
     }
 
     pub(super) async fn open(&self, topic: &str) -> Result<SinkWriter> {
-        let partitioning = self
-            .spec
-            .partition_by
-            .as_deref()
-            .map(Partitioning::parse)
-            .transpose()?;
+        let mut options = RowOptions::new(&self.spec, topic)?;
+        options.stops_at_rejection = self.stops_at_rejection;
         let destination = Sinks::new(Secrets::new(Some(self.directory.path().into())))
             .destination(&self.spec)
             .await?;
         let committer = Box::pin(destination.open(TableOptions {
             source: topic.to_owned(),
-            partitioning: partitioning.clone(),
+            partitioning: options.partitioning.clone(),
         }))
         .await?;
-        let options = RowOptions {
-            topic: topic.to_owned(),
-            registry: None,
-            schema_mode: self.spec.schema_mode,
-            stops_at_rejection: self.stops_at_rejection,
-            partitioning,
-            omits_partition_column: self.format != Format::Iceberg,
-        };
         SinkWriter::new(&self.spec, committer, RowDecoder::new(options, Vec::new()))
     }
 

@@ -18,10 +18,11 @@ use axum::{Extension, Json, Router};
 use bytes::Bytes;
 use serde_json::json;
 use tailwater_schema::SchemaType;
-use tailwater_service::{Caller, error_response};
+use tailwater_service::{Caller, ProcessPool, error_response};
 
 use self::request::{Params, parse_id, parse_version, path_segments};
 use self::response::{Reply, content_type, reply};
+use self::share::WriteShares;
 use self::writes::SubjectLocks;
 use crate::error::ApiError;
 use crate::storage::{Store, WriteQueue};
@@ -45,6 +46,8 @@ struct Registry {
     store: Arc<Store>,
     queue: WriteQueue,
     subject_locks: SubjectLocks,
+    write_shares: WriteShares,
+    workers: Arc<ProcessPool>,
 }
 
 /// A request that is being served.
@@ -61,6 +64,8 @@ pub(crate) fn router(store: Arc<Store>, queue: WriteQueue) -> Router {
         store,
         queue,
         subject_locks: SubjectLocks::default(),
+        write_shares: WriteShares::default(),
+        workers: ProcessPool::new("registry"),
     };
     let router = Router::new().route(MASTER_AVAILABLE_PATH, get(master_available));
     let router = ROUTES

@@ -1,39 +1,34 @@
-//! One login's share of the writer's queue. Its further requests wait behind its own, so they do not delay those of other
-//! logins.
+//! Each principal's share of the writer's queue. Its further requests wait behind its own, so they do not delay others.
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tailwater_service::Budget;
 
 use crate::planner::Command;
 
-/// The weight of a login's queued writes. A small registration weighs 1.
+/// The weight of a principal's queued writes. A small registration weighs 1.
 const WRITE_WEIGHT_MAX: usize = 256;
 /// The weight of a command that needs a transaction of its own.
 const TRANSACTION_WEIGHT: usize = 64;
 const BYTES_PER_WEIGHT: usize = 16 << 10;
 
-pub(super) struct Share {
-    writes: Semaphore,
-}
+pub(super) struct WriteShares(Budget);
 
-impl Default for Share {
+impl Default for WriteShares {
     fn default() -> Self {
-        Self {
-            writes: Semaphore::new(WRITE_WEIGHT_MAX),
-        }
+        // The queue has a limit of its own.
+        Self(Budget::with_share(1 << 24, WRITE_WEIGHT_MAX))
     }
 }
 
-impl Share {
-    /// Waits until the login may queue a command.
-    pub(super) async fn write(&self, command: &Command) -> SemaphorePermit<'_> {
+impl WriteShares {
+    /// Waits until `principal` may queue a command. The permit is that share.
+    pub(super) async fn acquire(&self, principal: &str, command: &Command) -> impl Send + use<> {
         let weight = match command {
             Command::Register(new) => 1 + new.schema.source.schema.len() / BYTES_PER_WEIGHT,
             _ => TRANSACTION_WEIGHT,
         };
-        let permit = self
-            .writes
-            .acquire_many(weight.min(TRANSACTION_WEIGHT) as u32);
-        permit.await.expect("the semaphore is never closed")
+        self.0
+            .acquire(principal, weight.min(TRANSACTION_WEIGHT))
+            .await
     }
 }
 
@@ -54,9 +49,9 @@ mod tests {
     }
 
     #[test]
-    fn limits_a_logins_transactions() {
-        let (share, scope) = (Share::default(), String::new());
+    fn limits_a_principals_transactions() {
+        let (share, scope) = (WriteShares::default(), String::new());
         let command = Command::DeleteMode { scope };
-        assert_eq!(granted(|| share.write(&command)), 4);
+        assert_eq!(granted(|| share.acquire("a", &command)), 4);
     }
 }

@@ -14,13 +14,13 @@ use tokio::time::{Instant, timeout};
 use super::Call;
 use super::request::{Submitted, parse_config, parse_mode, parse_schema};
 use super::response::{Reply, reply};
-use super::share::Share;
-use crate::catalog::{Candidate, Catalog, Conflict, Placement, Prepared};
+use crate::catalog::{Analyzer, Candidate, Conflict, Placement, Prepared};
 use crate::error::ApiError;
 use crate::model::{Mode, VersionSelector};
 use crate::planner::Command;
 use crate::state::State;
 use crate::subject::GLOBAL;
+use crate::worker::run_in_worker;
 
 /// The time within which a write must be committed.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -102,10 +102,14 @@ impl Call {
     /// Runs work that parses schemas on a blocking thread.
     pub(super) async fn analyze<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Catalog) -> Result<T, ApiError> + Send + 'static,
+        work: impl FnOnce(&Analyzer<'_>) -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let store = Arc::clone(&self.registry.store);
-        let work = move |_: &_| work(&store.catalog);
+        let (registry, principal) = (Arc::clone(&self.registry), self.caller.principal());
+        let work = move |cancellation: &_| {
+            let workers = &registry.workers;
+            let run = |text, task| run_in_worker(workers, &principal, cancellation, &(text, task));
+            work(&registry.store.catalog.analyzer(&run))
+        };
         WorkerPool::Compute
             .run(&self.caller.principal(), work)
             .await?
@@ -247,8 +251,8 @@ impl Call {
             };
             caller.audit_change(&operation, resource_type, &resource, details);
         };
-        let share = self.caller.state(Share::default);
-        let _permit = share.write(&command).await;
+        let (shares, principal) = (&self.registry.write_shares, self.caller.principal());
+        let _permit = shares.acquire(&principal, &command).await;
         self.registry.queue.submit(command, Box::new(audit)).await
     }
 

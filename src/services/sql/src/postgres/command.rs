@@ -20,6 +20,11 @@ pub(super) enum Command {
     Begin,
     Commit,
     Rollback,
+    /// Ends the failed state of a transaction. There is nothing to undo.
+    RollbackToSavepoint,
+    CloseAll,
+    /// A command that changes nothing in a read-only session, with its tag.
+    WithoutEffect(&'static str),
     /// Changes a setting, or resets it if there is no value.
     Set(String, Option<String>),
     Show(String),
@@ -39,6 +44,11 @@ pub(super) struct StatementText {
 }
 
 impl StatementText {
+    /// Returns an upper bound on its size. A command other than a query can have a copy of the text.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.sql.len() * if self.command == Command::Query { 1 } else { 2 }
+    }
+
     /// Converts a position in the statement to a character number in the message.
     pub(super) fn character_at(&self, position: SqlPosition) -> usize {
         let lines = self.sql.split_inclusive('\n').take(position.line - 1);
@@ -103,10 +113,18 @@ fn classify(tokens: &[TokenWithSpan]) -> Command {
         ["rollback" | "abort"] | ["rollback" | "abort", "work" | "transaction"] => {
             Command::Rollback
         }
+        ["rollback", "to", _, ..] | ["rollback", "work" | "transaction", "to", _, ..] => {
+            Command::RollbackToSavepoint
+        }
+        ["savepoint", _] => Command::WithoutEffect("SAVEPOINT"),
+        ["release", _] | ["release", "savepoint", _] => Command::WithoutEffect("RELEASE"),
+        ["unlisten", _] => Command::WithoutEffect("UNLISTEN"),
+        ["close", "all"] => Command::CloseAll,
         ["set", "transaction", ..] | ["set", "session", "characteristics", ..] => {
             Command::Set("transaction_isolation".to_owned(), None)
         }
-        ["set", "time", "zone", ref value @ ..] => set("timezone", value),
+        ["set", "time", "zone", ref value @ ..]
+        | ["set", "session", "time", "zone", ref value @ ..] => set("timezone", value),
         ["set", name, "=" | "to", ref value @ ..]
         | ["set", "session", name, "=" | "to", ref value @ ..] => set(name, value),
         ["reset", name] => Command::Set(name.to_owned(), None),

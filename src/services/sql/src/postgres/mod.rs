@@ -1,6 +1,6 @@
 //! The PostgreSQL protocol, version 3.0: accepting connections, TLS, authentication and cancel requests.
 //!
-//! The messages and value encodings are pgwire's. Its server loop is not used, because it accepts messages of 1 GiB,
+//! The messages are pgwire's. Its server loop is not used, because it accepts messages of 1 GiB,
 //! keeps any number of statements, and does not notice a client that leaves during a query.
 
 mod command;
@@ -33,7 +33,7 @@ use tokio_rustls::rustls::ServerConfig;
 
 pub(crate) use self::portal::StatementTask;
 use self::session::Session;
-use self::settings::Settings;
+pub(crate) use self::settings::Settings;
 use self::socket::{MessageSocket, decode};
 pub(crate) use self::values::column_type;
 use crate::SqlService;
@@ -130,6 +130,7 @@ impl PostgresServer {
                 .map_err(|_| ErrorKind::Protocol.error("authentication timed out"))??;
             // A session has state, so its client could not simply reconnect.
             permit.set_busy(true);
+            permit.assign(&caller)?;
             let settings = Settings::new(&startup.parameters)?;
             socket.queue(Authentication::Ok)?;
             settings.report(&mut socket)?;

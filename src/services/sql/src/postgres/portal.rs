@@ -13,10 +13,13 @@ use serde_bytes::ByteBuf;
 
 use super::command::StatementText;
 use super::values::{column_type, decode_parameters, describe_fields, encode_rows};
+use crate::catalog::TopicCatalog;
+use crate::dialect::infer_parameter_types;
 use crate::engine::RunningQuery;
 use crate::error::QueryResult;
 use crate::planner::QueryPlanner;
 use crate::query::QueryContext;
+use crate::result::ResultRows;
 
 pub(super) type Fields = Arc<Vec<FieldInfo>>;
 
@@ -79,6 +82,17 @@ pub(super) struct Portal {
     pub(super) statement_name: Option<String>,
 }
 
+impl Portal {
+    /// Returns its size without the rows, for which its query has reserved memory.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let fields = self.fields.iter().flat_map(|fields| fields.iter());
+        self.text.memory_bytes()
+            + fields
+                .map(|it| size_of_val(it) + it.name().len())
+                .sum::<usize>()
+    }
+}
+
 impl PreparedStatement {
     pub(super) fn new(text: StatementText, type_oids: &[u32]) -> Self {
         let declared = |index| {
@@ -95,7 +109,8 @@ impl PreparedStatement {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.text.sql.len() + size_of_val(&self.parameter_types[..])
+        let described = self.described_types.as_deref().map_or(0, size_of_val);
+        self.text.memory_bytes() + size_of_val(&self.parameter_types[..]) + described
     }
 
     /// Returns what a worker needs to describe the statement, or with `bind` to execute it.
@@ -147,33 +162,37 @@ pub(crate) struct StatementTask {
 impl StatementTask {
     /// Infers the types of the parameters that have none. Outputs all their OIDs and the fields of the result.
     pub(crate) async fn describe(self, query: &Arc<QueryContext>) -> QueryResult<()> {
-        let mut types = decode_types(self.type_oids);
-        let planner = QueryPlanner::new(
-            Arc::clone(query),
-            &self.sql,
-            &decode_parameters(&types, &[], &[])?,
-        )
-        .await?;
+        let catalog = Arc::new(TopicCatalog::new(Arc::clone(query)));
+        let description = catalog
+            .retry_with_wider_types(async || Box::pin(self.describe_with(&catalog)).await)
+            .await?;
+        query.service.output(description)
+    }
+
+    async fn describe_with(
+        &self,
+        catalog: &Arc<TopicCatalog>,
+    ) -> QueryResult<(Vec<u32>, EncodedFields)> {
+        let mut types = decode_types(self.type_oids.clone());
+        let planner =
+            QueryPlanner::new(catalog, &self.sql, &decode_parameters(&types, &[], &[])?).await?;
         // Not every valid statement can be planned with placeholders. Its parameters are then text.
         if types.contains(&None)
             && let Ok(plan) = planner.plan(&[]).await
         {
-            let inferred = plan.get_parameter_types().unwrap_or_default();
-            for (index, pg_type) in types
-                .iter_mut()
-                .enumerate()
-                .filter(|(_, pg_type)| pg_type.is_none())
-            {
-                *pg_type = inferred
-                    .get(&format!("${}", index + 1))
-                    .and_then(Option::as_ref)
-                    .map(column_type);
+            let inferred = infer_parameter_types(&plan)?;
+            for (pg_type, number) in types.iter_mut().zip(1..).filter(|it| it.0.is_none()) {
+                *pg_type = match self.sql.contains(&format!("${number}::oid[]")) {
+                    // In plans, object IDs are integers. asyncpg would look up an array of those with the same query.
+                    true => Some(Type::OID_ARRAY),
+                    false => inferred.get(&format!("${number}")).map(column_type),
+                };
             }
         }
         let schema = planner
             .result_schema(&decode_parameters(&types, &[], &[])?)
             .await?;
-        query.service.output((
+        Ok((
             encode_types(&types),
             EncodedFields::new(&describe_fields(&schema, &[])?),
         ))
@@ -191,11 +210,8 @@ impl StatementTask {
             &values,
             &self.parameter_formats,
         )?;
-        let mut rows = QueryPlanner::new(Arc::clone(query), &self.sql, &parameters)
-            .await?
-            .execute(&parameters)
-            .await?;
-        let fields = describe_fields(&rows.schema(), &self.result_formats)?;
+        let mut rows = ResultRows::start(query, &self.sql, &parameters, None, || Ok(())).await?;
+        let fields = describe_fields(rows.schema(), &self.result_formats)?;
         query
             .service
             .output(ResultPart::Fields(EncodedFields::new(&fields)))?;

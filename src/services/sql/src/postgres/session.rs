@@ -15,7 +15,7 @@ use pgwire::messages::extendedquery::{
 use pgwire::messages::response::{
     CommandComplete, EmptyQueryResponse, NoticeResponse, ReadyForQuery, TransactionStatus,
 };
-use tailwater_service::Caller;
+use tailwater_service::{Caller, MemoryReservation, reserve_memory};
 use tokio::time::timeout_at;
 
 use super::command::{self, Command, StatementText};
@@ -41,6 +41,8 @@ pub(super) struct Session<'a> {
     settings: Settings,
     statements: HashMap<String, PreparedStatement>,
     portals: HashMap<String, Portal>,
+    /// The memory of the statements and portals.
+    memory: Option<MemoryReservation>,
     transaction: TransactionStatus,
     /// The text to which the position of an error refers.
     current: StatementText,
@@ -72,6 +74,7 @@ impl<'a> Session<'a> {
             settings,
             statements: HashMap::new(),
             portals: HashMap::new(),
+            memory: None,
             transaction: TransactionStatus::Idle,
             current: StatementText::default(),
         }
@@ -83,6 +86,7 @@ impl<'a> Session<'a> {
         // After an error in the extended protocol, all messages up to the next Sync are ignored.
         let mut awaits_sync = false;
         loop {
+            self.reserve(0)?;
             match self.read_message().await? {
                 Request::Terminate(_) => return Ok(()),
                 Request::Sync(_) => {
@@ -106,6 +110,21 @@ impl<'a> Session<'a> {
             self.socket.flush_if_full().await?;
             tokio::task::consume_budget().await;
         }
+    }
+
+    /// Reserves memory for the current statements and portals, and for `added_bytes`.
+    fn reserve(&mut self, added_bytes: usize) -> QueryResult<()> {
+        let statements = self
+            .statements
+            .values()
+            .map(PreparedStatement::memory_bytes);
+        let portals = self.portals.values().map(Portal::memory_bytes);
+        let bytes = added_bytes + statements.chain(portals).sum::<usize>();
+        self.memory.take_if(|it| it.units() != bytes);
+        if self.memory.is_none() {
+            self.memory = Some(reserve_memory(&self.caller.principal(), bytes)?);
+        }
+        Ok(())
     }
 
     /// Reads the next message. An open portal counts as a running query, so the session may not idle past its time limit.
@@ -254,6 +273,7 @@ impl<'a> Session<'a> {
                 "a session can have {STATEMENTS_MAX} prepared statements of {STATEMENTS_BYTES_MAX} bytes in total, with names of up to {NAME_BYTES_MAX} bytes"
             )));
         }
+        self.reserve(statement.memory_bytes())?;
         self.statements.insert(name, statement);
         self.socket.queue(ParseComplete::new())
     }
@@ -275,6 +295,7 @@ impl<'a> Session<'a> {
             return Err(ErrorKind::Busy.error(format!("a session can have {PORTALS_MAX} open portals, with names of up to {NAME_BYTES_MAX} bytes")));
         }
         let portal = self.open(self.statement(&statement_name)?, bind).await?;
+        self.reserve(portal.memory_bytes())?;
         self.portals.insert(
             name,
             Portal {
@@ -335,8 +356,7 @@ impl<'a> Session<'a> {
             .and_then(|name| self.statements.get(&name));
         match statement.and_then(|statement| statement.described_types.as_ref()) {
             Some(described) if *described != type_oids(portal.fields.as_ref()) => {
-                // With this SQLSTATE, drivers prepare the statement again.
-                Err(ErrorKind::UnknownStatement
+                Err(ErrorKind::ResultChanged
                     .error("the columns of the result have changed; prepare the statement again"))
             }
             _ => Ok(()),
@@ -363,7 +383,7 @@ impl<'a> Session<'a> {
         if self.transaction == TransactionStatus::Error
             && !matches!(
                 text.command,
-                Command::Commit | Command::Rollback | Command::Empty
+                Command::Commit | Command::Rollback | Command::RollbackToSavepoint | Command::Empty
             )
         {
             return Err(ErrorKind::FailedTransaction.error(
@@ -422,6 +442,19 @@ impl<'a> Session<'a> {
                     "COMMIT"
                 }
             }
+            Command::RollbackToSavepoint => {
+                if self.transaction == TransactionStatus::Idle {
+                    return Err(ErrorKind::InvalidQuery
+                        .error("ROLLBACK TO SAVEPOINT can only be used in transaction blocks"));
+                }
+                self.transaction = TransactionStatus::Transaction;
+                "ROLLBACK"
+            }
+            Command::CloseAll => {
+                self.portals.clear();
+                "CLOSE CURSOR ALL"
+            }
+            Command::WithoutEffect(tag) => tag,
             Command::Set(name, value) => {
                 if let Some(warning) = self.settings.set(name, value.as_deref())? {
                     self.warn(warning)?;

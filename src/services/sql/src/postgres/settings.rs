@@ -12,17 +12,22 @@ use crate::error::{ErrorKind, QueryError, QueryResult};
 use crate::query::QueryOptions;
 
 /// The settings that cannot be changed. Drivers set many of them when they connect, so an attempt is not an error.
-const FIXED: [(&str, &str); 14] = [
+const FIXED: [(&str, &str); 19] = [
     ("application_name", ""),
     ("client_encoding", "UTF8"),
     ("client_min_messages", "notice"),
     ("DateStyle", "ISO, MDY"),
+    ("default_table_access_method", "heap"),
     ("extra_float_digits", "3"),
     ("integer_datetimes", "on"),
     ("IntervalStyle", "postgres"),
+    ("jit", "off"),
+    ("max_identifier_length", "249"),
+    ("max_index_keys", "32"),
     ("search_path", SCHEMA),
     ("server_encoding", "UTF8"),
     ("server_version", SERVER_VERSION),
+    ("server_version_num", "160006"),
     ("standard_conforming_strings", "on"),
     ("TimeZone", "UTC"),
     ("transaction_isolation", "read committed"),
@@ -31,7 +36,7 @@ const FIXED: [(&str, &str); 14] = [
 
 /// The settings that can be changed: `skip_invalid` and `statement_timeout`.
 #[derive(Default)]
-pub(super) struct Settings {
+pub(crate) struct Settings {
     pub(super) options: QueryOptions,
     /// The values after startup, which `RESET` restores.
     initial: QueryOptions,
@@ -62,7 +67,17 @@ impl Settings {
         })
     }
 
-    pub(super) fn get(&self, name: &str) -> QueryResult<String> {
+    /// Returns a setting that is the same in all sessions, for the function `current_setting`.
+    pub(crate) fn get_fixed(name: &str) -> QueryResult<&'static str> {
+        match name {
+            "skip_invalid" | "statement_timeout" => {
+                Err(ErrorKind::Unsupported.error(format!("use SET and SHOW for {name}")))
+            }
+            _ => fixed_value(name),
+        }
+    }
+
+    pub(crate) fn get(&self, name: &str) -> QueryResult<String> {
         match name {
             "skip_invalid" => Ok(if self.options.skips_invalid {
                 "on"

@@ -185,6 +185,9 @@ impl MessageSocket {
             error.kind.codes().1.to_owned(),
             error.message.replace('\0', "\\0"),
         );
+        // By this name of a function in PostgreSQL, drivers know to prepare a statement again.
+        info.routine =
+            (error.kind == ErrorKind::ResultChanged).then(|| "RevalidateCachedQuery".to_owned());
         info.position = position.map(|position| position.to_string());
         self.queue(ErrorResponse::from(info))
     }

@@ -15,7 +15,7 @@ use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
 use datafusion::physical_plan::ExecutionPlan;
 use tailwater_analytics_api::SearchRequest;
 use tailwater_source::TopicSnapshot;
-use tailwater_table::TableSchema;
+use tailwater_table::{TableSchema, TopicTypes};
 
 pub(crate) use self::functions::{LatestFunction, SearchFunction};
 use self::scan::{ScanSpec, TopicScanExec};
@@ -37,7 +37,10 @@ pub(crate) enum RecordSelection {
 pub(crate) struct TopicTable {
     pub(crate) query: Arc<QueryContext>,
     pub(crate) topic: Arc<TopicSnapshot>,
+    pub(crate) types: Arc<TopicTypes>,
     pub(crate) columns: TableSchema,
+    /// Whether a top-level field without a column calls for a new one.
+    pub(crate) needs_all_fields: bool,
     pub(crate) selection: RecordSelection,
 }
 

@@ -14,6 +14,7 @@ use tailwater_service::ServiceError;
 use tailwater_table::{OFFSET, PARTITION, TIMESTAMP};
 
 use super::TopicTable;
+use crate::dialect::{CAST, COERCE};
 use crate::error::QueryResult;
 
 const UNBOUNDED: Range<i64> = i64::MIN..i64::MAX;
@@ -88,10 +89,15 @@ fn is_partition_filter(filter: &Expr) -> bool {
                     | Expr::InList(_)
                     | Expr::Cast(_)
                     | Expr::Not(_)
+                    | Expr::Case(_)
+                    | Expr::IsNull(_)
+                    | Expr::IsNotNull(_)
+                    | Expr::Alias(_)
+                    | Expr::ScalarFunction(_)
             ),
         })
     });
-    matches!(needs_more, Ok(false))
+    matches!(needs_more, Ok(false)) && !filter.is_volatile()
 }
 
 fn retain_partitions(
@@ -157,20 +163,20 @@ fn comparison(filter: &Expr, column: &str) -> Option<Range<i64>> {
 }
 
 fn is_column(expr: &Expr, name: &str) -> bool {
+    let is_time = |it: &DataType| matches!(it, DataType::Timestamp(..) | DataType::Date32);
     match expr {
         Expr::Column(column) => column.name == name,
-        // Such a cast can only round down, so a lower bound on its result also holds for the column.
-        Expr::Cast(cast)
-            if name == TIMESTAMP
-                && matches!(
-                    cast.field.data_type(),
-                    DataType::Timestamp(..) | DataType::Date32
-                ) =>
-        {
-            cast.expr
-                .try_as_col()
-                .is_some_and(|column| column.name == name)
+        // These can only round down, so a lower bound on their result also holds for the column.
+        Expr::Cast(cast) if name == TIMESTAMP => {
+            is_time(cast.field.data_type()) && is_column(&cast.expr, name)
         }
+        Expr::ScalarFunction(call) if name == TIMESTAMP => match (call.name(), &call.args[..]) {
+            (CAST | COERCE, [time, Expr::Literal(to, _)]) => {
+                is_time(&to.data_type()) && is_column(time, name)
+            }
+            ("date", [time]) | ("date_trunc", [_, time]) => is_column(time, name),
+            _ => false,
+        },
         _ => false,
     }
 }

@@ -12,12 +12,13 @@ use tailwater_analytics_api::SearchRequest;
 use tailwater_client::Header;
 use tailwater_service::lock;
 use tailwater_source::{Record, ScoredRecord, TopicReader};
-use tailwater_table::{AppendError, BatchBuilder, UnknownFields};
+use tailwater_table::{AppendError, BatchBuilder, TableSchema, TopicTypes};
 use tokio::sync::mpsc::Sender;
 
 use super::pushdown::OffsetRanges;
 use super::scan::ScanSpec;
 use super::{RecordSelection, TopicTable};
+use crate::catalog::Misfit;
 use crate::error::{ErrorKind, QueryResult};
 use crate::query::{BATCH_ROWS, QueryContext};
 use crate::worker::{SearchHit, WorkerMessage};
@@ -234,7 +235,12 @@ struct RowWriter<'a> {
 
 impl<'a> RowWriter<'a> {
     fn new(spec: &'a ScanSpec, output: Sender<Result<RecordBatch>>) -> Self {
-        let TopicTable { columns, query, .. } = &spec.table;
+        let TopicTable {
+            columns,
+            query,
+            topic,
+            ..
+        } = &spec.table;
         let is_score = |index: &usize| *index == columns.arrow().fields().len();
         let projection: Vec<_> = spec
             .projection
@@ -242,14 +248,16 @@ impl<'a> RowWriter<'a> {
             .copied()
             .filter(|index| !is_score(index))
             .collect();
+        let mut builder = BatchBuilder::new(
+            columns,
+            Some(&projection),
+            &topic.name,
+            query.registry.clone(),
+        );
+        builder.skip_unknown_fields(!spec.table.needs_all_fields);
         Self {
             spec,
-            builder: BatchBuilder::new(
-                columns,
-                Some(&projection),
-                UnknownFields::Ignore,
-                query.registry.clone(),
-            ),
+            builder,
             score_index: spec.projection.iter().position(is_score),
             scores: Vec::new(),
             remaining: spec.limit.unwrap_or(usize::MAX),
@@ -269,6 +277,26 @@ impl<'a> RowWriter<'a> {
                 self.scores.extend(score);
             }
             Err(AppendError::Source(error)) => return Err(error.into()),
+            Err(reason @ (AppendError::Mismatch(_) | AppendError::UnknownField(_)))
+                if self.needs_wider_types(record)? =>
+            {
+                let (table, record) = (self.spec.table.clone(), record.clone());
+                let error = ErrorKind::TopicChanged.error(format!(
+                    "the record in topic {}, partition {partition}, offset {} needs other columns than the rows that were \
+                     already sent ({reason}). Run the query again: it will have those columns",
+                    topic.name, record.offset
+                ));
+                lock(&query.misfit).get_or_insert(Misfit {
+                    table,
+                    partition,
+                    record,
+                });
+                return Err(error);
+            }
+            // The table has as many columns as it can have. The field is still in `_value`.
+            Err(AppendError::UnknownField(_)) if !self.builder.skip_unknown_fields(true) => {
+                return self.append(partition, record, score);
+            }
             Err(_) if query.skips_invalid => lock(&query.statistics).records_skipped += 1,
             Err(reason) => {
                 return Err(ErrorKind::InvalidRecord.error(format!(
@@ -279,6 +307,16 @@ impl<'a> RowWriter<'a> {
             }
         }
         Ok(self.builder.len() >= BATCH_ROWS || self.builder.is_full())
+    }
+
+    fn needs_wider_types(&self, record: &Record) -> QueryResult<bool> {
+        let table = &self.spec.table;
+        let mut types = TopicTypes::clone(&table.types);
+        types.observe(table.query.registry.as_ref(), std::slice::from_ref(record))?;
+        Ok(
+            types != *table.types
+                && TableSchema::for_query(&types).arrow() != table.columns.arrow(),
+        )
     }
 
     async fn flush(&mut self) -> QueryResult<()> {

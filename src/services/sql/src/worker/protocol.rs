@@ -1,11 +1,8 @@
-//! The messages between the service and a worker. Each is a 32-bit big-endian length and a CBOR value.
+//! The messages between the service and a worker.
 //!
-//! The service sends a [`WorkerSetup`], and later only the replies to the worker's requests. Both ends are the same binary.
-
-use std::io;
+//! The service sends a [`WorkerSetup`], and until [`WorkerMessage::Done`] only the replies to the worker's requests.
 
 use bytes::Bytes;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use tailwater_analytics_api::{QueryRequest, QueryStatistics, SearchRequest};
@@ -14,11 +11,9 @@ use tailwater_security::Scram;
 use tailwater_security::tls::Secret;
 use tailwater_source::{Record, ScoredRecord};
 
-use crate::error::{ErrorKind, QueryResult};
+use crate::error::QueryResult;
 use crate::postgres::StatementTask;
-
-/// The largest message, which bounds the memory that a query takes in the service's process.
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
+use crate::type_cache::EncodedTypes;
 
 /// The work of one worker.
 #[derive(Serialize, Deserialize)]
@@ -56,33 +51,14 @@ pub(crate) enum WorkerMessage<T = ()> {
     ListTables,
     /// The reply is a `QueryResult<Vec<SearchHit>>`.
     Search(Box<SearchRequest>),
-    Done(QueryStatistics, QueryResult<()>),
-}
-
-/// Returns a message with its length.
-pub(crate) fn encode(message: &impl Serialize) -> QueryResult<Vec<u8>> {
-    let mut bytes = vec![0; 4];
-    ciborium::into_writer(message, &mut bytes).expect("messages are plain data");
-    let length = bytes.len() - 4;
-    if length > MESSAGE_BYTES_MAX {
-        return Err(ErrorKind::MemoryLimit.error(format!(
-            "a part of the result exceeds the limit of {MESSAGE_BYTES_MAX} bytes"
-        )));
-    }
-    bytes[..4].copy_from_slice(&(length as u32).to_be_bytes());
-    Ok(bytes)
-}
-
-/// Returns a buffer for the message that has this length prefix.
-pub(crate) fn buffer(prefix: [u8; 4]) -> io::Result<Vec<u8>> {
-    match u32::from_be_bytes(prefix) as usize {
-        length @ ..=MESSAGE_BYTES_MAX => Ok(vec![0; length]),
-        _ => Err(io::ErrorKind::InvalidData.into()),
-    }
-}
-
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    ciborium::from_reader(bytes).map_err(io::Error::other)
+    /// The reply is a `QueryResult<EncodedTypes>` for the topic with this key.
+    LoadTypes(String),
+    StoreTypes(String, EncodedTypes),
+    Done {
+        statistics: QueryStatistics,
+        outcome: QueryResult<()>,
+        is_idle: bool,
+    },
 }
 
 /// The serializable form of a caller's [`SaslCredentials`].

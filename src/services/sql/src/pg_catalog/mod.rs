@@ -1,4 +1,7 @@
-//! The schema `pg_catalog`, from which PostgreSQL clients list tables and columns.
+//! The schemas `pg_catalog` and `information_schema`, from which PostgreSQL clients list tables and columns.
+
+mod information_schema;
+mod rewrites;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -8,14 +11,15 @@ use std::sync::{Arc, LazyLock, Mutex};
 use async_trait::async_trait;
 use datafusion::arrow::array::{Int32Array, RecordBatch};
 use datafusion::arrow::compute::concat_batches;
-use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef};
 use datafusion::catalog::{MemTable, SchemaProvider, TableProvider};
 use datafusion::common::Result;
+use datafusion::datasource::empty::EmptyTable;
 use datafusion::logical_expr::TableType;
 use datafusion::prelude::SessionContext;
 use datafusion::sql::sqlparser::ast::{
     BinaryOperator, Expr, Ident, ObjectName, Select, Statement, TableFactor, Visit, Visitor,
-    visit_expressions_mut, visit_relations,
+    visit_relations,
 };
 use datafusion_pg_catalog::pg_catalog::catalog_info::CatalogInfo;
 use datafusion_pg_catalog::pg_catalog::context::EmptyContextProvider;
@@ -24,6 +28,8 @@ use datafusion_pg_catalog::pg_catalog::{
 };
 use tailwater_service::lock;
 
+pub(crate) use self::information_schema::{INFORMATION_SCHEMA, table, view};
+pub(crate) use self::rewrites::{define_functions, rewrite, substitute};
 use crate::catalog::{DATABASE, SCHEMA};
 use crate::postgres::column_type;
 
@@ -67,6 +73,11 @@ impl PgCatalog {
         else {
             return Ok(None);
         };
+        if matches!(name, "pg_index" | "pg_constraint") {
+            return Ok(Some(Arc::new(EmptyTable::new(with_array_columns(
+                &table.schema(),
+            )))));
+        }
         lock(&self.listing.0).clone_from(listing);
         let scan = table.scan(&context.state(), None, &[], None).await?;
         let mut rows = concat_batches(
@@ -75,7 +86,7 @@ impl PgCatalog {
         )?;
         lock(&self.listing.0).clear();
         if name == "pg_class" {
-            rows = with_column(rows, "oid", table_oids(listing))?;
+            rows = with_reloptions(with_column(rows, "oid", table_oids(listing))?)?;
         } else if name == "pg_attribute" {
             // The library reports timestamptz, json and arrays as text.
             let fields = listing.values().flat_map(|schema| schema.fields());
@@ -98,6 +109,23 @@ impl PgCatalog {
     }
 }
 
+/// Gives the lists of columns in `pg_index` and `pg_constraint` their type. The library has them as text.
+fn with_array_columns(schema: &Schema) -> SchemaRef {
+    let retype = |field: &FieldRef| match field.name().as_str() {
+        "indkey" | "indclass" | "indoption" | "indcollation" | "conkey" | "confkey" => {
+            Arc::new(Field::new(
+                field.name(),
+                DataType::new_list(DataType::Int32, true),
+                true,
+            ))
+        }
+        _ => Arc::clone(field),
+    };
+    Arc::new(Schema::new(Vec::from_iter(
+        schema.fields().iter().map(retype),
+    )))
+}
+
 /// Returns each table's object ID. Clients pass it from one query to the next, so it is derived from the name.
 fn table_oids(listing: &TableListing) -> impl Iterator<Item = i32> {
     const FIRST: u64 = 1 << 29;
@@ -110,6 +138,21 @@ fn table_oids(listing: &TableListing) -> impl Iterator<Item = i32> {
         }
         oid as i32
     })
+}
+
+/// Adds the column of `pg_class` for storage options, which the library lacks.
+fn with_reloptions(rows: RecordBatch) -> Result<RecordBatch> {
+    let (schema, mut columns, count) = rows.into_parts();
+    let options = Field::new("reloptions", DataType::new_list(DataType::Utf8, true), true);
+    columns.push(datafusion::arrow::array::new_null_array(
+        options.data_type(),
+        count,
+    ));
+    let fields = [schema.fields(), &[Arc::new(options)][..]].concat();
+    Ok(RecordBatch::try_new(
+        Arc::new(Schema::new(fields)),
+        columns,
+    )?)
 }
 
 fn with_column(
@@ -162,28 +205,6 @@ pub(crate) fn is_catalog_query(statement: &Statement) -> bool {
         }
     });
     found.is_break()
-}
-
-/// Replaces `OPERATOR(pg_catalog.=)` and `OPERATOR(pg_catalog.~~)`, which the JDBC driver uses, with `=` and `LIKE`.
-pub(crate) fn rewrite_operators(statement: &mut Statement) {
-    let _ = visit_expressions_mut(statement, |expr| {
-        if let Expr::BinaryOp { left, op, right } = expr
-            && let BinaryOperator::PGCustomBinaryOperator(name) = op
-        {
-            if *name == [PG_CATALOG, "="] {
-                *op = BinaryOperator::Eq;
-            } else if *name == [PG_CATALOG, "~~"] {
-                *expr = Expr::Like {
-                    negated: false,
-                    any: false,
-                    expr: left.clone(),
-                    pattern: right.clone(),
-                    escape_char: None,
-                };
-            }
-        }
-        ControlFlow::<()>::Continue(())
-    });
 }
 
 /// Returns conditions on `pg_class`, of which one holds for each table whose columns `statement` can list.
@@ -258,22 +279,23 @@ fn table_condition(filter: &Expr) -> Option<Expr> {
         } => return table_condition(left).or_else(|| table_condition(right)),
         other => other.clone(),
     };
-    let (Expr::BinaryOp {
-        left,
-        op: BinaryOperator::Eq,
-        right,
-    }
-    | Expr::Like {
-        expr: left,
-        pattern: right,
-        ..
-    }) = &mut condition
-    else {
-        return None;
+    let left = match &mut condition {
+        Expr::BinaryOp {
+            left,
+            op: BinaryOperator::Eq,
+            right,
+        }
+        | Expr::Like {
+            expr: left,
+            pattern: right,
+            ..
+        } if is_constant(right) => left,
+        Expr::InList { expr, list, .. } if list.iter().all(is_constant) => expr,
+        _ => return None,
     };
-    let name = match (&**left, &**right) {
-        (Expr::Identifier(name), Expr::Value(_)) => name,
-        (Expr::CompoundIdentifier(parts), Expr::Value(_)) => parts.last()?,
+    let name = match &**left {
+        Expr::Identifier(name) => name,
+        Expr::CompoundIdentifier(parts) => parts.last()?,
         _ => return None,
     };
     **left = Expr::Identifier(Ident::new(match name.value.to_lowercase().as_str() {
@@ -282,6 +304,13 @@ fn table_condition(filter: &Expr) -> Option<Expr> {
         _ => return None,
     }));
     Some(condition)
+}
+
+fn is_constant(expr: &Expr) -> bool {
+    match expr {
+        Expr::Cast { expr, .. } => is_constant(expr),
+        other => matches!(other, Expr::Value(_)),
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,63 @@
+//! The array functions in which DataFusion treats nulls differently than PostgreSQL.
+
+use std::mem::discriminant;
+use std::rc::Rc;
+
+use datafusion::common::{Result, exec_err};
+
+use super::function::Functions;
+use super::value::Value;
+
+type Array = Rc<[Value]>;
+
+/// Returns whether two elements are equal, and neither is null.
+fn is_equal(left: &Value, right: &Value) -> Result<bool> {
+    match (left, right) {
+        (Value::Null, _) | (_, Value::Null) => Ok(false),
+        _ if discriminant(left) == discriminant(right) => Ok(left == right),
+        _ => exec_err!(
+            "cannot compare the elements {left} and {right}, which differ in type; add a cast"
+        ),
+    }
+}
+
+/// Returns how many of `items` are in `array`.
+fn count_contained(items: &[Value], array: &[Value]) -> Result<usize> {
+    let is_contained = |item| -> Result<bool> {
+        array
+            .iter()
+            .try_fold(false, |found, it| Ok(found || is_equal(item, it)?))
+    };
+    items
+        .iter()
+        .map(|item| is_contained(item).map(usize::from))
+        .sum()
+}
+
+fn remove(arguments: &[Value]) -> Result<Option<Array>> {
+    let (items, removed) = match arguments {
+        [Value::Null, _] => return Ok(None),
+        [Value::Array(items), removed] => (items, removed),
+        _ => return exec_err!("array_remove takes an array of scalars and an element"),
+    };
+    let mut kept = Vec::new();
+    for item in items.iter() {
+        if !is_equal(item, removed)? && (item, removed) != (&Value::Null, &Value::Null) {
+            kept.push(item.clone());
+        }
+    }
+    Ok(Some(kept.into()))
+}
+
+pub(super) fn define(functions: &mut Functions) {
+    functions.add("@>", |a: Array, b: Array| {
+        count_contained(&b, &a).map(|count| count == b.len())
+    });
+    functions.add("<@", |a: Array, b: Array| {
+        count_contained(&a, &b).map(|count| count == a.len())
+    });
+    functions.add("&&", |a: Array, b: Array| {
+        count_contained(&a, &b).map(|count| count > 0)
+    });
+    functions.add_variadic("array_remove", remove);
+}

@@ -1,0 +1,300 @@
+//! Rewrites of the clauses that DataFusion lacks or misreads: `FETCH`, `WINDOW`, `WITH RECURSIVE` and functions in `FROM`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use datafusion::common::{DataFusionError, Result, plan_datafusion_err};
+use datafusion::sql::sqlparser::ast::{
+    AccessExpr, Cte, Expr, Ident, LimitClause, NamedWindowDefinition, NamedWindowExpr, Query,
+    Select, SelectItem, SetExpr, Statement, TableAlias, TableAliasColumnDef, TableFactor,
+    TableFunctionArgs, VisitMut as _, VisitorMut, WindowSpec, WindowType, visit_expressions_mut,
+};
+
+use super::expansions::{is_interval, rows_as_array};
+use super::names;
+use super::syntax::{normalized, number, operands, string, take};
+
+pub(super) fn rewrite(statement: &mut Statement) -> Result<()> {
+    let mentions_value = names::mentioned(statement).contains("value");
+    let mut rewriter = ClauseRewriter {
+        windows: Vec::new(),
+        unnamed_tables: 0,
+        mentions_value,
+    };
+    statement
+        .visit(&mut rewriter)
+        .break_value()
+        .map_or(Ok(()), Err)
+}
+
+struct ClauseRewriter {
+    /// The named windows of each enclosing query's latest `SELECT`.
+    windows: Vec<BTreeMap<String, WindowSpec>>,
+    unnamed_tables: usize,
+    /// Whether the statement has the name `value`, which then is that of a function's column instead of its alias.
+    mentions_value: bool,
+}
+
+fn flow(result: Result<()>) -> ControlFlow<DataFusionError> {
+    result.map_or_else(ControlFlow::Break, ControlFlow::Continue)
+}
+
+impl VisitorMut for ClauseRewriter {
+    type Break = DataFusionError;
+
+    fn pre_visit_query(&mut self, query: &mut Query) -> ControlFlow<Self::Break> {
+        replace_fetch(query);
+        if let Some(with) = query.with.as_mut().filter(|it| it.recursive) {
+            with.cte_tables.iter_mut().for_each(name_first_term);
+        }
+        self.windows.push(BTreeMap::new());
+        flow(names::resolve(query, self.windows.len() == 1))
+    }
+
+    fn post_visit_query(&mut self, _: &mut Query) -> ControlFlow<Self::Break> {
+        self.windows.pop();
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<Self::Break> {
+        flow(
+            select
+                .named_window
+                .drain(..)
+                .try_for_each(|NamedWindowDefinition(name, window)| {
+                    let window = match window {
+                        NamedWindowExpr::NamedWindow(name) => self.window_named(&name)?,
+                        NamedWindowExpr::WindowSpec(window) => self.complete(window)?,
+                    };
+                    let windows = self.windows.last_mut().expect("a SELECT is in a query");
+                    windows.insert(normalized(&name), window);
+                    Ok(())
+                }),
+        )
+    }
+
+    fn post_visit_select(&mut self, select: &mut Select) -> ControlFlow<Self::Break> {
+        prepare_unnests(select);
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_table_factor(&mut self, table: &mut TableFactor) -> ControlFlow<Self::Break> {
+        // In HAVING, DataFusion would prefer an alias to a column that has no table.
+        if let TableFactor::Derived {
+            alias: alias @ None,
+            ..
+        } = table
+        {
+            self.unnamed_tables += 1;
+            *alias = Some(table_alias(&format!("subquery{}", self.unnamed_tables)));
+        }
+        if let Some(unnest) = self.rewrite_function(table) {
+            *table = unnest;
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_expr(&mut self, expr: &mut Expr) -> ControlFlow<Self::Break> {
+        let Expr::Function(function) = expr else {
+            return ControlFlow::Continue(());
+        };
+        let window = function.over.take().map(|window| match window {
+            WindowType::NamedWindow(name) => self.window_named(&name),
+            WindowType::WindowSpec(window) => self.complete(window),
+        });
+        flow(
+            window
+                .transpose()
+                .map(|it| function.over = it.map(WindowType::WindowSpec)),
+        )
+    }
+}
+
+impl ClauseRewriter {
+    fn window_named(&self, name: &Ident) -> Result<WindowSpec> {
+        let found = self.windows.last().and_then(|it| it.get(&normalized(name)));
+        found
+            .cloned()
+            .ok_or_else(|| plan_datafusion_err!("window {name} does not exist"))
+    }
+
+    /// Adds the clauses of the named window that `window` extends.
+    fn complete(&self, mut window: WindowSpec) -> Result<WindowSpec> {
+        if let Some(name) = window.window_name.take() {
+            let base = self.window_named(&name)?;
+            window.partition_by.extend(base.partition_by);
+            window.order_by.splice(..0, base.order_by);
+            window.window_frame = window.window_frame.or(base.window_frame);
+        }
+        Ok(window)
+    }
+
+    /// Names the column of a set-returning function, and returns the `unnest` that replaces it, if any.
+    fn rewrite_function(&self, table: &mut TableFactor) -> Option<TableFactor> {
+        let (TableFactor::Table {
+            name,
+            alias,
+            args: Some(TableFunctionArgs { args, .. }),
+            with_ordinality: false,
+            ..
+        }
+        | TableFactor::Function {
+            name,
+            alias,
+            args,
+            with_ordinality: false,
+            ..
+        }) = table
+        else {
+            return None;
+        };
+        let (name, operands) = (normalized(name.0.last()?.as_ident()?), operands(args));
+        let array = match (name.as_str(), &operands[..]) {
+            ("unnest", [array]) => Expr::clone(array),
+            _ => rows_as_array(&name, &operands)?,
+        };
+        let named = alias.get_or_insert_with(|| table_alias(&name));
+        let is_series = name == "generate_series";
+        let may_be_value = name.contains("array_elements") || is_series && named.name.value == name;
+        if named.columns.is_empty() && (is_series || may_be_value && self.mentions_value) {
+            let name = if may_be_value && self.mentions_value {
+                Ident::new("value")
+            } else {
+                named.name.clone()
+            };
+            named.columns.push(TableAliasColumnDef {
+                name,
+                data_type: None,
+            });
+        }
+        // DataFusion generates a constant series of integers without holding it in memory.
+        let is_streamed = is_series
+            && !operands.last().is_some_and(|it| is_interval(it))
+            && names::mentioned(&array).is_empty();
+        (!is_streamed).then(|| TableFactor::UNNEST {
+            alias: alias.take(),
+            array_exprs: vec![array],
+            with_offset: false,
+            with_offset_alias: None,
+            with_ordinality: false,
+        })
+    }
+}
+
+fn table_alias(name: &str) -> TableAlias {
+    TableAlias {
+        explicit: true,
+        name: Ident::new(name),
+        columns: Vec::new(),
+        at: None,
+    }
+}
+
+/// Turns `FETCH FIRST n ROWS ONLY` into `LIMIT`.
+fn replace_fetch(query: &mut Query) {
+    let Some(fetch) = query
+        .fetch
+        .as_mut()
+        .filter(|it| !it.with_ties && !it.percent)
+    else {
+        return;
+    };
+    let none = LimitClause::LimitOffset {
+        limit: None,
+        offset: None,
+        limit_by: Vec::new(),
+    };
+    if let LimitClause::LimitOffset {
+        limit: limit @ None,
+        ..
+    } = query.limit_clause.get_or_insert(none)
+    {
+        *limit = Some(fetch.quantity.take().unwrap_or_else(|| number(1)));
+        query.fetch = None;
+    }
+}
+
+/// Gives the first term of `r(a, b) AS (... UNION ...)` these names, by which the recursive term knows the columns.
+fn name_first_term(cte: &mut Cte) {
+    if let SetExpr::SetOperation { left, .. } = &mut *cte.query.body
+        && let SetExpr::Select(select) = &mut **left
+    {
+        for (item, column) in select.projection.iter_mut().zip(&cte.alias.columns) {
+            let (SelectItem::UnnamedExpr(expr) | SelectItem::ExprWithAlias { expr, .. }) = item
+            else {
+                break;
+            };
+            *item = SelectItem::ExprWithAlias {
+                expr: take(expr),
+                alias: column.name.clone(),
+            };
+        }
+    }
+}
+
+/// Names the column of each `unnest` in `FROM` after its alias, and lets its argument be a nested field.
+fn prepare_unnests(select: &mut Select) {
+    let mut tables = BTreeSet::new();
+    for from in &mut select.from {
+        for table in [&mut from.relation]
+            .into_iter()
+            .chain(from.joins.iter_mut().map(|it| &mut it.relation))
+        {
+            match table {
+                TableFactor::Table {
+                    alias: Some(alias), ..
+                }
+                | TableFactor::Derived {
+                    alias: Some(alias), ..
+                } => {
+                    tables.insert(normalized(&alias.name));
+                }
+                TableFactor::Table { name, .. } => {
+                    tables.extend(name.0.last().and_then(|it| it.as_ident()).map(normalized))
+                }
+                TableFactor::UNNEST {
+                    alias, array_exprs, ..
+                } if array_exprs.len() == 1 => {
+                    let alias = alias.get_or_insert_with(|| table_alias("unnest"));
+                    if alias.columns.is_empty() {
+                        alias.columns.push(TableAliasColumnDef {
+                            name: alias.name.clone(),
+                            data_type: None,
+                        });
+                    } else {
+                        tables.insert(normalized(&alias.name));
+                    }
+                    let _ = visit_expressions_mut(array_exprs, |expr| {
+                        split_nested_field(expr, &tables);
+                        ControlFlow::<()>::Continue(())
+                    });
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Turns `t.a.b` into `(t.a).'b'`, because DataFusion finds no nested fields of an outer table.
+fn split_nested_field(expr: &mut Expr, tables: &BTreeSet<String>) {
+    let Expr::CompoundIdentifier(names) = expr else {
+        return;
+    };
+    let fields = names.split_off(if tables.contains(&normalized(&names[0])) {
+        2
+    } else {
+        1
+    });
+    let root = match &names[..] {
+        [column] => Expr::Identifier(column.clone()),
+        _ => take(expr),
+    };
+    let access_chain = fields
+        .iter()
+        .map(|it| AccessExpr::Dot(string(normalized(it))))
+        .collect();
+    *expr = Expr::CompoundFieldAccess {
+        root: root.into(),
+        access_chain,
+    };
+}

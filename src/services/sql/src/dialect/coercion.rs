@@ -1,0 +1,431 @@
+//! Converts the operands of comparisons, and the alternatives of `CASE` and `UNION`, to PostgreSQL's common type.
+//!
+//! DataFusion's own coercion runs afterwards. Left to itself, it would turn doubles into decimals with 15 places and numbers
+//! into text, compare intervals field by field, and compare JSON as text.
+
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::DataType;
+use datafusion::common::tree_node::{Transformed, TreeNode as _};
+use datafusion::common::{DFSchema, Result, ScalarValue, plan_err};
+use datafusion::logical_expr::expr::{ScalarFunction, Sort, WindowFunction};
+use datafusion::logical_expr::expr_rewriter::NamePreserver;
+use datafusion::logical_expr::utils::merge_schema;
+use datafusion::logical_expr::{
+    Distinct, Expr, ExprSchemable as _, LogicalPlan, LogicalPlanBuilder, Operator, Union, cast, lit,
+};
+use tailwater_table::JSON;
+
+use super::conversions::{CAST, COERCE, TRY_CAST, common_type, holds_json, unordered_json};
+use super::function::{find, invoke};
+use super::sliding;
+use super::value::Type;
+
+/// DataFusion's functions whose arguments are alternatives, and whether it compares them.
+const CHOICES: [(&str, bool); 6] = [
+    ("coalesce", false),
+    ("nvl", false),
+    ("make_array", false),
+    ("greatest", true),
+    ("least", true),
+    ("nullif", true),
+];
+/// Those that pass JSON on unchanged. All others get its content.
+const PASS_JSON: [&str; 4] = ["named_struct", "struct", "arrow_typeof", "get_field"];
+/// The functions that would sort JSON as text.
+const SORTING: [&str; 3] = ["array_max", "array_min", "array_sort"];
+
+pub(super) fn coerce(plan: LogicalPlan) -> Result<LogicalPlan> {
+    let coerced = plan.transform_up_with_subqueries(|node| {
+        let (scope, names) = (
+            Scope(merge_schema(&node.inputs())),
+            NamePreserver::new(&node),
+        );
+        let mut node = node
+            .map_expressions(|expr| {
+                let name = names.save(&expr);
+                let coerced = expr.transform_up(|mut expr| {
+                    scope.coerce(&mut expr).map(|()| Transformed::yes(expr))
+                })?;
+                Ok(coerced.update_data(|expr| name.restore(expr)))
+            })?
+            .data;
+        match &mut node {
+            LogicalPlan::Sort(sort) => scope.order(&mut sort.expr)?,
+            LogicalPlan::Limit(limit) => {
+                for count in [&mut limit.skip, &mut limit.fetch].into_iter().flatten() {
+                    scope.convert(count, &DataType::Int64)?;
+                }
+            }
+            LogicalPlan::Aggregate(it) => it.group_expr.iter_mut().for_each(|key| scope.group(key)),
+            LogicalPlan::Distinct(Distinct::All(input))
+                if input.schema().iter().any(|it| *it.1.data_type() == JSON) =>
+            {
+                let mut keys =
+                    Vec::from_iter(input.schema().columns().into_iter().map(Expr::Column));
+                keys.iter_mut().for_each(|key| scope.group(key));
+                *input = Arc::new(
+                    LogicalPlanBuilder::from(Arc::clone(input))
+                        .project(keys)?
+                        .build()?,
+                );
+            }
+            LogicalPlan::Join(join) => {
+                let [of_left, of_right] =
+                    [&join.left, &join.right].map(|it| Scope(DFSchema::clone(it.schema())));
+                for (left, right) in &mut join.on {
+                    of_left.normalize(left);
+                    of_right.normalize(right);
+                }
+            }
+            LogicalPlan::RecursiveQuery(it) => check_recursive_term(&it.recursive_term)?,
+            LogicalPlan::Union(union) => return coerce_union(union).map(Transformed::yes),
+            _ => {}
+        }
+        node.recompute_schema().map(Transformed::yes)
+    })?;
+    Ok(coerced.data)
+}
+
+/// Returns the type to which operands must be converted, or `None` if DataFusion's choice is right.
+fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
+    let mut families = Vec::from_iter(types.iter().map(Type::of).filter(|it| *it != Type::Null));
+    families.sort();
+    families.dedup();
+    let is_nested = types
+        .iter()
+        .any(|it| it.is_nested() && Type::of(it) == Type::Json);
+    let common = families
+        .iter()
+        .try_fold(Type::Null, |common, it| common_type(common, *it))
+        .filter(|_| !is_nested)?;
+    let scales = types.iter().filter_map(|it| match *it {
+        DataType::Decimal128(_, scale) => Some(scale),
+        _ => None,
+    });
+    let is_uniform = types
+        .iter()
+        .filter(|it| !it.is_null())
+        .all(|it| Some(it) == types.iter().find(|it| !it.is_null()));
+    Some(match common {
+        Type::Null | Type::Any => return None,
+        _ if is_uniform => return None,
+        Type::Array => types
+            .iter()
+            .find(|it| it.is_nested())
+            .filter(|_| families.len() > 1)?
+            .clone(),
+        Type::Int | Type::Text if families.len() == 1 => return None,
+        Type::Int if has_text_column => Type::Numeric.data_type(),
+        Type::Numeric if families[0] >= Type::Int => DataType::Decimal128(38, scales.max()?),
+        other => other.data_type(),
+    })
+}
+
+/// Rejects a recursive term whose numbers DataFusion would round to the types of the first term.
+fn check_recursive_term(term: &LogicalPlan) -> Result<()> {
+    let scope = Scope(merge_schema(&term.inputs()));
+    let places = |data_type: &DataType| match data_type {
+        DataType::Decimal128(_, scale) => *scale,
+        other => {
+            if other.is_integer() {
+                0
+            } else {
+                i8::MAX
+            }
+        }
+    };
+    for expr in term.expressions() {
+        if let Expr::Cast(cast) = expr.unalias()
+            && let from = scope.type_of(&cast.expr)
+            && from.is_numeric()
+            && places(&from) > places(cast.field.data_type())
+        {
+            return plan_err!(
+                "a column of the recursive term has more decimal places than in the first term; cast it there to numeric or double precision"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a query has asked for JSON. Other JSON may be a field whose type has varied, and stands for its content.
+fn is_explicit_json(expr: &Expr) -> bool {
+    matches!(expr, Expr::ScalarFunction(call) if matches!(call.name(), "->" | "#>" | "#present" | CAST) || call.name().contains("json"))
+}
+
+fn coerce_union(union: &Union) -> Result<LogicalPlan> {
+    let column_types = |index| {
+        Vec::from_iter(
+            union
+                .inputs
+                .iter()
+                .map(|it| it.schema().field(index).data_type().clone()),
+        )
+    };
+    let targets = Vec::from_iter(
+        (0..union.schema.fields().len()).map(|index| target_type(&column_types(index), false)),
+    );
+    let mut inputs = Vec::new();
+    for input in &union.inputs {
+        let scope = Scope(DFSchema::clone(input.schema()));
+        let mut columns = Vec::new();
+        for (column, target) in input.schema().columns().into_iter().zip(&targets) {
+            let mut expr = Expr::Column(column.clone());
+            if let Some(target) = target {
+                scope.convert(&mut expr, target)?;
+                expr = expr.alias_qualified(column.relation, column.name);
+            }
+            columns.push(expr);
+        }
+        inputs.push(match targets.iter().any(Option::is_some) {
+            true => Arc::new(
+                LogicalPlanBuilder::from(Arc::clone(input))
+                    .project(columns)?
+                    .build()?,
+            ),
+            false => Arc::clone(input),
+        });
+    }
+    Ok(LogicalPlan::Union(Union::try_new_with_loose_types(inputs)?))
+}
+
+/// The columns that an expression can refer to.
+struct Scope(DFSchema);
+
+impl Scope {
+    /// Returns the type of an expression. That of an invalid one is null, and DataFusion reports it later.
+    fn type_of(&self, expr: &Expr) -> DataType {
+        expr.get_type(&self.0).unwrap_or(DataType::Null)
+    }
+
+    fn convert(&self, expr: &mut Expr, to: &DataType) -> Result<()> {
+        if self.type_of(expr) != *to && !matches!(expr, Expr::Placeholder(_)) {
+            *expr = invoke(
+                COERCE,
+                vec![std::mem::take(expr), lit(ScalarValue::try_from(to)?)],
+            );
+        }
+        Ok(())
+    }
+
+    /// Converts operands to their common type, and returns its family.
+    fn unify(&self, operands: &mut [&mut Expr]) -> Result<Option<DataType>> {
+        let types = Vec::from_iter(operands.iter().map(|it| self.type_of(it)));
+        let has_text_column = operands
+            .iter()
+            .zip(&types)
+            .any(|(it, of)| of.is_string() && it.any_column_refs());
+        let target = target_type(&types, has_text_column);
+        if let Some(target) = &target {
+            operands
+                .iter_mut()
+                .try_for_each(|operand| self.convert(operand, target))?;
+        }
+        Ok(target.or_else(|| types.into_iter().find(|it| !it.is_null())))
+    }
+
+    /// Gives equal JSON values the same text.
+    fn normalize(&self, expr: &mut Expr) {
+        if self.type_of(expr) == JSON {
+            *expr = invoke("#normalized", vec![std::mem::take(expr)]);
+        }
+    }
+
+    /// Normalizes a key of a group, and keeps its name.
+    fn group(&self, key: &mut Expr) {
+        let name = NamePreserver::new_for_projection().save(key);
+        if self.type_of(key) == JSON {
+            *key = name.restore(invoke("#normalized", vec![std::mem::take(key).unalias()]));
+        }
+    }
+
+    /// Makes operands comparable for equality.
+    fn equate<'a>(&self, operands: impl IntoIterator<Item = &'a mut Expr>) -> Result<()> {
+        let operands = Vec::from_iter(operands);
+        let (json, others): (Vec<_>, Vec<_>) =
+            operands.iter().partition(|it| self.type_of(it) == JSON);
+        let is_explicit = json.iter().any(|it| is_explicit_json(it));
+        let is_json_text = |it: &Expr| {
+            let is_quoted = it
+                .as_literal()
+                .is_some_and(|it| it.to_string().starts_with('"'));
+            (is_explicit || is_quoted) && self.type_of(it).is_string() && !it.any_column_refs()
+        };
+        if json.is_empty() || !others.iter().all(|it| is_json_text(it)) {
+            return self.compare(operands);
+        }
+        for operand in operands {
+            *operand = invoke("#normalized", vec![std::mem::take(operand)]);
+        }
+        Ok(())
+    }
+
+    /// Makes operands comparable.
+    fn compare<'a>(&self, operands: impl IntoIterator<Item = &'a mut Expr>) -> Result<()> {
+        let mut operands = Vec::from_iter(operands);
+        match self.unify(&mut operands)? {
+            Some(common) if holds_json(&common) => return unordered_json(),
+            Some(DataType::Interval(_)) => {
+                for operand in operands {
+                    *operand = invoke("#span", vec![std::mem::take(operand)]);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn order(&self, keys: &mut [Sort]) -> Result<()> {
+        keys.iter_mut()
+            .try_for_each(|key| self.compare([&mut key.expr]))
+    }
+
+    /// Replaces JSON operands with the strings that they hold.
+    fn use_content<'a>(&self, operands: impl IntoIterator<Item = &'a mut Expr>) -> Result<()> {
+        let mut documents = operands.into_iter().filter(|it| self.type_of(it) == JSON);
+        documents.try_for_each(|it| self.convert(it, &DataType::Utf8))
+    }
+
+    fn coerce(&self, expr: &mut Expr) -> Result<()> {
+        use Operator::{Eq, Gt, GtEq, IsDistinctFrom, IsNotDistinctFrom, Lt, LtEq, NotEq};
+        match expr {
+            Expr::BinaryExpr(it)
+                if matches!(it.op, Eq | NotEq | IsDistinctFrom | IsNotDistinctFrom) =>
+            {
+                self.equate([&mut *it.left, &mut *it.right])
+            }
+            Expr::BinaryExpr(it) if matches!(it.op, Lt | LtEq | Gt | GtEq) => {
+                self.compare([&mut *it.left, &mut *it.right])
+            }
+            Expr::BinaryExpr(it) => self.use_content([&mut *it.left, &mut *it.right]),
+            Expr::Between(it) => self.compare([&mut *it.expr, &mut *it.low, &mut *it.high]),
+            Expr::InList(it) => self.equate(it.list.iter_mut().chain([&mut *it.expr])),
+            Expr::InSubquery(it) => {
+                self.compare_with_subquery(&mut it.expr, &mut it.subquery.subquery)
+            }
+            Expr::SetComparison(it) => {
+                self.compare_with_subquery(&mut it.expr, &mut it.subquery.subquery)
+            }
+            Expr::Like(it) => self.use_content([&mut *it.expr, &mut *it.pattern]),
+            Expr::Case(case) => {
+                let (conditions, mut results): (Vec<_>, Vec<_>) = case
+                    .when_then_expr
+                    .iter_mut()
+                    .map(|(when, then)| (&mut **when, &mut **then))
+                    .unzip();
+                if let Some(operand) = &mut case.expr {
+                    self.equate(conditions.into_iter().chain([&mut **operand]))?;
+                }
+                results.extend(case.else_expr.as_deref_mut());
+                let calls = |it: &Expr| it.exists(|it| Ok(matches!(it, Expr::ScalarFunction(_))));
+                // The optimizer turns a boolean CASE into AND and OR, which evaluate every branch.
+                if self.unify(&mut results)? == Some(DataType::Boolean)
+                    && results.iter().any(|it| calls(it).unwrap_or(true))
+                {
+                    for result in results {
+                        *result = cast(std::mem::take(result), DataType::Int8);
+                    }
+                    *expr = cast(std::mem::take(expr), DataType::Boolean);
+                }
+                Ok(())
+            }
+            Expr::ScalarFunction(call) => self.coerce_arguments(call),
+            Expr::AggregateFunction(it) => {
+                if it.func.name() == "count" && it.params.distinct {
+                    it.params.args.iter_mut().for_each(|it| self.normalize(it));
+                    let intervals = it.params.args.iter_mut();
+                    self.compare(
+                        intervals.filter(|it| Type::of(&self.type_of(it)) == Type::Interval),
+                    )?;
+                }
+                if it.func.name() == "string_agg" {
+                    self.use_content(&mut it.params.args)?;
+                }
+                self.order(&mut it.params.order_by)
+            }
+            Expr::WindowFunction(it) => self.coerce_window(it),
+            _ => Ok(()),
+        }
+    }
+
+    fn coerce_window(&self, call: &mut WindowFunction) -> Result<()> {
+        let params = &mut call.params;
+        match (call.fun.name(), &mut params.args[..]) {
+            ("lag" | "lead", [value, _, default]) => drop(self.unify(&mut [value, default])?),
+            (name, [operand])
+                if !params.window_frame.start_bound.is_unbounded() && !params.distinct =>
+            {
+                if let Some(function) = sliding::replacement(name, &self.type_of(operand)) {
+                    self.convert(operand, &DataType::Float64)?;
+                    call.fun = Arc::new(function).into();
+                }
+            }
+            _ => {}
+        }
+        params
+            .partition_by
+            .iter_mut()
+            .for_each(|key| self.normalize(key));
+        self.order(&mut params.order_by)
+    }
+
+    fn compare_with_subquery(
+        &self,
+        value: &mut Expr,
+        subquery: &mut Arc<LogicalPlan>,
+    ) -> Result<()> {
+        let [column] = &subquery.schema().columns()[..] else {
+            return Ok(());
+        };
+        // An outer reference has a type in any scope.
+        let placeholder =
+            Expr::OuterReferenceColumn(Arc::clone(subquery.schema().field(0)), column.clone());
+        let mut converted = placeholder.clone();
+        self.compare([value, &mut converted])?;
+        if converted != placeholder {
+            let resolved = converted.transform_up(|it| {
+                Ok(Transformed::yes(if it == placeholder {
+                    column.clone().into()
+                } else {
+                    it
+                }))
+            })?;
+            *subquery = Arc::new(
+                LogicalPlanBuilder::from(Arc::clone(subquery))
+                    .project([resolved.data])?
+                    .build()?,
+            );
+        }
+        Ok(())
+    }
+
+    fn coerce_arguments(&self, call: &mut ScalarFunction) -> Result<()> {
+        let name = call.func.name();
+        if SORTING.contains(&name) && call.args.iter().any(|it| holds_json(&self.type_of(it))) {
+            return unordered_json();
+        }
+        let makes_text = match (name, &call.args[..]) {
+            (CAST | TRY_CAST, [_, to]) => Type::of(&self.type_of(to)) == Type::Text,
+            _ => matches!(name, "concat" | "concat_ws" | "format"),
+        };
+        for operand in &mut call.args {
+            if makes_text && self.type_of(operand) == JSON && !is_explicit_json(operand) {
+                *operand = invoke("#no_string", vec![std::mem::take(operand)]);
+            }
+        }
+        let Some((_, compares)) = CHOICES.iter().find(|it| it.0 == name) else {
+            return match find(name).is_some() || PASS_JSON.contains(&name) {
+                true => Ok(()),
+                false => self.use_content(&mut call.args),
+            };
+        };
+        match self.unify(&mut Vec::from_iter(&mut call.args))? {
+            Some(JSON) if *compares => unordered_json(),
+            Some(DataType::Interval(_)) if *compares => {
+                datafusion::common::not_impl_err!("{name} of intervals; use CASE")
+            }
+            _ => Ok(()),
+        }
+    }
+}

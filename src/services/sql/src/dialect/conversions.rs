@@ -1,0 +1,275 @@
+//! The functions whose types depend on those of their arguments: casts, the operands of aggregates, `ANY` and `ALL`.
+
+use std::cmp::Ordering;
+
+use datafusion::arrow::array::AsArray as _;
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
+use datafusion::common::{Result, ScalarValue, exec_err, plan_err};
+use datafusion::logical_expr::simplify::{ExprSimplifyResult, SimplifyContext};
+use datafusion::logical_expr::{
+    ColumnarValue, Expr, ScalarFunctionArgs, ScalarUDF, ScalarUDFImpl, Signature, lit,
+};
+use tailwater_table::JSON;
+
+use super::cast::{cast, convert};
+use super::function::{ANY_ARGUMENTS, map_rows};
+use super::value::{FREE_SCALE, Type, Value, checked_cast};
+
+/// Converts its first argument to the type of its second.
+pub(crate) const CAST: &str = "#cast";
+pub(super) const TRY_CAST: &str = "#try_cast";
+/// Like [`CAST`], but JSON becomes its content.
+pub(crate) const COERCE: &str = "#coerce";
+/// Prepare the operands of `sum`, of `avg`, and of `min` and `max`.
+pub(super) const SUMMAND: &str = "#summand";
+pub(super) const AVERAGED: &str = "#averaged";
+pub(super) const ORDERED: &str = "#ordered";
+/// Converts the results of these aggregates back.
+pub(super) const AGGREGATED: &str = "#aggregated";
+/// Passes on the array of a scalar subquery's values, and fails if it has several.
+pub(super) const AT_MOST_ONE: &str = "#at_most_one";
+/// Compare a value with the elements of an array. The third argument is the operator.
+pub(super) const ANY: &str = "#any";
+pub(super) const ALL: &str = "#all";
+
+/// The digits of the operands of sums. Arrow's sums wrap around, so they need room to spare.
+const WIDE_PRECISION: u8 = 60;
+
+pub(super) fn functions() -> impl Iterator<Item = (&'static str, ScalarUDF)> {
+    let conversions = [
+        CAST,
+        TRY_CAST,
+        COERCE,
+        SUMMAND,
+        AVERAGED,
+        ORDERED,
+        AGGREGATED,
+        AT_MOST_ONE,
+    ];
+    let conversions = conversions.map(|name| (name, Conversion(name).into()));
+    conversions
+        .into_iter()
+        .chain([ANY, ALL].map(|name| (name, Quantifier(name).into())))
+}
+
+/// Returns whether a type is JSON, or has a part that is.
+pub(super) fn holds_json(data_type: &DataType) -> bool {
+    match data_type {
+        DataType::List(item) | DataType::Map(item, _) => holds_json(item.data_type()),
+        DataType::Struct(fields) => fields.iter().any(|it| holds_json(it.data_type())),
+        other => *other == JSON,
+    }
+}
+
+pub(super) fn unordered_json<T>() -> Result<T> {
+    plan_err!(
+        "JSON values have no order, and a field whose values differ in type is JSON: cast it, as in x::numeric or \
+         TRY_CAST(x AS numeric), or use x #>> '{{}}' for its text"
+    )
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Conversion(&'static str);
+
+impl ScalarUDFImpl for Conversion {
+    fn name(&self) -> &str {
+        self.0
+    }
+
+    fn signature(&self) -> &Signature {
+        &ANY_ARGUMENTS
+    }
+
+    fn return_type(&self, types: &[DataType]) -> Result<DataType> {
+        use DataType::{Decimal128, Decimal256, Duration, Int64, Interval, UInt64};
+        Ok(match (self.0, types) {
+            (CAST | TRY_CAST | COERCE, [_, to]) => to.clone(),
+            (ORDERED, [from]) if holds_json(from) => return unordered_json(),
+            (SUMMAND | AVERAGED | ORDERED, [Interval(_)]) => Duration(TimeUnit::Microsecond),
+            (SUMMAND, [Int64 | UInt64]) => Decimal128(20, 0),
+            (SUMMAND, [Decimal128(_, scale)]) => Decimal256(WIDE_PRECISION, *scale),
+            (SUMMAND | AVERAGED, [JSON]) => Decimal256(WIDE_PRECISION, FREE_SCALE),
+            (AVERAGED, [from]) if from.is_integer() || from.is_decimal() => {
+                Decimal256(WIDE_PRECISION, FREE_SCALE)
+            }
+            (AGGREGATED, [Decimal256(_, scale)]) => Decimal128(38, FREE_SCALE.min(*scale)),
+            (AGGREGATED, [Duration(_)]) => Type::Interval.data_type(),
+            (SUMMAND | AVERAGED | ORDERED | AGGREGATED | AT_MOST_ONE, [same]) => same.clone(),
+            _ => return plan_err!("{} has the wrong number of arguments", self.0),
+        })
+    }
+
+    fn simplify(
+        &self,
+        mut arguments: Vec<Expr>,
+        context: &SimplifyContext,
+    ) -> Result<ExprSimplifyResult> {
+        let types: Vec<_> = arguments
+            .iter()
+            .map(|it| context.get_data_type(it))
+            .collect::<Result<_>>()?;
+        Ok(
+            match self.return_type(&types)? == types[0] && self.0 != AT_MOST_ONE {
+                true => ExprSimplifyResult::Simplified(arguments.swap_remove(0)),
+                false => ExprSimplifyResult::Original(arguments),
+            },
+        )
+    }
+
+    fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
+        let (from, to) = (call.args[0].data_type(), call.return_type());
+        if self.0 == AT_MOST_ONE
+            && let Some(lists) = call.args[0].to_array(1)?.as_list_opt::<i32>()
+            && lists.iter().flatten().any(|it| it.len() > 1)
+        {
+            return exec_err!("more than one row returned by a subquery used as an expression");
+        }
+        if from == *to {
+            return Ok(call.args[0].clone());
+        }
+        // Arrow is faster where nothing is rounded.
+        let is_widening = matches!(self.0, SUMMAND | AVERAGED) && from.is_numeric();
+        if let ColumnarValue::Array(array) = &call.args[0]
+            && (is_widening || from.is_integer() && to.is_numeric() && self.0 != TRY_CAST)
+        {
+            return Ok(checked_cast(array, to)?.into());
+        }
+        map_rows(
+            &call,
+            |_, value| Ok(value),
+            |row| match (self.0, row[0].clone()) {
+                (TRY_CAST, value) => Ok(cast(value, to).unwrap_or(Value::Null)),
+                (COERCE, value) => cast(convert(value, Type::of(to))?, to),
+                (_, value) => cast(value, to),
+            },
+        )
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Quantifier(&'static str);
+
+/// Returns the family in which values of two families are compared.
+pub(super) fn common_type(left: Type, right: Type) -> Option<Type> {
+    match (left.min(right), left.max(right)) {
+        (same, other) if same == other => Some(same),
+        (Type::Json, Type::Int) => Some(Type::Numeric),
+        (Type::Null | Type::Json | Type::Text, wider)
+        | (Type::Int | Type::Numeric, wider @ (Type::Numeric | Type::Float))
+        | (Type::Date | Type::Timestamp, wider @ (Type::Timestamp | Type::Timestamptz)) => {
+            Some(wider)
+        }
+        _ => None,
+    }
+}
+
+impl Quantifier {
+    /// Returns the family in which the value and the elements are compared.
+    fn compared_type(types: &[DataType]) -> Result<Type> {
+        let common = match types {
+            [value, DataType::List(item), _] => {
+                common_type(Type::of(value), Type::of(item.data_type()))
+            }
+            [value, array, _] if matches!(Type::of(array), Type::Null | Type::Text) => {
+                common_type(Type::of(value), Type::Text)
+            }
+            _ => None,
+        };
+        match common {
+            Some(Type::Json) => unordered_json(),
+            Some(common) => Ok(common),
+            None => {
+                plan_err!("ANY and ALL need an array whose elements can be compared with the value")
+            }
+        }
+    }
+}
+
+impl ScalarUDFImpl for Quantifier {
+    fn name(&self) -> &str {
+        self.0
+    }
+
+    fn signature(&self) -> &Signature {
+        &ANY_ARGUMENTS
+    }
+
+    fn return_type(&self, types: &[DataType]) -> Result<DataType> {
+        Self::compared_type(types).map(|_| DataType::Boolean)
+    }
+
+    /// Turns `= ANY` of a constant array into `IN`, which uses a hash table and can limit a scan.
+    fn simplify(
+        &self,
+        arguments: Vec<Expr>,
+        context: &SimplifyContext,
+    ) -> Result<ExprSimplifyResult> {
+        if let [value, Expr::Literal(ScalarValue::List(list), _), operator] = &arguments[..]
+            && (self.0, operator) == (ANY, &lit("="))
+            && let Some(Some(items)) = list.iter().next()
+            && !items.is_empty()
+            && items.logical_null_count() == 0
+            && let value_type @ (DataType::Int64 | DataType::Utf8) = context.get_data_type(value)?
+            && Type::of(items.data_type()) == Type::of(&value_type)
+        {
+            let items = checked_cast(&items, &value_type)?;
+            let items =
+                (0..items.len()).map(|index| ScalarValue::try_from_array(&items, index).map(lit));
+            return Ok(ExprSimplifyResult::Simplified(
+                value.clone().in_list(items.collect::<Result<_>>()?, false),
+            ));
+        }
+        Ok(ExprSimplifyResult::Original(arguments))
+    }
+
+    fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
+        let compared = Self::compared_type(&Vec::from_iter(
+            call.args.iter().map(ColumnarValue::data_type),
+        ))?;
+        let prepare = |index, value| match (index, value) {
+            (0, value) => convert(value, compared),
+            (1, array) => match convert(array, Type::Array)? {
+                Value::Array(items) => Ok(Value::Array(
+                    items
+                        .iter()
+                        .map(|it| convert(it.clone(), compared))
+                        .collect::<Result<_>>()?,
+                )),
+                null => Ok(null),
+            },
+            (_, operator) => Ok(operator),
+        };
+        // One element with this result decides.
+        let decisive = self.0 == ANY;
+        map_rows(&call, prepare, |row| {
+            let [value, Value::Array(items), Value::Text(operator)] = row else {
+                return Ok(Value::Null);
+            };
+            let holds = match &**operator {
+                "=" => Ordering::is_eq,
+                "<>" => Ordering::is_ne,
+                "<" => Ordering::is_lt,
+                "<=" => Ordering::is_le,
+                ">" => Ordering::is_gt,
+                ">=" => Ordering::is_ge,
+                other => return exec_err!("{other} cannot be used with ANY or ALL"),
+            };
+            let mut result = Value::Bool(!decisive);
+            for item in items.iter() {
+                // NaN is greater than every number.
+                let is_nan = |it: &Value| matches!(it, Value::Float(it) if it.is_nan());
+                let order = || {
+                    value
+                        .partial_cmp(item)
+                        .unwrap_or_else(|| is_nan(value).cmp(&is_nan(item)))
+                };
+                if *value == Value::Null || *item == Value::Null {
+                    result = Value::Null;
+                } else if holds(order()) == decisive {
+                    return Ok(Value::Bool(decisive));
+                }
+            }
+            Ok(result)
+        })
+    }
+}

@@ -1,0 +1,212 @@
+//! Expressions that are defined by other SQL: comparisons of rows, set-returning functions and some aggregates.
+
+use std::ops::ControlFlow;
+
+use datafusion::sql::sqlparser::ast::{
+    BinaryOperator, DataType, DuplicateTreatment, Expr, Function, FunctionArgumentClause,
+    FunctionArguments, Ident, OrderByExpr, OrderByOptions, Statement, TimezoneInfo, TypedString,
+    UnaryOperator, visit_expressions_mut,
+};
+
+use super::syntax::{call, function_name, operands, template};
+
+/// The name of DataFusion's function that returns a series as an array.
+pub(super) const SERIES: &str = "#series";
+
+pub(super) fn rewrite(statement: &mut Statement) {
+    let _ = visit_expressions_mut(statement, |expr| {
+        if let Some(expanded) = expand(expr) {
+            *expr = expanded;
+        }
+        ControlFlow::<()>::Continue(())
+    });
+}
+
+fn expand(expr: &mut Expr) -> Option<Expr> {
+    use BinaryOperator::{And, Eq, NotEq, Or};
+    match expr {
+        Expr::BinaryOp { left, op, right } => compare_rows(&row(left)?, op, &row(right)?),
+        Expr::Between {
+            expr,
+            negated,
+            low,
+            high,
+        } => {
+            let fields = row(expr)?;
+            let above = compare_rows(&fields, &BinaryOperator::GtEq, &row(low)?)?;
+            let below = compare_rows(&fields, &BinaryOperator::LtEq, &row(high)?)?;
+            Some(template(
+                if *negated {
+                    "NOT ($1 AND $2)"
+                } else {
+                    "$1 AND $2"
+                },
+                [&above, &below],
+            ))
+        }
+        Expr::InList {
+            expr,
+            list,
+            negated,
+        } => {
+            let (fields, (comparison, junction)) =
+                (row(expr)?, if *negated { (NotEq, And) } else { (Eq, Or) });
+            let tests = list
+                .iter_mut()
+                .map(|it| compare_rows(&fields, &comparison, &row(it)?));
+            join(tests.collect::<Option<Vec<_>>>()?, &junction)
+        }
+        Expr::IsNull(it) => join(row(it)?.into_iter().map(|it| Expr::IsNull(it.into())), &And),
+        Expr::IsNotNull(it) => join(
+            row(it)?.into_iter().map(|it| Expr::IsNotNull(it.into())),
+            &And,
+        ),
+        Expr::UnaryOp {
+            op: UnaryOperator::Minus,
+            expr,
+        } => negate_base(expr),
+        Expr::Collate { expr, collation } if collation.to_string() == "\"C\"" => {
+            Some(*expr.clone())
+        }
+        Expr::Function(function) => expand_call(function),
+        _ => None,
+    }
+}
+
+fn binary(left: Expr, op: &BinaryOperator, right: Expr) -> Expr {
+    Expr::BinaryOp {
+        left: left.into(),
+        op: op.clone(),
+        right: right.into(),
+    }
+}
+
+fn join(tests: impl IntoIterator<Item = Expr>, junction: &BinaryOperator) -> Option<Expr> {
+    tests
+        .into_iter()
+        .reduce(|all, test| binary(all, junction, test))
+}
+
+/// Moves a minus before `a ^ b` to `a`, to which it belongs in PostgreSQL.
+fn negate_base(power: &Expr) -> Option<Expr> {
+    let Expr::BinaryOp {
+        left,
+        op: op @ BinaryOperator::PGExp,
+        right,
+    } = power
+    else {
+        return None;
+    };
+    let base = negate_base(left).unwrap_or_else(|| template("- $1", [&**left]));
+    Some(binary(base, op, *right.clone()))
+}
+
+/// Returns the fields of `(a, b)` or `ROW(a, b)`.
+fn row(expr: &mut Expr) -> Option<Vec<Expr>> {
+    match expr {
+        Expr::Nested(inner) => row(inner),
+        Expr::Tuple(fields) => Some(fields.clone()),
+        Expr::Function(function) if function_name(function)? == "row" => match &mut function.args {
+            FunctionArguments::List(list) => Some(
+                operands(&mut list.args)
+                    .into_iter()
+                    .map(|it| it.clone())
+                    .collect(),
+            ),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+/// Compares rows field by field. DataFusion would treat a null like any value.
+fn compare_rows(left: &[Expr], op: &BinaryOperator, right: &[Expr]) -> Option<Expr> {
+    use BinaryOperator::{Eq, Gt, GtEq, Lt, LtEq, NotEq};
+    let sql = match op {
+        Eq => "$1 = $2 AND $3",
+        NotEq => "$1 <> $2 OR $3",
+        Lt | LtEq => "$1 < $2 OR $1 = $2 AND $3",
+        Gt | GtEq => "$1 > $2 OR $1 = $2 AND $3",
+        _ => return None,
+    };
+    match (left.split_first()?, right.split_first()?) {
+        ((a, []), (b, [])) => Some(binary(a.clone(), op, b.clone())),
+        ((a, left), (b, right)) => Some(template(sql, [a, b, &compare_rows(left, op, right)?])),
+    }
+}
+
+/// Returns whether the step of a series is evidently an interval.
+pub(super) fn is_interval(step: &Expr) -> bool {
+    let text = step.to_string();
+    text.contains("INTERVAL") || text.starts_with('\'') && text.contains(' ')
+}
+
+/// Returns an array of the rows of a call, if its function returns a set.
+pub(super) fn rows_as_array(name: &str, operands: &[&mut Expr]) -> Option<Expr> {
+    let all = || operands.iter().map(|it| Expr::clone(it));
+    let sql = match (name.replacen("jsonb_", "json_", 1).as_str(), operands) {
+        ("json_array_elements", [_]) => r##"arrow_cast("#elements"($1::json), 'List(LargeUtf8)')"##,
+        ("json_array_elements_text", [_]) => r##""#elements_text"($1::json)"##,
+        ("json_object_keys", [_]) => r##""#object_keys"($1::json)"##,
+        ("regexp_split_to_table", _) => return Some(call("regexp_split_to_array", all())),
+        ("string_to_table", _) => return Some(call("string_to_array", all())),
+        ("generate_series", [start, _, step]) if is_interval(step) => match start {
+            Expr::Cast { data_type, .. } | Expr::TypedString(TypedString { data_type, .. })
+                if matches!(
+                    data_type,
+                    DataType::Timestamp(_, TimezoneInfo::None | TimezoneInfo::WithoutTimeZone)
+                ) =>
+            {
+                r##""#series"($1, $2::timestamp, $3::interval)"##
+            }
+            _ => r##""#series"($1::timestamptz, $2::timestamptz, $3::interval)"##,
+        },
+        ("generate_series", _) => return Some(call(SERIES, all())),
+        _ => return None,
+    };
+    Some(template(sql, operands.iter().map(|it| &**it)))
+}
+
+fn expand_call(function: &mut Function) -> Option<Expr> {
+    let name = function_name(function)?;
+    let FunctionArguments::List(list) = &mut function.args else {
+        return (name == "localtimestamp").then(|| template("now()::timestamp", []));
+    };
+    let operands = operands(&mut list.args);
+    if let Some(array) = rows_as_array(&name, &operands) {
+        return Some(call("unnest", [array]));
+    }
+    // PostgreSQL finds distinct values by sorting them, and queries rely on that order.
+    if name.ends_with("_agg")
+        && list.duplicate_treatment == Some(DuplicateTreatment::Distinct)
+        && list.clauses.is_empty()
+    {
+        let key = OrderByExpr {
+            expr: Expr::clone(operands.first()?),
+            options: OrderByOptions::default(),
+            with_fill: None,
+        };
+        list.clauses
+            .push(FunctionArgumentClause::OrderBy(vec![key]));
+    }
+    if let ("age", [time]) = (name.as_str(), &operands[..]) {
+        return Some(template("age(current_date, $1)", [&**time]));
+    }
+    let renamed = |name| {
+        Expr::Function(Function {
+            name: vec![Ident::new(name)].into(),
+            ..function.clone()
+        })
+    };
+    Some(match name.as_str() {
+        "json_agg" | "jsonb_agg" => call("to_json", [renamed("array_agg")]),
+        "variance" => renamed("var_samp"),
+        "every" => renamed("bool_and"),
+        // For a frame of nulls, DataFusion repeats the minimum of the frame before it.
+        "min" if function.over.is_some() => template(
+            "CASE WHEN $1 > 0 THEN $2 END",
+            [&renamed("count"), &renamed("min")],
+        ),
+        _ => return None,
+    })
+}

@@ -1,0 +1,159 @@
+//! Intervals, with PostgreSQL's arithmetic and text form.
+
+use std::cmp::Ordering;
+use std::fmt;
+
+use chrono::{Months, NaiveDateTime, TimeDelta};
+use datafusion::arrow::compute::kernels::cast_utils::{
+    IntervalParseConfig, IntervalUnit, parse_interval_month_day_nano_config,
+};
+
+use super::value::write_clock;
+
+pub(super) const MICROS_PER_DAY: i64 = 86_400_000_000;
+const DAYS_PER_MONTH: i32 = 30;
+
+/// A period of time. Intervals compare by their length, with months of 30 days.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Interval {
+    pub(crate) months: i32,
+    pub(crate) days: i32,
+    pub(crate) micros: i64,
+}
+
+impl PartialEq for Interval {
+    fn eq(&self, other: &Self) -> bool {
+        self.span_micros() == other.span_micros()
+    }
+}
+
+impl PartialOrd for Interval {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        self.span_micros().partial_cmp(&other.span_micros())
+    }
+}
+
+/// The methods that return an `Option` return `None` on overflow.
+impl Interval {
+    pub(super) fn new(months: i32, days: i32, micros: i64) -> Self {
+        Self {
+            months,
+            days,
+            micros,
+        }
+    }
+
+    /// Returns an interval of whole days and the rest.
+    pub(super) fn from_micros(micros: i64) -> Option<Self> {
+        let days = (micros / MICROS_PER_DAY).try_into().ok()?;
+        Some(Self::new(0, days, micros % MICROS_PER_DAY))
+    }
+
+    pub(super) fn span_micros(self) -> i128 {
+        let days = i128::from(self.months) * i128::from(DAYS_PER_MONTH) + i128::from(self.days);
+        days * i128::from(MICROS_PER_DAY) + i128::from(self.micros)
+    }
+
+    /// Parses quantities with units, such as `1 day 2 hours`, followed by an optional `HH:MM[:SS]`.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (units, clock) = match text.rsplit_once(' ').unwrap_or(("", text)) {
+            (units, clock) if clock.contains(':') => (units, clock),
+            _ => (text, ""),
+        };
+        let mut interval = Self::default();
+        if !clock.is_empty() {
+            let (sign, digits) = clock
+                .strip_prefix('-')
+                .map_or(("", clock.trim_start_matches('+')), |it| ("-", it));
+            let parts = Vec::from_iter(digits.split(':'));
+            let (hours, minutes, seconds) = match parts[..] {
+                [hours, minutes] if !digits.contains('.') => (hours, minutes, "0"),
+                [hours, minutes, seconds] => (hours, minutes, seconds),
+                _ => return None,
+            };
+            interval = Self::parse(&format!(
+                "{sign}{hours} hours {sign}{minutes} minutes {sign}{seconds} seconds"
+            ))?;
+        }
+        if clock.is_empty() || !units.is_empty() {
+            // Before a clock, PostgreSQL takes a bare number for days.
+            let unit = if clock.is_empty() {
+                IntervalUnit::Second
+            } else {
+                IntervalUnit::Day
+            };
+            let parsed =
+                parse_interval_month_day_nano_config(units, IntervalParseConfig::new(unit)).ok()?;
+            interval = interval.add(Self::new(
+                parsed.months,
+                parsed.days,
+                parsed.nanoseconds / 1000,
+            ))?;
+        }
+        Some(interval)
+    }
+
+    pub(super) fn add(self, other: Self) -> Option<Self> {
+        Some(Self::new(
+            self.months.checked_add(other.months)?,
+            self.days.checked_add(other.days)?,
+            self.micros.checked_add(other.micros)?,
+        ))
+    }
+
+    pub(super) fn negate(self) -> Option<Self> {
+        Some(Self::new(
+            self.months.checked_neg()?,
+            self.days.checked_neg()?,
+            self.micros.checked_neg()?,
+        ))
+    }
+
+    /// Multiplies or divides each field. Fractions of months become days, and fractions of days become time.
+    pub(super) fn scale(self, apply: impl Fn(f64) -> f64) -> Option<Self> {
+        let to_micro = |value: f64| (value * 1e6).round_ties_even() / 1e6;
+        let (months, days) = (apply(self.months.into()), apply(self.days.into()));
+        let days_of_months = to_micro(months.fract() * f64::from(DAYS_PER_MONTH));
+        let seconds = to_micro((days.fract() + days_of_months.fract()) * 86_400.0);
+        let days = days.trunc() + days_of_months.trunc() + (seconds / 86_400.0).trunc();
+        let micros = (apply(self.micros as f64) + seconds % 86_400.0 * 1e6).round_ties_even();
+        let fits = months.abs().max(days.abs()) < i32::MAX.into() && micros.abs() < i64::MAX as f64;
+        fits.then(|| Self::new(months as i32, days as i32, micros as i64))
+    }
+
+    pub(super) fn after(self, time: NaiveDateTime) -> Option<NaiveDateTime> {
+        let months = Months::new(self.months.unsigned_abs());
+        let time = match self.months < 0 {
+            true => time.checked_sub_months(months)?,
+            false => time.checked_add_months(months)?,
+        };
+        time.checked_add_signed(TimeDelta::days(self.days.into()))?
+            .checked_add_signed(TimeDelta::microseconds(self.micros))
+    }
+}
+
+impl fmt::Display for Interval {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A positive field has a sign if the one before it is negative.
+        let (mut separator, mut plus) = ("", "");
+        for (count, unit) in [
+            (self.months / 12, "year"),
+            (self.months % 12, "mon"),
+            (self.days, "day"),
+        ] {
+            if count != 0 {
+                let (sign, plural) = (
+                    if count > 0 { plus } else { "" },
+                    if count == 1 { "" } else { "s" },
+                );
+                write!(f, "{separator}{sign}{count} {unit}{plural}")?;
+                (separator, plus) = (" ", if count < 0 { "+" } else { "" });
+            }
+        }
+        if self.micros != 0 || separator.is_empty() {
+            write!(f, "{separator}{}", if self.micros < 0 { "-" } else { plus })?;
+            write_clock(f, self.micros.unsigned_abs())?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,331 @@
+//! The operators and functions for JSON. Text that is not valid JSON has no members, so a query can skip such records.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use datafusion::common::{Result, exec_datafusion_err, exec_err};
+use jiter::{Jiter, Peek};
+
+use super::cast::parse_numeric;
+use super::function::Functions;
+use super::value::{Json, Text, Value};
+
+pub(crate) fn is_valid(text: &str) -> bool {
+    serde_json::from_str::<serde::de::IgnoredAny>(text).is_ok()
+}
+
+/// Returns the content of a string, a number, a boolean or null.
+pub(super) fn scalar(json: &Json) -> Option<Value> {
+    match json.0.trim_ascii() {
+        "null" => Some(Value::Null),
+        "true" => Some(Value::Bool(true)),
+        "false" => Some(Value::Bool(false)),
+        text if text.starts_with('"') => Some(Value::Text(
+            Jiter::new(text.as_bytes()).next_str().ok()?.into(),
+        )),
+        text => parse_numeric(text).map(Value::Numeric),
+    }
+}
+
+/// Implements `to_json`.
+pub(crate) fn from_value(value: &Value) -> Json {
+    let quoted = |text: String| serde_json::Value::from(text).to_string();
+    Json(Text::from(match value {
+        Value::Null => "null".to_owned(),
+        Value::Bool(it) => it.to_string(),
+        Value::Int(_) | Value::Numeric(_) | Value::Json(_) => value.to_string(),
+        Value::Real(_) | Value::Float(_) if is_valid(&value.to_string()) => value.to_string(),
+        Value::Timestamp(_) => quoted(value.to_string().replace(' ', "T")),
+        Value::Timestamptz(_) => quoted(value.to_string().replace(' ', "T") + ":00"),
+        Value::Array(items) => format!(
+            "[{}]",
+            Vec::from_iter(items.iter().map(|it| from_value(it).0)).join(",")
+        ),
+        _ => quoted(value.to_string()),
+    }))
+}
+
+/// Skips the next value, and returns its text.
+fn next_value<'a>(json: &'a str, parser: &mut Jiter<'_>) -> Option<&'a str> {
+    let peek = parser.peek().ok()?;
+    let start = parser.current_index();
+    parser.known_skip(peek).ok()?;
+    json.get(start..parser.current_index())
+}
+
+/// Returns an object's last member with this name.
+fn member<'a>(json: &'a str, name: &str) -> Option<&'a str> {
+    let (mut parser, mut found) = (Jiter::new(json.as_bytes()), None);
+    let mut next = parser.next_object().ok()?;
+    while let Some(key) = next {
+        let is_wanted = key == name;
+        found = Some(next_value(json, &mut parser)?)
+            .filter(|_| is_wanted)
+            .or(found);
+        next = parser.next_key().ok()?;
+    }
+    found
+}
+
+fn items(json: &str) -> Option<Vec<&str>> {
+    let (mut parser, mut items) = (Jiter::new(json.as_bytes()), Vec::new());
+    let mut next = parser.next_array().ok()?;
+    while next.is_some() {
+        items.push(next_value(json, &mut parser)?);
+        next = parser.array_step().ok()?;
+    }
+    Some(items)
+}
+
+/// Returns an array's item. The first has index 0, and the last -1.
+fn item(json: &str, index: i64) -> Option<&str> {
+    let items = items(json)?;
+    let index = if index < 0 {
+        index + items.len() as i64
+    } else {
+        index
+    };
+    items.get(usize::try_from(index).ok()?).copied()
+}
+
+fn at_path<'a>(json: &'a str, path: &[Value]) -> Option<&'a str> {
+    path.iter().try_fold(json, |json, step| {
+        let step = (*step != Value::Null).then(|| step.to_string())?;
+        member(json, &step).or_else(|| item(json, step.parse().ok()?))
+    })
+}
+
+fn as_json(found: Option<&str>) -> Option<Json> {
+    found.map(|text| Json(text.into()))
+}
+
+fn as_text(found: Option<&str>) -> Option<Text> {
+    let mut parser = Jiter::new(found?.as_bytes());
+    match parser.peek().ok()? {
+        Peek::Null => None,
+        Peek::String => parser.known_str().ok().map(Text::from),
+        _ => found.map(Text::from),
+    }
+}
+
+fn document(value: &Value) -> Option<Text> {
+    match value {
+        Value::Text(text) | Value::Json(Json(text)) => Some(Rc::clone(text)),
+        _ => None,
+    }
+}
+
+fn type_name(json: Json) -> Option<String> {
+    let name = match Jiter::new(json.0.as_bytes())
+        .peek()
+        .ok()
+        .filter(|_| is_valid(&json.0))?
+    {
+        Peek::Null => "null",
+        Peek::True | Peek::False => "boolean",
+        Peek::String => "string",
+        Peek::Array => "array",
+        Peek::Object => "object",
+        _ => "number",
+    };
+    Some(name.to_owned())
+}
+
+pub(super) fn define(functions: &mut Functions) {
+    functions.add("#from_one", |index: i64| (index > 0).then(|| index - 1));
+    for name in ["->", "#field"] {
+        functions.add(name, |json: Json, name: Text| {
+            as_json(member(&json.0, &name))
+        });
+        functions.add(name, |json: Json, index: i64| as_json(item(&json.0, index)));
+    }
+    functions.add("->>", |json: Json, name: Text| {
+        as_text(member(&json.0, &name))
+    });
+    functions.add("->>", |json: Json, index: i64| {
+        as_text(item(&json.0, index))
+    });
+    functions.add("#>", |json: Json, path: Rc<[Value]>| {
+        as_json(at_path(&json.0, &path))
+    });
+    functions.add("#>>", |json: Json, path: Rc<[Value]>| {
+        as_text(at_path(&json.0, &path))
+    });
+    define_comparisons(functions);
+    define_conversions(functions);
+    for [typeof_, length, path, path_text, to_json] in [
+        [
+            "json_typeof",
+            "json_array_length",
+            "json_extract_path",
+            "json_extract_path_text",
+            "to_json",
+        ],
+        [
+            "jsonb_typeof",
+            "jsonb_array_length",
+            "jsonb_extract_path",
+            "jsonb_extract_path_text",
+            "to_jsonb",
+        ],
+    ] {
+        functions.add(typeof_, type_name);
+        functions.add(length, |json: Json| match items(&json.0) {
+            Some(items) => Ok(items.len() as i64),
+            None => exec_err!("cannot get the array length of {:.80}", json.0),
+        });
+        functions.add_variadic(path, |values| {
+            as_json(at_path(&document(&values[0])?, &values[1..]))
+        });
+        functions.add_variadic(path_text, |values| {
+            as_text(at_path(&document(&values[0])?, &values[1..]))
+        });
+        functions.add(to_json, |value: Value| from_value(&value));
+    }
+}
+
+/// Returns an object's members in the order of `jsonb`: by the length of the name, and then by the name.
+fn members(json: &str) -> Option<Vec<(String, &str)>> {
+    let (mut parser, mut members) = (Jiter::new(json.as_bytes()), BTreeMap::new());
+    let mut next = parser.next_object().ok()?;
+    while let Some(name) = next {
+        members.insert(
+            (name.len(), name.to_owned()),
+            next_value(json, &mut parser)?,
+        );
+        next = parser.next_key().ok()?;
+    }
+    Some(
+        members
+            .into_iter()
+            .map(|((_, name), it)| (name, it))
+            .collect(),
+    )
+}
+
+fn object(members: impl Iterator<Item = (String, Text)>) -> Text {
+    let member = |(name, value)| format!("{}:{value}", serde_json::Value::String(name));
+    format!("{{{}}}", Vec::from_iter(members.map(member)).join(",")).into()
+}
+
+/// Returns a text that is the same for equal values, whatever their spaces, escapes, zeros and order of members.
+fn normalized(json: &str) -> Option<Text> {
+    if let Some(members) = members(json) {
+        let members = members
+            .into_iter()
+            .map(|(name, it)| Some((name, normalized(it)?)));
+        return Some(object(members.collect::<Option<Vec<_>>>()?.into_iter()));
+    }
+    let value = match items(json) {
+        Some(items) => Value::Array(
+            items
+                .into_iter()
+                .map(|it| Some(Value::Json(Json(normalized(it)?))))
+                .collect::<Option<_>>()?,
+        ),
+        None => match scalar(&Json(json.into()))? {
+            Value::Numeric(number) => Value::Numeric(number.normalized()),
+            other => other,
+        },
+    };
+    Some(from_value(&value).0)
+}
+
+/// Implements `@>` below the top level.
+fn contains(whole: &str, part: &str) -> bool {
+    if let (Some(_), Some(wanted)) = (members(whole), members(part)) {
+        wanted
+            .iter()
+            .all(|(name, part)| member(whole, name).is_some_and(|it| contains(it, part)))
+    } else if let (Some(all), Some(wanted)) = (items(whole), items(part)) {
+        wanted
+            .iter()
+            .all(|part| all.iter().any(|it| contains(it, part)))
+    } else {
+        normalized(whole).is_some_and(|it| Some(it) == normalized(part))
+    }
+}
+
+/// Implements `?`.
+fn has_key(json: &Json, name: &str) -> bool {
+    let mut strings = items(&json.0).unwrap_or_else(|| vec![&json.0]).into_iter();
+    member(&json.0, name).is_some()
+        || strings.any(|it| is_string(it) && as_text(Some(it)).as_deref() == Some(name))
+}
+
+fn is_string(json: &str) -> bool {
+    json.trim_ascii_start().starts_with('"')
+}
+
+fn define_comparisons(functions: &mut Functions) {
+    let normalize = |json: Json| {
+        let text = normalized(&json.0).filter(|_| is_valid(&json.0));
+        text.map(Json).ok_or_else(|| {
+            exec_datafusion_err!(
+                "{:.80} is not valid JSON; to compare text, use ->> instead of ->",
+                json.0
+            )
+        })
+    };
+    functions.add("#normalized", normalize);
+    functions.add("#contains", move |whole: Json, part: Json| -> Result<_> {
+        let part = normalize(part)?;
+        let is_element = scalar(&part).is_some() && contains(&whole.0, &format!("[{}]", part.0));
+        Ok(is_element || contains(&whole.0, &part.0))
+    });
+    let found = |json: &Json, names: &[Value]| {
+        let names = names.iter().filter(|it| **it != Value::Null);
+        Vec::from_iter(names.map(|name| has_key(json, &name.to_string())))
+    };
+    functions.add("?", |json: Json, name: Text| has_key(&json, &name));
+    functions.add("?|", move |json: Json, names: Rc<[Value]>| {
+        found(&json, &names).contains(&true)
+    });
+    functions.add("?&", move |json: Json, names: Rc<[Value]>| {
+        !found(&json, &names).contains(&false)
+    });
+}
+
+fn elements(json: &Json, text: fn(&str) -> Option<Text>) -> Result<Rc<[Value]>> {
+    let items = items(&json.0)
+        .ok_or_else(|| exec_datafusion_err!("cannot extract elements from {:.80}", json.0))?;
+    Ok(items
+        .into_iter()
+        .map(|it| text(it).map_or(Value::Null, Value::Text))
+        .collect())
+}
+
+fn define_conversions(functions: &mut Functions) {
+    functions.add("#present", |json: Json| {
+        (&*json.0 != "null").then_some(json)
+    });
+    functions.add("#no_string", |json: Json| match is_string(&json.0) {
+        true => exec_err!("{:.80} is a JSON string, as in a field whose values differ in type: use x #>> '{{}}' for its content, or x::json::text to keep its quotes", json.0),
+        false => Ok(json),
+    });
+    functions.add("#elements", |json: Json| {
+        elements(&json, |it| Some(it.into()))
+    });
+    functions.add("#elements_text", |json: Json| {
+        elements(&json, |it| as_text(Some(it)))
+    });
+    functions.add("#object_keys", |json: Json| match members(&json.0) {
+        Some(all) => Ok(Rc::from_iter(
+            all.into_iter().map(|it| Value::Text(it.0.into())),
+        )),
+        None => exec_err!("cannot list the keys of {:.80}", json.0),
+    });
+    for name in ["json_build_array", "jsonb_build_array"] {
+        functions.add_variadic(name, |items| from_value(&Value::Array(items.into())));
+    }
+    for name in ["json_build_object", "jsonb_build_object"] {
+        functions.add_variadic(name, |arguments| match arguments.as_chunks() {
+            (pairs, []) if pairs.iter().all(|[name, _]| *name != Value::Null) => Ok(Json(object(
+                pairs
+                    .iter()
+                    .map(|[name, it]| (name.to_string(), from_value(it).0)),
+            ))),
+            _ => exec_err!("an object needs pairs of a name that is not null and a value"),
+        });
+    }
+}

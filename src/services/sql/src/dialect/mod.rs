@@ -1,0 +1,83 @@
+//! PostgreSQL's semantics, where DataFusion's differ (docs/decisions/sql.md).
+//!
+//! `clauses`, `names` and `expansions` first replace SQL with other SQL.
+//! `syntax` and `operators` turn casts, operators and special forms into calls of functions. Those are defined row by row,
+//! on `value`s, in `numbers`, `strings`, `times`, `json`, `arrays` and `conversions`, and `function` chooses among their overloads.
+//! After planning, `coercion` makes the operands of comparisons agree, and `lateral`, `subqueries` and `sliding` replace
+//! what DataFusion cannot execute correctly.
+//!
+//! To correct a function, define it in one of these modules, and add it to `tests/system/analytics/expressions.py`.
+
+mod arrays;
+mod cast;
+mod clauses;
+mod coercion;
+mod conversions;
+mod expansions;
+mod function;
+mod interval;
+mod json;
+mod lateral;
+mod names;
+mod numbers;
+mod operators;
+mod parameters;
+mod sliding;
+mod strings;
+mod subqueries;
+mod syntax;
+mod time_patterns;
+mod times;
+mod value;
+
+use std::sync::Arc;
+
+use datafusion::common::Result;
+use datafusion::execution::{SessionState, SessionStateBuilder};
+use datafusion::functions_nested::range::gen_series_udf;
+use datafusion::logical_expr::LogicalPlan;
+use datafusion::sql::sqlparser::ast::Statement;
+
+pub(crate) use self::cast::cast;
+pub(crate) use self::conversions::{CAST, COERCE};
+pub(crate) use self::function::Functions;
+pub(crate) use self::interval::Interval;
+pub(crate) use self::json::{from_value as to_json, is_valid as is_valid_json};
+pub(crate) use self::names::output_name;
+pub(crate) use self::parameters::infer_parameter_types;
+pub(crate) use self::syntax::call;
+pub(crate) use self::value::{Json, NUMERIC, Text, Type, Value};
+
+/// Returns `state` with this dialect's functions, operators and types.
+pub(crate) fn install(state: SessionState) -> SessionState {
+    let mut builder = SessionStateBuilder::new_from_existing(state);
+    let functions = builder.scalar_functions().get_or_insert_default();
+    functions.retain(|it| function::find(it.name()).is_none());
+    functions.extend(function::all());
+    functions.push(Arc::new(
+        Arc::unwrap_or_clone(gen_series_udf()).with_aliases([expansions::SERIES]),
+    ));
+    // Below a join for `ALL` or `EXISTS`, it takes columns from the wrong side.
+    let optimizer = builder.physical_optimizers().get_or_insert_default();
+    optimizer
+        .rules
+        .retain(|rule| rule.name() != "ProjectionPushdown");
+    let planners = builder.expr_planners().get_or_insert_default();
+    planners.insert(0, Arc::new(operators::OperatorPlanner));
+    builder
+        .with_type_planner(Arc::new(operators::PostgresTypes))
+        .build()
+}
+
+/// Rewrites a statement for DataFusion's planner.
+pub(crate) fn rewrite_statement(statement: &mut Statement) -> Result<()> {
+    clauses::rewrite(statement)?;
+    expansions::rewrite(statement);
+    syntax::rewrite_expressions(statement);
+    Ok(())
+}
+
+/// Rewrites a plan that DataFusion has not analyzed yet.
+pub(crate) fn rewrite_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
+    subqueries::aggregate(coercion::coerce(lateral::replace_unnest_joins(plan)?)?)
+}

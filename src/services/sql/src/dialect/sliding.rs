@@ -1,0 +1,92 @@
+//! Aggregates of doubles over a moving window frame.
+//!
+//! DataFusion subtracts the values that leave the frame, so a large one leaves its rounding error in all later results.
+//! Like PostgreSQL, this computes each frame from its values.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use datafusion::arrow::array::{ArrayRef, AsArray as _};
+use datafusion::arrow::datatypes::{DataType, Float64Type};
+use datafusion::common::{Result, ScalarValue, internal_err};
+use datafusion::logical_expr::{Accumulator, AggregateUDF, Volatility, create_udaf};
+
+/// The result for the values of a frame, of which there is at least one.
+type Formula = fn(&[f64]) -> Option<f64>;
+
+fn mean(values: &[f64]) -> f64 {
+    values.iter().sum::<f64>() / values.len() as f64
+}
+
+fn variance(values: &[f64], is_sample: bool) -> Option<f64> {
+    let (mean, divisor) = (mean(values), values.len() - usize::from(is_sample));
+    (divisor > 0).then(|| values.iter().map(|it| (it - mean).powi(2)).sum::<f64>() / divisor as f64)
+}
+
+/// Returns the replacement of DataFusion's aggregate `name` for an operand of this type, if it needs one.
+pub(super) fn replacement(name: &str, operand: &DataType) -> Option<AggregateUDF> {
+    let formula: Formula = match name {
+        "sum" if operand.is_floating() => |it| Some(it.iter().sum()),
+        "avg" if operand.is_floating() => |it| Some(mean(it)),
+        "var" => |it| variance(it, true),
+        "var_pop" => |it| variance(it, false),
+        "stddev" => |it| variance(it, true).map(f64::sqrt),
+        "stddev_pop" => |it| variance(it, false).map(f64::sqrt),
+        _ => return None,
+    };
+    Some(create_udaf(
+        name,
+        vec![DataType::Float64],
+        Arc::new(DataType::Float64),
+        Volatility::Immutable,
+        Arc::new(move |_| {
+            Ok(Box::new(FrameValues {
+                values: VecDeque::new(),
+                formula,
+            }))
+        }),
+        Arc::default(),
+    ))
+}
+
+#[derive(Debug)]
+struct FrameValues {
+    /// Those that are not null, oldest first.
+    values: VecDeque<f64>,
+    formula: Formula,
+}
+
+impl Accumulator for FrameValues {
+    fn update_batch(&mut self, entering: &[ArrayRef]) -> Result<()> {
+        self.values
+            .extend(entering[0].as_primitive::<Float64Type>().iter().flatten());
+        Ok(())
+    }
+
+    fn retract_batch(&mut self, leaving: &[ArrayRef]) -> Result<()> {
+        self.values
+            .drain(..leaving[0].len() - leaving[0].null_count());
+        Ok(())
+    }
+
+    fn supports_retract_batch(&self) -> bool {
+        true
+    }
+
+    fn evaluate(&mut self) -> Result<ScalarValue> {
+        let values = Some(&*self.values.make_contiguous()).filter(|it| !it.is_empty());
+        Ok(values.and_then(self.formula).into())
+    }
+
+    fn size(&self) -> usize {
+        size_of::<Self>() + self.values.capacity() * size_of::<f64>()
+    }
+
+    fn state(&mut self) -> Result<Vec<ScalarValue>> {
+        internal_err!("window frames are not merged")
+    }
+
+    fn merge_batch(&mut self, _: &[ArrayRef]) -> Result<()> {
+        internal_err!("window frames are not merged")
+    }
+}

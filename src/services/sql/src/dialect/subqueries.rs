@@ -1,0 +1,156 @@
+//! Subqueries that DataFusion can execute only as aggregates, and aggregates of sorted subqueries.
+
+use std::sync::Arc;
+
+use datafusion::common::tree_node::{Transformed, TreeNode as _};
+use datafusion::common::{Result, not_impl_err};
+use datafusion::functions_aggregate::expr_fn::{array_agg, count};
+use datafusion::functions_nested::expr_fn::array_element;
+use datafusion::logical_expr::expr::{Exists, Sort};
+use datafusion::logical_expr::expr_rewriter::NamePreserver;
+use datafusion::logical_expr::{
+    Expr, ExprFunctionExt as _, FetchType, LogicalPlan, LogicalPlanBuilder, Subquery, ident, lit,
+};
+
+use super::function::invoke;
+
+const VALUES: &str = "#values";
+
+/// Rewrites `EXISTS` outside of filters, and correlated scalar subqueries that have no aggregate.
+pub(super) fn aggregate(plan: LogicalPlan) -> Result<LogicalPlan> {
+    let rewritten = plan.transform_up_with_subqueries(|node| {
+        let (names, is_projection) = (
+            NamePreserver::new(&node),
+            matches!(node, LogicalPlan::Projection(_)),
+        );
+        let input = match &node {
+            LogicalPlan::Aggregate(it) => Some(Arc::clone(&it.input)),
+            _ => None,
+        };
+        node.map_expressions(|expr| {
+            let name = names.save(&expr);
+            let rewritten = expr.transform_up(|expr| match expr {
+                Expr::Exists(test) if is_projection && is_plain(&test.subquery)? => {
+                    count_rows(test).map(Transformed::yes)
+                }
+                Expr::ScalarSubquery(it) if !it.outer_ref_columns.is_empty() && is_plain(&it)? => {
+                    only_value(it).map(Transformed::yes)
+                }
+                Expr::AggregateFunction(mut it)
+                    if it.func.name().ends_with("_agg") && it.params.order_by.is_empty() =>
+                {
+                    it.params.order_by = input.as_deref().map_or(Ok(Vec::new()), sort_keys)?;
+                    Ok(Transformed::yes(Expr::AggregateFunction(it)))
+                }
+                other => Ok(Transformed::no(other)),
+            })?;
+            Ok(rewritten.update_data(|expr| name.restore(expr)))
+        })
+    })?;
+    Ok(rewritten.data)
+}
+
+/// Returns the order of a sorted subquery's rows. In PostgreSQL, `array_agg` and `string_agg` keep it.
+fn sort_keys(plan: &LogicalPlan) -> Result<Vec<Sort>> {
+    let (input, outputs) = match plan {
+        LogicalPlan::Sort(it) => return Ok(it.expr.clone()),
+        LogicalPlan::Limit(_) | LogicalPlan::Filter(_) => return sort_keys(plan.inputs()[0]),
+        LogicalPlan::SubqueryAlias(it) => (
+            &it.input,
+            it.input
+                .schema()
+                .columns()
+                .into_iter()
+                .map(Expr::Column)
+                .collect(),
+        ),
+        LogicalPlan::Projection(it) => (
+            &it.input,
+            Vec::from_iter(it.expr.iter().map(|it| it.clone().unalias())),
+        ),
+        _ => return Ok(Vec::new()),
+    };
+    let rename = |key: Sort| match outputs.iter().position(|it| *it == key.expr) {
+        Some(index) => Ok(key.with_expr(plan.schema().qualified_field(index).into())),
+        None => not_impl_err!(
+            "an aggregate in the order of a subquery that does not select its sort keys"
+        ),
+    };
+    sort_keys(input)?.into_iter().map(rename).collect()
+}
+
+/// Returns the input of `LIMIT 1`.
+fn below_limit(plan: &LogicalPlan) -> Option<&LogicalPlan> {
+    match plan {
+        LogicalPlan::Limit(it)
+            if it.skip.is_none()
+                && matches!(it.get_fetch_type(), Ok(FetchType::Literal(Some(1)))) =>
+        {
+            Some(&it.input)
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether the correlated part of a subquery has no step that depends on several rows, but for a final `LIMIT 1`.
+fn is_plain(subquery: &Subquery) -> Result<bool> {
+    use LogicalPlan::{Aggregate, Distinct, Limit, Window};
+    let plan = below_limit(&subquery.subquery).unwrap_or(&subquery.subquery);
+    let combines =
+        |node: &LogicalPlan| matches!(node, Aggregate(_) | Distinct(_) | Limit(_) | Window(_));
+    Ok(!plan.exists(|node| Ok(combines(node) && !node.all_out_ref_exprs().is_empty()))?)
+}
+
+fn count_rows(Exists { subquery, negated }: Exists) -> Result<Expr> {
+    let mut rows = LogicalPlanBuilder::from(
+        below_limit(&subquery.subquery)
+            .unwrap_or(&subquery.subquery)
+            .clone(),
+    );
+    if subquery.outer_ref_columns.is_empty() {
+        rows = rows.limit(0, Some(1))?;
+    }
+    let plan = rows.aggregate(None::<Expr>, [count(lit(1_i64))])?.build()?;
+    let rows = Expr::ScalarSubquery(Subquery {
+        subquery: Arc::new(plan),
+        ..subquery
+    });
+    Ok(if negated {
+        rows.eq(lit(0_i64))
+    } else {
+        rows.gt(lit(0_i64))
+    })
+}
+
+/// Collects a subquery's values in an array. The result is the first, and without `LIMIT 1` there must be no other.
+fn only_value(subquery: Subquery) -> Result<Expr> {
+    let limited = below_limit(&subquery.subquery);
+    let mut rows = limited.unwrap_or(&subquery.subquery);
+    let [column] = &rows.schema().columns()[..] else {
+        return Ok(Expr::ScalarSubquery(subquery));
+    };
+    let mut values = array_agg(column.clone().into());
+    // This projection only removes the sort keys.
+    if let LogicalPlan::Projection(it) = rows
+        && matches!(*it.input, LogicalPlan::Sort(_))
+    {
+        rows = &it.input;
+    }
+    if let LogicalPlan::Sort(sort) = rows {
+        (values, rows) = (values.order_by(sort.expr.clone()).build()?, &sort.input);
+    }
+    let plan =
+        LogicalPlanBuilder::from(rows.clone()).aggregate(None::<Expr>, [values.alias(VALUES)])?;
+    let plan = Arc::new(plan.project([ident(VALUES)])?.build()?);
+    let values = Expr::ScalarSubquery(Subquery {
+        subquery: plan,
+        ..subquery.clone()
+    });
+    Ok(match limited {
+        Some(_) => array_element(values, lit(1_i64)),
+        None => array_element(
+            invoke(super::conversions::AT_MOST_ONE, vec![values]),
+            lit(1_i64),
+        ),
+    })
+}

@@ -1,0 +1,408 @@
+//! Rewrites of casts and special forms as function calls, and helpers for building a syntax tree.
+
+use std::mem::replace;
+use std::ops::ControlFlow;
+
+use datafusion::sql::sqlparser::ast::{
+    AccessExpr, CastKind, CeilFloorKind, CharacterLength, DataType, DateTimeField, ExactNumberInfo,
+    Expr, Function, FunctionArg, FunctionArgExpr, FunctionArgumentList, FunctionArguments, Ident,
+    Interval, Statement, Subscript, TypedString, UnaryOperator, Value, ValueWithSpan, WindowFrame,
+    WindowFrameBound, WindowSpec, WindowType, visit_expressions_mut,
+};
+use datafusion::sql::sqlparser::dialect::PostgreSqlDialect;
+use datafusion::sql::sqlparser::parser::Parser;
+
+use super::cast::parse_numeric;
+use super::conversions::{AGGREGATED, ALL, ANY, AVERAGED, CAST, ORDERED, SUMMAND, TRY_CAST};
+use super::value::FREE_SCALE;
+use crate::planner::parameter_index;
+
+pub(super) fn rewrite_expressions(statement: &mut Statement) {
+    let _ = visit_expressions_mut(statement, |expr| {
+        if let Some(rewritten) = rewrite(expr) {
+            *expr = rewritten;
+        }
+        ControlFlow::<()>::Continue(())
+    });
+}
+
+/// Returns the expression `sql`, with `operands` in place of `$1`, `$2` and so on.
+pub(super) fn template<'a>(
+    sql: &'static str,
+    operands: impl IntoIterator<Item = &'a Expr>,
+) -> Expr {
+    let parser = Parser::new(&PostgreSqlDialect {}).try_with_sql(sql);
+    let mut expr = parser
+        .and_then(|mut it| it.parse_expr())
+        .expect("the template is valid");
+    let operands = Vec::from_iter(operands);
+    let _ = visit_expressions_mut(&mut expr, |expr| {
+        if let Expr::Value(value) = expr
+            && let Some(index) = parameter_index(&value.to_string())
+        {
+            expr.clone_from(operands[index]);
+        }
+        ControlFlow::<()>::Continue(())
+    });
+    expr
+}
+
+/// Returns the arguments that are plain expressions.
+pub(super) fn operands(arguments: &mut [FunctionArg]) -> Vec<&mut Expr> {
+    let operands = arguments.iter_mut().filter_map(|argument| match argument {
+        FunctionArg::Unnamed(FunctionArgExpr::Expr(operand)) => Some(operand),
+        _ => None,
+    });
+    operands.collect()
+}
+
+/// Returns a call of a function.
+pub(crate) fn call(name: &str, arguments: impl IntoIterator<Item = Expr>) -> Expr {
+    Expr::Function(function_call(name, arguments))
+}
+
+pub(super) fn function_call(name: &str, arguments: impl IntoIterator<Item = Expr>) -> Function {
+    let args = arguments
+        .into_iter()
+        .map(|it| FunctionArg::Unnamed(FunctionArgExpr::Expr(it)));
+    Function {
+        name: vec![Ident::new(name)].into(),
+        uses_odbc_syntax: false,
+        parameters: FunctionArguments::None,
+        args: FunctionArguments::List(FunctionArgumentList {
+            duplicate_treatment: None,
+            args: args.collect(),
+            clauses: Vec::new(),
+        }),
+        filter: None,
+        null_treatment: None,
+        over: None,
+        within_group: Vec::new(),
+    }
+}
+
+fn null() -> Expr {
+    Expr::value(Value::Null)
+}
+
+pub(super) fn take(expr: &mut Expr) -> Expr {
+    replace(expr, null())
+}
+
+pub(super) fn string(text: impl ToString) -> Expr {
+    Expr::value(Value::SingleQuotedString(text.to_string()))
+}
+
+pub(super) fn number(value: u64) -> Expr {
+    Expr::value(Value::Number(value.to_string(), false))
+}
+
+/// Returns DataFusion's own cast.
+fn native_cast(expr: Expr, data_type: DataType) -> Expr {
+    Expr::Cast {
+        kind: CastKind::Cast,
+        expr: expr.into(),
+        data_type,
+        array: false,
+        format: None,
+    }
+}
+
+fn cast(function: &str, expr: Expr, data_type: &DataType) -> Expr {
+    let cast = call(function, [expr, native_cast(null(), data_type.clone())]);
+    match data_type {
+        DataType::Varchar(Some(CharacterLength::IntegerLength { length, .. }))
+        | DataType::CharacterVarying(Some(CharacterLength::IntegerLength { length, .. })) => {
+            call("left", [cast, number(*length)])
+        }
+        DataType::Char(None) => call("left", [cast, number(1)]),
+        _ => cast,
+    }
+}
+
+/// Returns whether a type is one of `pg_catalog`'s, whose casts its library handles.
+fn is_catalog_type(data_type: &DataType) -> bool {
+    use datafusion::sql::sqlparser::ast::ArrayElemTypeDef::SquareBracket;
+    match data_type {
+        DataType::Array(SquareBracket(item, _)) => is_catalog_type(item),
+        other => matches!(other, DataType::Custom(..) | DataType::Regclass),
+    }
+}
+
+pub(super) fn normalized(name: &Ident) -> String {
+    name.quote_style
+        .map_or_else(|| name.value.to_lowercase(), |_| name.value.clone())
+}
+
+pub(super) fn function_name(function: &Function) -> Option<String> {
+    function.name.0.last()?.as_ident().map(normalized)
+}
+
+/// Returns the replacement of an expression whose operands have been rewritten, or changes it in place.
+fn rewrite(expr: &mut Expr) -> Option<Expr> {
+    Some(match expr {
+        Expr::Value(ValueWithSpan {
+            value: Value::Number(text, _),
+            ..
+        }) if text.parse::<i64>().is_err() => decimal_literal(text)?,
+        Expr::UnaryOp {
+            op: UnaryOperator::Minus,
+            expr,
+        } if !matches!(**expr, Expr::Value(_)) => call("-", [take(expr)]),
+        Expr::Cast {
+            kind,
+            expr,
+            data_type,
+            array: false,
+            format: None,
+        } if !is_catalog_type(data_type) => {
+            let is_try = matches!(kind, CastKind::TryCast | CastKind::SafeCast);
+            cast(if is_try { TRY_CAST } else { CAST }, take(expr), data_type)
+        }
+        Expr::TypedString(TypedString {
+            data_type, value, ..
+        }) => cast(CAST, Expr::Value(value.clone()), data_type),
+        Expr::Interval(Interval {
+            value,
+            leading_field: None,
+            ..
+        }) if matches!(**value, Expr::Value(_)) => cast(
+            CAST,
+            take(value),
+            &DataType::Interval {
+                fields: None,
+                precision: None,
+            },
+        ),
+        Expr::AtTimeZone {
+            timestamp,
+            time_zone,
+        } => call("timezone", [take(time_zone), take(timestamp)]),
+        Expr::Extract { field, expr, .. } => call(
+            "extract",
+            [string(field.to_string().trim_matches('\'')), take(expr)],
+        ),
+        Expr::Ceil {
+            expr,
+            field: CeilFloorKind::DateTimeField(DateTimeField::NoDateTime),
+        } => call("ceiling", [take(expr)]),
+        Expr::Substring {
+            expr,
+            substring_from,
+            substring_for,
+            ..
+        } => {
+            let start = substring_from.take().map_or_else(|| number(1), |it| *it);
+            call(
+                "substring",
+                [take(expr), start]
+                    .into_iter()
+                    .chain(substring_for.take().map(|it| *it)),
+            )
+        }
+        Expr::SimilarTo {
+            negated,
+            expr,
+            pattern,
+            escape_char,
+        } => {
+            let escape = escape_char.take().map_or_else(|| string('\\'), Expr::Value);
+            let matches = call("#similar_to", [take(expr), take(pattern), escape]);
+            match negated {
+                true => Expr::UnaryOp {
+                    op: UnaryOperator::Not,
+                    expr: matches.into(),
+                },
+                false => matches,
+            }
+        }
+        Expr::Like {
+            pattern,
+            escape_char,
+            ..
+        }
+        | Expr::ILike {
+            pattern,
+            escape_char,
+            ..
+        } => {
+            let escape = Expr::Value(escape_char.take()?);
+            **pattern = call("like_escape", [take(pattern), escape]);
+            return None;
+        }
+        Expr::AnyOp {
+            left,
+            compare_op,
+            right,
+            ..
+        } if !matches!(**right, Expr::Subquery(_)) => {
+            call(ANY, [take(left), take(right), string(compare_op)])
+        }
+        Expr::AllOp {
+            left,
+            compare_op,
+            right,
+        } if !matches!(**right, Expr::Subquery(_)) => {
+            call(ALL, [take(left), take(right), string(compare_op)])
+        }
+        Expr::CompoundFieldAccess { root, access_chain } => {
+            // DataFusion takes the leading names for a column, and wants the others as strings.
+            let is_name = |it: &&mut AccessExpr| matches!(it, AccessExpr::Dot(Expr::Identifier(_)));
+            let has_column = matches!(**root, Expr::Identifier(_));
+            for access in access_chain
+                .iter_mut()
+                .skip_while(|it| has_column && is_name(it))
+            {
+                if let AccessExpr::Dot(Expr::Identifier(name)) = access {
+                    *access = AccessExpr::Dot(string(normalized(name)));
+                } else if let AccessExpr::Subscript(Subscript::Slice {
+                    lower_bound,
+                    upper_bound,
+                    ..
+                }) = access
+                {
+                    lower_bound.get_or_insert_with(|| number(1));
+                    upper_bound.get_or_insert_with(|| number(i32::MAX as u64));
+                }
+            }
+            return None;
+        }
+        Expr::Case { .. } => {
+            narrow_integer_literals(expr);
+            return None;
+        }
+        Expr::Function(function) => return rewrite_call(function),
+        _ => return None,
+    })
+}
+
+/// Returns an exact number as DataFusion parses it. One that does not fit a `numeric` becomes a double.
+fn decimal_literal(text: &str) -> Option<Expr> {
+    let number = parse_numeric(text)?;
+    let scale = number.fractional_digit_count().max(0);
+    let number = number.with_scale(scale);
+    let precision = number.digits().max(scale.unsigned_abs());
+    Some(match scale < FREE_SCALE.into() && precision <= 38 {
+        true if scale > 0 => Expr::value(Value::Number(number.to_plain_string(), false)),
+        true => cast(
+            CAST,
+            string(text),
+            &DataType::Numeric(ExactNumberInfo::PrecisionAndScale(precision, 0)),
+        ),
+        false => cast(CAST, string(text), &DataType::Float8),
+    })
+}
+
+/// Turns the intervals in a frame's bounds back into literals, the only form that DataFusion accepts there.
+fn restore_intervals(frame: &mut WindowFrame) {
+    for bound in frame.end_bound.iter_mut().chain([&mut frame.start_bound]) {
+        if let WindowFrameBound::Preceding(Some(offset)) | WindowFrameBound::Following(Some(offset)) =
+            bound
+            && let Expr::Function(Function {
+                name,
+                args: FunctionArguments::List(list),
+                ..
+            }) = &mut **offset
+            && name.to_string() == CAST
+            && let [text, _] = &operands(&mut list.args)[..]
+        {
+            **offset = template("INTERVAL $1", [&**text]);
+        }
+    }
+}
+
+fn rewrite_call(function: &mut Function) -> Option<Expr> {
+    if let Some(WindowType::WindowSpec(WindowSpec {
+        window_frame: Some(frame),
+        ..
+    })) = &mut function.over
+    {
+        restore_intervals(frame);
+    }
+    let name = function_name(function)?;
+    let FunctionArguments::List(FunctionArgumentList { args, .. }) = &mut function.args else {
+        return None;
+    };
+    match (name.as_str(), &mut operands(args)[..]) {
+        ("sum", [operand]) => {
+            narrow_integer_literals(operand);
+            **operand = call(SUMMAND, [take(operand)]);
+        }
+        ("array_length", _) => {
+            return Some(call(
+                "nullif",
+                [Expr::Function(function.clone()), number(0)],
+            ));
+        }
+        ("avg", [operand]) => **operand = call(AVERAGED, [take(operand)]),
+        ("min" | "max", [operand]) => **operand = call(ORDERED, [take(operand)]),
+        // Its result has the type that stands for JSON.
+        ("string_agg", _) => {
+            return Some(native_cast(
+                Expr::Function(function.clone()),
+                DataType::Text,
+            ));
+        }
+        (
+            "round" | "trunc",
+            [
+                _,
+                Expr::Value(ValueWithSpan {
+                    value: Value::Number(digits, _),
+                    ..
+                }),
+            ],
+        ) => {
+            let scale = digits.parse().ok().filter(|it| *it < FREE_SCALE.into())?;
+            let marker = native_cast(
+                number(0),
+                DataType::Numeric(ExactNumberInfo::PrecisionAndScale(38, scale)),
+            );
+            args.push(FunctionArg::Unnamed(FunctionArgExpr::Expr(marker)));
+            return None;
+        }
+        _ => return None,
+    }
+    Some(call(AGGREGATED, [Expr::Function(function.clone())]))
+}
+
+/// Gives integer constants and lengths 32 bits, as PostgreSQL does. That decides whether their sum is an integer or a `numeric`.
+fn narrow_integer_literals(operand: &mut Expr) {
+    match operand {
+        Expr::Value(ValueWithSpan {
+            value: Value::Number(text, _),
+            ..
+        }) if text.parse::<i32>().is_ok() => {
+            *operand = native_cast(take(operand), DataType::Int(None));
+        }
+        Expr::Function(function) => {
+            match (function_name(function).as_deref(), &mut function.args) {
+                (
+                    Some("coalesce" | "nullif" | "greatest" | "least"),
+                    FunctionArguments::List(list),
+                ) => operands(&mut list.args)
+                    .into_iter()
+                    .for_each(narrow_integer_literals),
+                (Some(name), _) if name == "cardinality" || name.ends_with("length") => {
+                    *operand = native_cast(take(operand), DataType::Int(None))
+                }
+                _ => {}
+            }
+        }
+        Expr::Nested(inner) | Expr::UnaryOp { expr: inner, .. } => narrow_integer_literals(inner),
+        Expr::BinaryOp { left, right, .. } => [left, right]
+            .into_iter()
+            .for_each(|it| narrow_integer_literals(it)),
+        Expr::Case {
+            conditions,
+            else_result,
+            ..
+        } => {
+            let results = conditions.iter_mut().map(|it| &mut it.result);
+            results
+                .chain(else_result.as_deref_mut())
+                .for_each(narrow_integer_literals);
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,105 @@
+//! The types that queries have found beyond the samples of topics, which spare the next query a second start.
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+use tailwater_service::lock;
+use tokio::time::Instant;
+
+const BYTES_MAX: usize = 32 << 20;
+const ENTRIES_MAX: usize = 4096;
+/// After this time, the record that widened a type may be gone.
+const LIFETIME: Duration = Duration::from_secs(3600);
+
+/// A topic's types as CBOR, which only workers decode. An empty buffer stands for none.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct EncodedTypes {
+    /// From schemas. These are kept for one principal, because another may not be allowed to see them.
+    pub(crate) declared: ByteBuf,
+    /// From the values, which all readers of the topic can see.
+    pub(crate) inferred: ByteBuf,
+}
+
+struct Entry {
+    topic: String,
+    principal: Option<String>,
+    stored: Instant,
+    types: ByteBuf,
+}
+
+/// The entries, oldest first. Losing one costs only time.
+#[derive(Default)]
+pub(crate) struct TypeCache(Mutex<VecDeque<Entry>>);
+
+impl TypeCache {
+    pub(crate) fn get(&self, topic: &str, principal: &str) -> EncodedTypes {
+        let mut entries = lock(&self.0);
+        entries.retain(|entry| entry.stored.elapsed() < LIFETIME);
+        let find = |principal| {
+            let mut all = entries.iter();
+            let found = all.find(|it| it.topic == topic && it.principal.as_deref() == principal);
+            found.map(|it| it.types.clone()).unwrap_or_default()
+        };
+        EncodedTypes {
+            declared: find(Some(principal)),
+            inferred: find(None),
+        }
+    }
+
+    pub(crate) fn insert(&self, topic: &str, principal: &str, types: EncodedTypes) {
+        let mut entries = lock(&self.0);
+        for (principal, types) in [
+            (Some(principal.to_owned()), types.declared),
+            (None, types.inferred),
+        ] {
+            entries.retain(|it| it.topic != topic || it.principal != principal);
+            entries.push_back(Entry {
+                topic: topic.to_owned(),
+                principal,
+                stored: Instant::now(),
+                types,
+            });
+        }
+        let mut bytes: usize = entries.iter().map(|it| it.types.len()).sum();
+        while (bytes > BYTES_MAX || entries.len() > ENTRIES_MAX)
+            && let Some(oldest) = entries.pop_front()
+        {
+            bytes -= oldest.types.len();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_only_inferred_types_and_stays_within_its_size() {
+        let (cache, bytes) = (TypeCache::default(), |count| ByteBuf::from(vec![0; count]));
+        let sizes = |principal| {
+            let types = cache.get("orders", principal);
+            (types.declared.len(), types.inferred.len())
+        };
+        cache.insert(
+            "orders",
+            "alice",
+            EncodedTypes {
+                declared: bytes(1),
+                inferred: bytes(2),
+            },
+        );
+        assert_eq!([sizes("alice"), sizes("bob")], [(1, 2), (0, 2)]);
+        cache.insert(
+            "other",
+            "alice",
+            EncodedTypes {
+                declared: bytes(0),
+                inferred: bytes(BYTES_MAX),
+            },
+        );
+        assert_eq!(sizes("alice"), (0, 0));
+    }
+}

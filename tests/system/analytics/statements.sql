@@ -1,0 +1,38 @@
+-- Queries that must return what PostgreSQL returns, one per line. test_sql_differential.py has the tables.
+-- Names in ORDER BY, HAVING and DISTINCT ON
+SELECT zip::int FROM o ORDER BY zip, lower(item)
+SELECT zip::int, count(*) FROM o GROUP BY zip HAVING count(*) > 0 ORDER BY zip
+SELECT -qty AS qty FROM o ORDER BY qty + 0
+SELECT qty FROM (SELECT -qty AS qty FROM o ORDER BY o.qty LIMIT 2) s ORDER BY 1
+SELECT item, sum(qty) AS qty FROM o GROUP BY item HAVING min(qty) < 5 ORDER BY sum(qty), item
+SELECT item, count(*) FROM o GROUP BY item HAVING count(*) > 0 ORDER BY count DESC, item
+SELECT DISTINCT lower(item) FROM o ORDER BY lower(item)
+SELECT name FROM c WHERE EXISTS (SELECT 1 FROM (SELECT o.*, d.name FROM o JOIN c d ON d.id = cid) s WHERE name = 'Ann') ORDER BY 1
+SELECT DISTINCT ON (1) cid, -id AS id FROM o ORDER BY cid, id
+SELECT DISTINCT ON (item) lower(item) AS item, count(*) FROM o GROUP BY o.item ORDER BY item, count DESC
+-- Precedence, rows and guards
+SELECT id, -2 ^ 2 FROM o WHERE cid IS NOT DISTINCT FROM 2 AND qty>-1 ORDER BY id
+SELECT (cid, qty) < (2, 5), (cid, qty) NOT IN ((2, 3), (1, 3)), (cid, qty) IS NOT NULL FROM o ORDER BY id
+SELECT id FROM o WHERE qty > 0 AND price / qty > 1 ORDER BY id OFFSET 1 FETCH FIRST 2 ROWS ONLY
+SELECT CASE WHEN qty = 0 THEN false ELSE price / qty > 1 END FROM o ORDER BY id
+-- Windows and aggregates
+SELECT sum(qty) OVER (w ORDER BY id), lag(qty, 1, 0.5) OVER (ORDER BY id) FROM o WINDOW w AS (PARTITION BY cid) ORDER BY id
+SELECT min(qty) OVER w, sum(price) OVER w, var_pop(price) OVER w FROM o WINDOW w AS (ORDER BY id ROWS 1 PRECEDING) ORDER BY id
+SELECT count(*) OVER (ORDER BY to_timestamp(id) RANGE interval '2 seconds' PRECEDING) FROM o ORDER BY id
+SELECT string_agg(DISTINCT item, ','), sum(cardinality(tags)) / 4, json_agg(qty ORDER BY id)->>1 FROM o
+SELECT array_agg(id), sum(flag) / count(*) FROM (SELECT id, CASE WHEN qty > 0 THEN 1 ELSE 0 END AS flag FROM o ORDER BY id DESC) s
+-- Subqueries
+SELECT id FROM o WHERE qty > ALL (SELECT id FROM c) ORDER BY id
+SELECT (SELECT name FROM c WHERE c.id = cid), EXISTS (SELECT 1 FROM c WHERE c.id = qty) FROM o ORDER BY id
+SELECT (SELECT item FROM o WHERE cid = c.id ORDER BY price DESC LIMIT 1) FROM c ORDER BY name
+WITH RECURSIVE r(n, v) AS (SELECT 1, 100::numeric UNION ALL SELECT n + 1, v * 1.055 FROM r WHERE n < 4) SELECT v FROM r ORDER BY n
+-- Set-returning functions
+SELECT generate_series(1, 3)
+SELECT d FROM generate_series('2024-01-30'::date, '2024-02-02', '1 day') d ORDER BY d
+SELECT id, g FROM c, generate_series(1, id) g ORDER BY 1, 2
+SELECT id, e FROM o, jsonb_array_elements_text(_value->'tags') e ORDER BY 1, 2
+SELECT value->>'a' FROM jsonb_array_elements('[{"a":1},{}]')
+-- JSON
+SELECT _value->'item' = '"apple"', _value @> '{"tags":["a"]}', _value ?| ARRAY['qty'], address->'floor' IS NULL FROM o ORDER BY id
+SELECT count(DISTINCT mixed) FROM o
+SELECT count(*) FROM o GROUP BY mixed ORDER BY 1
