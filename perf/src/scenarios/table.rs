@@ -739,6 +739,14 @@ fn sql_and_search(t: &mut Table<'_>) {
     t.row("recent", analytics::recent)
         .target(metric(analytics::READ_AMPLIFICATION).at_most(1.0))
         .target(metric(ELAPSED).over("scan/sql"));
+    t.row("short/alone", analytics::short_queries)
+        .target(metric(P50).at_most(10_000.0));
+    t.row(
+        "short/beside-hostile",
+        analytics::short_queries_beside_hostile,
+    )
+    .target(metric(P50).over("short/alone").at_most(3.0))
+    .target(metric(END_TO_END_P50).over("short/alone").at_most(3.0));
     t.row("sink", analytics::sink).target(
         metric(RECORD_RATE)
             .over_metric(analytics::PYTHON_RATE)

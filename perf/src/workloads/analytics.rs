@@ -3,12 +3,15 @@
 //! The baselines need Python libraries, and are in `perf/drivers/analytics`.
 
 use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
+use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use rustix::net::{self, AddressFamily, SocketType};
 use serde_json::{Value, json};
 use tailwater_record::{BatchBuilder, NewRecord};
 
@@ -20,7 +23,7 @@ use crate::deployment::{Deployment, s3_server};
 use crate::histogram::LatencyHistogram;
 use crate::http;
 use crate::load::frames::SplitMix64;
-use crate::machine::alongside;
+use crate::machine::{alongside, join};
 use crate::sample::{ELAPSED, END_TO_END, RECORD_RATE, Sample};
 
 pub(crate) const READ_AMPLIFICATION: &str = "records scanned per record in range";
@@ -93,6 +96,7 @@ fn create_orders(deployment: &mut Deployment) -> Result<()> {
 
 /// An analytics process for a broker that has the orders.
 struct Service {
+    addr: SocketAddr,
     url: String,
     records: usize,
     secrets_dir: PathBuf,
@@ -111,6 +115,7 @@ impl Service {
         let mut process = deployment.testbed.spawn("analytics", command)?;
         process.retry(|| http::get(&format!("http://{addr}/ready")))?;
         let service = Self {
+            addr,
             url: format!("http://{addr}/v1"),
             records: deployment.scaled(RECORDS),
             secrets_dir: dir.to_owned(),
@@ -215,6 +220,57 @@ pub(crate) fn recent(deployment: &mut Deployment) -> Result<Sample> {
     ensure!(found == expected, "found {found} of {expected} records");
     let scanned = result["statistics"]["records_read"].as_f64();
     Ok(Sample::of(ELAPSED, ms).with(READ_AMPLIFICATION, scanned.map(|it| it / expected)))
+}
+
+/// Measures `SELECT 1`, and a query of the last minute.
+pub(crate) fn short_queries(deployment: &mut Deployment) -> Result<Sample> {
+    time_short_queries(&Service::start(deployment)?)
+}
+
+fn time_short_queries(service: &Service) -> Result<Sample> {
+    let source = format!(
+        "{TOPIC} WHERE _timestamp > to_timestamp_millis({})",
+        END_MS - 60_000
+    );
+    let [mut trivial, mut recent]: [LatencyHistogram; 2] = Default::default();
+    for _ in 0..100 {
+        trivial.time(|| service.query("SELECT 1"))?;
+        recent.time(|| service.query(&aggregate(&source)))?;
+    }
+    Ok(Sample::of_latency(&trivial).with_percentiles(END_TO_END, &recent))
+}
+
+/// Measures the same beside a user who keeps 16 endless queries open, of which half end and restart their workers.
+pub(crate) fn short_queries_beside_hostile(deployment: &mut Deployment) -> Result<Sample> {
+    let (service, is_done) = (Service::start(deployment)?, AtomicBool::new(false));
+    let attack = |timeout_ms: u64| -> Result<()> {
+        let body = json!({"sql": "SELECT sum(value % 7) FROM range(1000000000000000)", "timeout_ms": timeout_ms}).to_string();
+        while !is_done.load(Ordering::Relaxed) {
+            // Without SASL, each address is a user.
+            let socket = net::socket(AddressFamily::INET, SocketType::STREAM, None)?;
+            net::bind(&socket, &SocketAddr::from(([127, 0, 0, 2], 0)))?;
+            net::connect(&socket, &service.addr)?;
+            let mut stream = TcpStream::from(socket);
+            write!(
+                stream,
+                "POST /v1/query HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n{body}",
+                body.len()
+            )?;
+            stream.read_exact(&mut [0])?;
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let attackers = Vec::from_iter(
+            [150, 5000]
+                .repeat(8)
+                .into_iter()
+                .map(|it| scope.spawn(move || attack(it))),
+        );
+        let sample = time_short_queries(&service);
+        is_done.store(true, Ordering::Relaxed);
+        attackers.into_iter().try_for_each(join).and(sample)
+    })
 }
 
 /// Measures the Iceberg sink, then a Python consumer that writes the same columns with pyiceberg.
