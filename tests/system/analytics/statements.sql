@@ -36,3 +36,16 @@ SELECT value->>'a' FROM jsonb_array_elements('[{"a":1},{}]')
 SELECT _value->'item' = '"apple"', _value @> '{"tags":["a"]}', _value ?| ARRAY['qty'], address->'floor' IS NULL FROM o ORDER BY id
 SELECT count(DISTINCT mixed) FROM o
 SELECT count(*) FROM o GROUP BY mixed ORDER BY 1
+SELECT (_value->'tags')[0]::text, coalesce(_value->'item', 'null')::text FROM o ORDER BY id
+-- False conclusions of DataFusion's optimizer
+WITH RECURSIVE r(n, k) AS (SELECT 1, 10 UNION ALL SELECT n + 1, n * 2 FROM r WHERE n < 5) SELECT k FROM r ORDER BY k
+SELECT DISTINCT s.cid FROM (SELECT cid FROM o GROUP BY cid) s JOIN o ON o.cid = s.cid ORDER BY 1
+SELECT cid, x FROM (SELECT cid, unnest(array_agg(id)) AS x FROM o GROUP BY cid) s ORDER BY cid, x DESC
+SELECT a.id, b.id FROM o a JOIN o b ON a.cid IS NOT DISTINCT FROM b.cid WHERE a.item = b.item ORDER BY 1, 2
+SELECT count(*) FROM c WHERE id NOT IN (SELECT cid FROM o) AND id > 2
+SELECT array_agg(id) OVER (ORDER BY id), row_number() OVER (ORDER BY id DESC), qty # qty FROM o ORDER BY id
+SELECT count(*) FROM (SELECT 'x', count(*) FROM o WHERE id > 99 GROUP BY 1) s
+SELECT sum(10 / qty) FILTER (WHERE qty <> 0) FROM o, c WHERE qty = 0 OR c.id / qty = 0 GROUP BY cid ORDER BY cid
+SELECT id FROM o WHERE 0 IN (SELECT count(*) FROM c WHERE c.id = cid) ORDER BY id
+SELECT unnest(tags) FROM o ORDER BY id DESC, 1
+WITH RECURSIVE r AS (SELECT id, name FROM c WHERE id = 1 UNION ALL SELECT c.id, c.name FROM c JOIN r ON c.id = r.id + 1) SELECT name FROM r ORDER BY 1

@@ -157,6 +157,10 @@ def test_statement(ours, oracle, tables, sql):
     ("SELECT array_max(ARRAY[mixed]) FROM o", "no order"),
     ("SELECT address ? 'floor' FROM o", "on a struct"),
     ("SELECT (SELECT item FROM o WHERE cid = c.id) FROM c", "more than one row"),
+    ("SELECT sum(id) OVER (ORDER BY id RANGE BETWEEN 1 PRECEDING AND 1 PRECEDING) FROM o", "RANGE frame"),
+    ("SELECT (SELECT count(*) FROM o JOIN c d ON d.id = cid AND d.id = c.id) FROM c", "JOIN ... ON"),
+    ("SELECT s.* FROM c, LATERAL (SELECT row_number() OVER (ORDER BY id) FROM o WHERE cid = c.id) s", "window function"),
+    ("VALUES (1e-20::float8), (2.5)", "one type"),
     ("WITH r AS (SELECT random()) SELECT * FROM r a, r b", "random values"),
     ("WITH RECURSIVE r AS (SELECT 1.0 v UNION ALL SELECT v * 1.55 FROM r WHERE v < 4) SELECT v FROM r", "decimal places"),
 ])

@@ -182,7 +182,14 @@ impl Runner {
                     }
                     match within_limit {
                         Ok(()) => self.set_state(&spec.topic, JobState::Running, None),
-                        Err(error) => self.set_state(&spec.topic, JobState::Retrying, Some(error)),
+                        Err(error) => {
+                            let unread =
+                                Vec::from_iter(names.difference(&running).map(String::as_str))
+                                    .join(", ");
+                            let error =
+                                shorten(&format!("{error}. These are not being read: {unread}"));
+                            self.set_state(&spec.topic, JobState::Retrying, Some(error));
+                        }
                     }
                 }
                 Err(error) => self.report_error(&spec.topic, &error),

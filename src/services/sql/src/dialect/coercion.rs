@@ -150,8 +150,14 @@ fn check_recursive_term(term: &LogicalPlan) -> Result<()> {
 }
 
 /// Returns whether a query has asked for JSON. Other JSON may be a field whose type has varied, and stands for its content.
-fn is_explicit_json(expr: &Expr) -> bool {
-    matches!(expr, Expr::ScalarFunction(call) if matches!(call.name(), "->" | "#>" | "#present" | CAST) || call.name().contains("json"))
+pub(super) fn is_explicit_json(expr: &Expr) -> bool {
+    let Expr::ScalarFunction(call) = expr else {
+        return false;
+    };
+    match call.name() {
+        "coalesce" => call.args.iter().any(is_explicit_json),
+        name => matches!(name, "->" | "#>" | "#present" | CAST) || name.contains("json"),
+    }
 }
 
 fn coerce_union(union: &Union) -> Result<LogicalPlan> {
@@ -216,6 +222,26 @@ impl Scope {
             .iter()
             .zip(&types)
             .any(|(it, of)| of.is_string() && it.any_column_refs());
+        // Beside JSON that the query has asked for, a literal is JSON too.
+        let has_plain_text = operands
+            .iter()
+            .zip(&types)
+            .any(|(it, of)| Type::of(of) == Type::Text && it.any_column_refs());
+        if !has_plain_text
+            && types.iter().all(|it| it.is_string() || it.is_null())
+            && operands
+                .iter()
+                .zip(&types)
+                .any(|(it, of)| *of == JSON && is_explicit_json(it))
+        {
+            for operand in operands {
+                **operand = invoke(
+                    CAST,
+                    vec![std::mem::take(operand), lit(ScalarValue::try_from(JSON)?)],
+                );
+            }
+            return Ok(Some(JSON));
+        }
         let target = target_type(&types, has_text_column);
         if let Some(target) = &target {
             operands
@@ -343,6 +369,14 @@ impl Scope {
                     self.use_content(&mut it.params.args)?;
                 }
                 self.order(&mut it.params.order_by)
+            }
+            Expr::GroupingSet(sets)
+                if sets
+                    .distinct_expr()
+                    .iter()
+                    .any(|it| self.type_of(it) == JSON) =>
+            {
+                unordered_json()
             }
             Expr::WindowFunction(it) => self.coerce_window(it),
             _ => Ok(()),

@@ -12,7 +12,7 @@ use datafusion::logical_expr::{
 use tailwater_table::JSON;
 
 use super::cast::{cast, convert};
-use super::function::{ANY_ARGUMENTS, map_rows};
+use super::function::{ANY_ARGUMENTS, invoke, map_rows};
 use super::value::{FREE_SCALE, Type, Value, checked_cast};
 
 /// Converts its first argument to the type of its second.
@@ -28,6 +28,7 @@ pub(super) const ORDERED: &str = "#ordered";
 pub(super) const AGGREGATED: &str = "#aggregated";
 /// Passes on the array of a scalar subquery's values, and fails if it has several.
 pub(super) const AT_MOST_ONE: &str = "#at_most_one";
+const OPAQUE: &str = "#opaque";
 /// Compare a value with the elements of an array. The third argument is the operator.
 pub(super) const ANY: &str = "#any";
 pub(super) const ALL: &str = "#all";
@@ -45,11 +46,17 @@ pub(super) fn functions() -> impl Iterator<Item = (&'static str, ScalarUDF)> {
         ORDERED,
         AGGREGATED,
         AT_MOST_ONE,
+        OPAQUE,
     ];
     let conversions = conversions.map(|name| (name, Conversion(name).into()));
     conversions
         .into_iter()
         .chain([ANY, ALL].map(|name| (name, Quantifier(name).into())))
+}
+
+/// Returns the first argument in a form that the optimizer cannot see through. Further ones tell such forms apart.
+pub(crate) fn opaque(arguments: Vec<Expr>) -> Expr {
+    invoke(OPAQUE, arguments)
 }
 
 /// Returns whether a type is JSON, or has a part that is.
@@ -83,7 +90,7 @@ impl ScalarUDFImpl for Conversion {
     fn return_type(&self, types: &[DataType]) -> Result<DataType> {
         use DataType::{Decimal128, Decimal256, Duration, Int64, Interval, UInt64};
         Ok(match (self.0, types) {
-            (CAST | TRY_CAST | COERCE, [_, to]) => to.clone(),
+            (CAST | TRY_CAST | COERCE, [_, to]) | (OPAQUE, [to, ..]) => to.clone(),
             (ORDERED, [from]) if holds_json(from) => return unordered_json(),
             (SUMMAND | AVERAGED | ORDERED, [Interval(_)]) => Duration(TimeUnit::Microsecond),
             (SUMMAND, [Int64 | UInt64]) => Decimal128(20, 0),
@@ -109,7 +116,7 @@ impl ScalarUDFImpl for Conversion {
             .map(|it| context.get_data_type(it))
             .collect::<Result<_>>()?;
         Ok(
-            match self.return_type(&types)? == types[0] && self.0 != AT_MOST_ONE {
+            match self.return_type(&types)? == types[0] && !matches!(self.0, AT_MOST_ONE | OPAQUE) {
                 true => ExprSimplifyResult::Simplified(arguments.swap_remove(0)),
                 false => ExprSimplifyResult::Original(arguments),
             },

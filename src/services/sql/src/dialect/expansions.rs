@@ -4,8 +4,8 @@ use std::ops::ControlFlow;
 
 use datafusion::sql::sqlparser::ast::{
     BinaryOperator, DataType, DuplicateTreatment, Expr, Function, FunctionArgumentClause,
-    FunctionArguments, Ident, OrderByExpr, OrderByOptions, Statement, TimezoneInfo, TypedString,
-    UnaryOperator, visit_expressions_mut,
+    FunctionArguments, Ident, OrderByExpr, OrderByOptions, SelectItem, Statement, TimezoneInfo,
+    TypedString, UnaryOperator, visit_expressions_mut,
 };
 
 use super::syntax::{call, function_name, operands, template};
@@ -165,6 +165,21 @@ pub(super) fn rows_as_array(name: &str, operands: &[&mut Expr]) -> Option<Expr> 
         _ => return None,
     };
     Some(template(sql, operands.iter().map(|it| &**it)))
+}
+
+/// Returns whether a select list calls a set-returning function.
+pub(super) fn returns_set(items: &[SelectItem]) -> bool {
+    let found = visit_expressions_mut(&mut items.to_vec(), |expr| {
+        if let Expr::Function(function) = expr
+            && let Some(name) = function_name(function)
+            && let FunctionArguments::List(list) = &mut function.args
+            && (name == "unnest" || rows_as_array(&name, &operands(&mut list.args)).is_some())
+        {
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    });
+    found.is_break()
 }
 
 fn expand_call(function: &mut Function) -> Option<Expr> {

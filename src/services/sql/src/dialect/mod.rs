@@ -39,7 +39,7 @@ use datafusion::logical_expr::LogicalPlan;
 use datafusion::sql::sqlparser::ast::Statement;
 
 pub(crate) use self::cast::cast;
-pub(crate) use self::conversions::{CAST, COERCE};
+pub(crate) use self::conversions::{CAST, COERCE, opaque};
 pub(crate) use self::function::Functions;
 pub(crate) use self::interval::Interval;
 pub(crate) use self::json::{from_value as to_json, is_valid as is_valid_json};
@@ -57,6 +57,11 @@ pub(crate) fn install(state: SessionState) -> SessionState {
     functions.push(Arc::new(
         Arc::unwrap_or_clone(gen_series_udf()).with_aliases([expansions::SERIES]),
     ));
+    // It makes a group of no rows.
+    let optimizer = builder.optimizer().get_or_insert_default();
+    optimizer
+        .rules
+        .retain(|rule| rule.name() != "eliminate_group_by_constant");
     // Below a join for `ALL` or `EXISTS`, it takes columns from the wrong side.
     let optimizer = builder.physical_optimizers().get_or_insert_default();
     optimizer

@@ -12,7 +12,8 @@ use datafusion::sql::sqlparser::ast::{
     SetExpr, TableFactor, Visit, WindowSpec, WindowType, visit_expressions,
 };
 
-use super::syntax::{function_call, function_name, normalized, take, template};
+use super::expansions::returns_set;
+use super::syntax::{function_call, function_name, normalized, number, take, template};
 
 /// Precedes the number that hides a name. The result does not show it.
 const NAME_END: char = '\u{1}';
@@ -132,7 +133,7 @@ fn resolve_select(
 ) -> Result<Option<Vec<SelectItem>>> {
     let columns = OutputColumns::new(select);
     replace_distinct_on(select, keys, &columns)?;
-    let targets = Vec::from_iter(keys.iter().map(|key| Some(columns.find(&key.expr)?.0)));
+    let mut targets = Vec::from_iter(keys.iter().map(|key| Some(columns.find(&key.expr)?.0)));
     let other_keys = keys.iter().zip(&targets).filter(|it| it.1.is_none());
     let inputs = BTreeSet::from_iter(other_keys.flat_map(|(key, _)| mentioned(key)));
     let has_wildcard = columns.0.contains(&None);
@@ -155,12 +156,31 @@ fn resolve_select(
         needs_restoring |= shadows_input && !is_outermost;
         restored.push(SelectItem::ExprWithAlias {
             expr: Expr::Identifier(alias.clone()),
-            alias: Ident::with_quote('"', name),
+            alias: if may_repeat {
+                alias.clone()
+            } else {
+                Ident::with_quote('"', name)
+            },
         });
         *item = match is_input && hidden.is_none() {
             true => SelectItem::UnnamedExpr(expr),
             false => SelectItem::ExprWithAlias { expr, alias },
         };
+    }
+    // DataFusion cannot carry a sort key past `unnest` by itself.
+    let adds_keys = !has_wildcard && select.distinct.is_none() && returns_set(&select.projection);
+    for (key, target) in keys
+        .iter()
+        .zip(&mut targets)
+        .filter(|it| adds_keys && it.1.is_none())
+    {
+        let index = select.projection.len();
+        let alias = Ident::with_quote('"', format!("{NAME_END}{index}"));
+        select.projection.push(SelectItem::ExprWithAlias {
+            expr: key.expr.clone(),
+            alias,
+        });
+        (*target, needs_restoring) = (Some(index), true);
     }
     if needs_restoring && has_wildcard {
         return not_impl_err!(
@@ -170,7 +190,7 @@ fn resolve_select(
     // Where a plain name is also that of several inputs, only a position is unambiguous to DataFusion.
     for (key, target) in keys.iter_mut().zip(targets).filter(|_| !has_wildcard) {
         if let Some(index) = target {
-            key.expr = super::syntax::number(index as u64 + 1);
+            key.expr = number(index as u64 + 1);
         }
     }
     Ok(needs_restoring.then_some(restored))

@@ -190,6 +190,7 @@ fn define_arithmetic(functions: &mut Functions) {
     functions.add("/", |a: i64, b: i64| integer(a.checked_div(divisor(b)?)));
     functions.add("/", |a: Numeric, b: Numeric| divisor(b).map(|b| a / b));
     functions.add("/", |a: f64, b: f64| finite(a / divisor(b)?, &[a, b]));
+    functions.add("#", |a: i64, b: i64| a ^ b);
     functions.add("div", |a: Numeric, b: Numeric| {
         divisor(b).map(|b| (&a - &a % &b) / b)
     });

@@ -16,6 +16,7 @@ use datafusion::sql::sqlparser::ast::{
 use datafusion_pg_catalog::pg_catalog::oid_type_planner::PgOidTypePlanner;
 use tailwater_table::JSON;
 
+use super::coercion::is_explicit_json;
 use super::function::{find, invoke};
 use super::value::{NUMERIC, Type};
 
@@ -76,8 +77,16 @@ impl ExprPlanner for OperatorPlanner {
         let parent = access.expr.clone();
         Ok(PlannerResult::Planned(
             match (parent.get_type(schema), &access.field_access) {
-                (Ok(JSON), GetFieldAccess::NamedStructField { name }) => {
-                    invoke("#field", vec![parent, lit(name.clone())])
+                (Ok(JSON), GetFieldAccess::NamedStructField { name }) => invoke(
+                    if is_explicit_json(&parent) {
+                        "->"
+                    } else {
+                        "#field"
+                    },
+                    vec![parent, lit(name.clone())],
+                ),
+                (Ok(JSON), GetFieldAccess::ListIndex { key }) if is_explicit_json(&parent) => {
+                    invoke("->", vec![parent, *key.clone()])
                 }
                 // A field is a list or JSON depending on its values, so both count from 1.
                 (Ok(JSON), GetFieldAccess::ListIndex { key }) => invoke(

@@ -1,5 +1,7 @@
 //! Workarounds for queries to which DataFusion 54 returns wrong results.
 
+mod nodes;
+
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -171,6 +173,10 @@ fn count_references(query: &Query, table: &ast::Ident) -> usize {
 pub(crate) fn guard_filters(plan: LogicalPlan) -> Result<LogicalPlan> {
     let guarded = plan.transform_up_with_subqueries(|node| match node {
         LogicalPlan::Filter(_) => node.map_expressions(|it| guard(it).map(Transformed::yes)),
+        LogicalPlan::Join(mut join) => {
+            join.filter = join.filter.map(guard).transpose()?;
+            Ok(Transformed::yes(LogicalPlan::Join(join)))
+        }
         other => Ok(Transformed::no(other)),
     })?;
     Ok(guarded.data)
@@ -221,6 +227,7 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
                 ));
             }
         }
+        let node = nodes::correct(node)?;
         let (names, is_filter) = (
             NamePreserver::new(&node),
             matches!(node, LogicalPlan::Filter(_)),
@@ -234,6 +241,7 @@ pub(crate) fn correct_plan(plan: LogicalPlan) -> Result<LogicalPlan> {
             };
             Ok(corrected?.update_data(|expr| name.restore(expr)))
         })
+        .map(|it| Transformed::yes(it.data))
     })?;
     Ok(corrected.data)
 }
@@ -276,6 +284,10 @@ fn correct_expr(expr: Expr, null_is_false: bool) -> Result<Transformed<Expr>> {
                 Expr::Exists(test)
             }
             Expr::InSubquery(test) if test.negated || !null_is_false => null_aware_in(test)?,
+            Expr::InSubquery(test) => {
+                check_correlation(&test.subquery)?;
+                Expr::InSubquery(test)
+            }
             Expr::InList(test)
                 if test.negated || !null_is_false || test.list.iter().any(is_null) =>
             {
@@ -349,7 +361,7 @@ fn check_correlation(subquery: &Subquery) -> Result<()> {
     })?;
     match is_affected {
         true => not_impl_err!(
-            "OFFSET or an aggregate without GROUP BY in a correlated EXISTS, NOT IN, ANY or ALL"
+            "OFFSET or an aggregate without GROUP BY in a correlated EXISTS, IN, ANY or ALL"
         ),
         false => Ok(()),
     }
