@@ -120,6 +120,15 @@ fn correct_operands(mut expr: Expr) -> Result<Expr> {
         {
             return Ok(opaque(vec![expr]));
         }
+        // A CASE in the list would be taken for a constant.
+        Expr::InList(it) if it.list.iter().any(varies) => {
+            let tests = it
+                .list
+                .drain(..)
+                .map(|item| Expr::eq(*it.expr.clone(), item));
+            let test = tests.fold(lit(false), Expr::or);
+            return Ok(if it.negated { !test } else { test });
+        }
         // As a join, it would lose the row that an aggregate of no rows has.
         Expr::InSubquery(it) if !it.negated && has_one_row(&it.subquery.subquery) => {
             return Ok(Expr::eq(
