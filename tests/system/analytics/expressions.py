@@ -70,7 +70,7 @@ TEMPLATES = {
         {text} || {text}; {text} || {int}; upper({text}); lower({text}); initcap({text}); trim({text}); ltrim({text}, 'a '); btrim({text}, {text}); reverse({text}); md5({text})
         left({text}, {small}); right({text}, {small}); substring({text} from {small} for {small}); substr({text}, {small}); substring({text} from '{regex}')
         lpad({text}, {small}, '*-'); rpad({text}, {small}); repeat({text}, {small} % 4); replace({text}, {text}, '-'); translate({text}, 'ap', 'X'); split_part({text}, ',', {small})
-        regexp_replace({text}, '{regex}', '<\\&>'); regexp_replace({text}, '{regex}', '', 'g'); concat({text}, {num}, {bool}); concat_ws('-', {text}, {date}); format('%s/%s', {text}, {float})
+        regexp_replace({text}, '{regex}', '<\\&>'); regexp_replace({text}, '{regex}', '', 'g'); concat({text}, c_num, {bool}); concat_ws('-', {text}, {date}); format('%s/%s', {text}, {float})
         {text}::varchar(3); to_hex({int}); chr({small} + 65); encode({bytes}, 'hex'); encode({bytes}, 'base64'); array_to_string({texts}, '+'); {texts}[{small}]
         {json}->>'s'; {json}->>{small}; {json}#>>'{a,1,b}'; json_typeof({json}); to_char({num}, '{digits}'); to_char({small}, '{digits}')""")
     + each(TIMES, "to_char({T}, '{pattern}')")
@@ -95,8 +95,8 @@ TEMPLATES["float"] += ["coalesce({num}, {float})", "greatest({int}, {float})"]
 
 AGGREGATES = [
     *each(NUMBERS + ["small"], "sum({T})", "avg({T})"),
-    *each(["span"], "extract(epoch from sum({T}))", "extract(epoch from avg({T}))"),
-    *each([name for name in ORDERED if name != "bool"], "min({T})", "max({T})", "count(DISTINCT {T})"),
+    *each(["span"], *(f"extract(epoch from {name}({{T}}))" for name in ("sum", "avg", "min", "max")), "count(DISTINCT {T})"),
+    *each([name for name in ORDERED if name not in ("bool", "span")], "min({T})", "max({T})", "count(DISTINCT {T})"),
     *split("""
         bool_and({bool}); bool_or({bool}); string_agg({text}, ',' ORDER BY id); array_agg({int} ORDER BY id); count(*) FILTER (WHERE {bool})
         stddev({float}); var_pop({small}); percentile_cont(0.5) WITHIN GROUP (ORDER BY {float}); percentile_cont(0.5) WITHIN GROUP (ORDER BY {small})"""),

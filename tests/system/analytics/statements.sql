@@ -50,3 +50,4 @@ SELECT id FROM o WHERE 0 IN (SELECT count(*) FROM c WHERE c.id = cid) ORDER BY i
 SELECT unnest(tags) FROM o ORDER BY id DESC, 1
 WITH RECURSIVE r AS (SELECT id, name FROM c WHERE id = 1 UNION ALL SELECT c.id, c.name FROM c JOIN r ON c.id = r.id + 1) SELECT name FROM r ORDER BY 1
 SELECT id FROM o WHERE 3 IN (CASE WHEN id = 1 THEN 7 ELSE qty END, 7)
+SELECT array_append(tags[2:], 'z'), degrees(-0.1::float8)::text FROM o ORDER BY id

@@ -59,5 +59,12 @@ pub(super) fn define(functions: &mut Functions) {
     functions.add("&&", |a: Array, b: Array| {
         count_contained(&a, &b).map(|count| count > 0)
     });
+    functions.add("#slice", |items: Array, first: i64, last: i64| {
+        let items = items
+            .iter()
+            .take(last.max(0) as usize)
+            .skip(first.max(1) as usize - 1);
+        Array::from_iter(items.cloned())
+    });
     functions.add_variadic("array_remove", remove);
 }

@@ -162,6 +162,7 @@ pub(super) fn define(functions: &mut Functions) {
             false => exec_err!("width_bucket needs numbers and a positive count"),
         }
     });
+    functions.add("degrees", |a: f64| finite(a / 1_f64.to_radians(), &[a]));
     functions.add("exp", |a: f64| finite(a.exp(), &[a]));
     functions.add("asin", |a: f64| finite(a.asin(), &[a]));
     functions.add("acos", |a: f64| finite(a.acos(), &[a]));

@@ -96,6 +96,17 @@ impl ExprPlanner for OperatorPlanner {
                 (Ok(DataType::List(_)), GetFieldAccess::ListIndex { key }) => {
                     array_element(parent, at_least(key, 0))
                 }
+                // DataFusion's null slices have a hidden element, which `array_append` would bring to light.
+                (
+                    Ok(list),
+                    GetFieldAccess::ListRange {
+                        start,
+                        stop,
+                        stride,
+                    },
+                ) if Type::of(&list) == Type::Array && **stride == lit(1_i64) => {
+                    invoke("#slice", vec![parent, *start.clone(), *stop.clone()])
+                }
                 (
                     Ok(DataType::List(_)),
                     GetFieldAccess::ListRange {
