@@ -50,7 +50,10 @@ impl PauseDetector {
         let overdue = self.due.get().filter(|due| at >= *due + SOCKET_WAIT_MIN);
         overdue.or_else(|| {
             let (start, end) = self.last_pause.get()?;
-            (at < end + SOCKET_WAIT_MIN).then_some(start)
+            // The reading of a large request can have begun before the pause.
+            (start..end + SOCKET_WAIT_MIN)
+                .contains(&at)
+                .then_some(start)
         })
     }
 }
@@ -134,6 +137,15 @@ impl SocketWaits {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ignores_a_pause_that_began_while_a_request_was_being_read() {
+        let at = |ms: u64| Instant::from_nanos(ms * 1_000_000);
+        let mut waits = SocketWaits::new(Rc::default());
+        waits.record_produce(at(900));
+        waits.pauses.last_pause.set(Some((at(1000), at(2000))));
+        assert_eq!(waits.arrival_in_pause(at(950), 0, None, || at(1800)), None);
+    }
 
     #[test]
     fn spreads_a_backlog_over_the_pause() {
