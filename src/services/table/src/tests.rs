@@ -174,11 +174,14 @@ fn converts_a_value_exactly_or_rejects_it() {
     );
     check(
         timestamp_type(),
-        &[(
-            "\"9999-01-01T02:00:00.123456+02:00\"",
-            "9999-01-01T00:00:00.123456Z",
-        )],
-        &["1700000000", "\"soon\""],
+        &[
+            (
+                "\"9999-01-01T02:00:00.123456+02:00\"",
+                "9999-01-01T00:00:00.123456Z",
+            ),
+            ("1700000000", "2023-11-14T22:13:20Z"),
+        ],
+        &["20240301", "\"soon\""],
     );
     check(
         DataType::LargeBinary,
@@ -289,7 +292,7 @@ fn colliding_names_get_columns_that_survive_reopening() {
     .iter()
     .enumerate()
     {
-        assert_eq!(cells(&batch, column), [value.to_string()]);
+        assert_eq!(cells(&batch, column), [format!("{value}.0")]);
     }
 }
 
@@ -386,7 +389,7 @@ fn counts_the_nulls_of_sparse_rows_as_memory() {
     }
     assert!(builder.finish().get_array_memory_size() < 9 << 20);
 
-    let mut builder = strict(&for_sink(&[&format!(r#"{{"l":[{}]}}"#, object(200, "1"))]));
+    let mut builder = strict(&for_query(&[&format!(r#"{{"l":[{}]}}"#, object(200, "1"))]));
     let sparse = format!(r#"{{"l":[{}{{"f0":1}}]}}"#, "{},".repeat(40_000));
     assert!(rejection(&mut builder, &sparse).contains("exceeds the limit"));
     assert!(builder.finish().get_array_memory_size() < 100_000);

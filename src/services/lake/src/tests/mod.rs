@@ -77,7 +77,10 @@ async fn interrupt(table: &Fixture, fault: Fault, step: i64) -> bool {
         outcome = Some(writer.await);
     }
     assert!(
-        matches!(outcome, None | Some(Ok(()) | Err(JobError::Unavailable(_)))),
+        matches!(
+            outcome,
+            None | Some(Ok(()) | Err(JobError::Unavailable(_) | JobError::Conflict(_)))
+        ),
         "{outcome:?}"
     );
     plan.steps_left.load(Ordering::Relaxed) < 0

@@ -84,7 +84,7 @@ async fn partitioning_must_match_the_records_and_the_table() {
         for (setting, says) in [
             ("nope", "no such column"),
             ("old", "not a string"),
-            ("day(region)", "not a timestamp"),
+            ("day(old)", "not a timestamp"),
             ("../x", "expected hour"),
         ] {
             table.spec.partition_by = Some(setting.to_owned());
@@ -110,7 +110,8 @@ async fn rejected_records_leave_no_rows() {
     ];
     for (stops, rejected, written) in [
         (true, vec![1], vec![0, 1]),
-        (false, vec![1, 3, 4], vec![0, 1, 3, 6]),
+        // The ambiguous name and the other type go to `_overflow`.
+        (false, vec![1], vec![0, 1, 3, 4, 5, 6]),
     ] {
         let mut table = Fixture::new(Format::Iceberg).await;
         table.stops_at_rejection = stops;
