@@ -1,5 +1,8 @@
 //! The table of all scenarios. To add one, add a row to its group, next to the others of its section.
 
+mod disks;
+mod services;
+
 use anyhow::Result;
 use rustix::process::Signal;
 use tailwater_shards::Engine;
@@ -46,23 +49,23 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
         Group::Compare => &[baselines, latency, shapes, reads, lifecycle, only_targets],
         Group::Workloads => &[common_workloads],
         Group::Targets => &[large_batches],
-        Group::Disks => &[local_disk, cloud_volumes],
+        Group::Disks => &[disks::local_disk, disks::cloud_volumes],
         Group::Summary => &[
             common_workloads,
             latency_knobs,
             throughput_knobs,
             only_overview,
-            local_disk,
-            cloud_volumes,
+            disks::local_disk,
+            disks::cloud_volumes,
         ],
         Group::Cluster => &[three_nodes],
         Group::Parts => &[components, coordinators, tiered_storage],
         Group::Tune => &[latency_knobs, throughput_knobs],
         Group::Tls => &[tls],
         Group::Through => &[java_clients],
-        Group::Shadow => &[mirroring],
-        Group::Services => &[registry_and_http],
-        Group::Analytics => &[sql_and_search],
+        Group::Shadow => &[services::mirroring],
+        Group::Services => &[services::registry_and_http],
+        Group::Analytics => &[services::sql_and_search],
     };
     let mut table = Table::new(settings);
     for part in parts {
@@ -327,125 +330,6 @@ fn large_batches(t: &mut Table<'_>) {
     );
 }
 
-/// Adds a steady producer alone, and beside each of `disturbances`, which may multiply its p99 by `ratio_max`.
-fn disturbed(
-    t: &mut Table<'_>,
-    prefix: &str,
-    is_cached: bool,
-    disturbances: &[Disturbance],
-    ratio_max: f64,
-) {
-    let alone = format!("{prefix}/alone");
-    t.row(&alone, move |it| Disturbance::None.measure(it, is_cached));
-    for &disturbance in disturbances {
-        let row = t
-            .row(
-                format!("{prefix}/{disturbance:?}").to_lowercase(),
-                move |it| disturbance.measure(it, is_cached),
-            )
-            .target(metric(P99).over(&alone).at_most(ratio_max));
-        // Kafka works on these partitions' files for so long that it would slow its next measurements.
-        if matches!(disturbance, Disturbance::Rebalance | Disturbance::Topics) {
-            row.on(Tailwater);
-        }
-    }
-}
-
-fn local_disk(t: &mut Table<'_>) {
-    use Disturbance::{Backlog, Bulk, Compaction, Deletion, Gzip, Rebalance, Retention, Topics};
-    t.row("disk/raw-2000", |it| host::group_commit(it, 2000))
-        .on(Host);
-    let with_engine = |t: &mut Table<'_>, engine| {
-        t.defaults()
-            .nodes(1)
-            .chart(Bars)
-            .flags(&format!("--engine={engine}"));
-    };
-    for engine in COMPARED_ENGINES {
-        with_engine(t, engine);
-        if engine == COMPARED_ENGINES[0] {
-            t.template.beside(Kafka);
-        }
-        disturbed(
-            t,
-            &format!("local/{engine}"),
-            false,
-            &[
-                Gzip, Retention, Compaction, Backlog, Bulk, Deletion, Rebalance, Topics,
-            ],
-            2.0,
-        );
-    }
-    for engine in COMPARED_ENGINES {
-        with_engine(t, engine);
-        t.template.flags(SPINNING);
-        disturbed(t, &format!("cached/{engine}"), true, &[Gzip, Backlog], 3.0);
-    }
-}
-
-fn cloud_volumes(t: &mut Table<'_>) {
-    let with_engine = |t: &mut Table<'_>, engine| {
-        t.defaults()
-            .in_cloud()
-            .fresh()
-            .placement(Shared)
-            .chart(Bars)
-            .flags(&format!("--engine={engine}"));
-    };
-    let settled = |rate, partitions| {
-        move |it: &mut _| {
-            disturbance::settled(it, Traffic::open(7, rate).parked().partitions(partitions))
-        }
-    };
-    for engine in COMPARED_ENGINES {
-        with_engine(t, engine);
-        let id = |shards| format!("cloud/{engine}/shards-{shards}");
-        t.row(id(1), settled(4000, 48));
-        for (shards, ratio_max) in [(4, 1.5), (16, 4.0)] {
-            t.row(id(shards), settled(4000, 48))
-                .shards(shards)
-                .target(metric(P50).over(&id(1)).at_most(ratio_max));
-        }
-        disturbed(
-            t,
-            &format!("cloud/{engine}"),
-            false,
-            &[Disturbance::Bulk],
-            3.0,
-        );
-        t.template.flags("--disk-iops=3000 --disk-bandwidth=125MiB");
-        disturbed(
-            t,
-            &format!("cloud/{engine}/limits-set"),
-            false,
-            &[Disturbance::Bulk],
-            3.0,
-        );
-    }
-    for engine in COMPARED_ENGINES {
-        with_engine(t, engine);
-        for (kib, shards, share_min) in [(4, 1, 0.45), (4, 8, 0.4), (16, 1, 0.8), (64, 1, 0.8)] {
-            // A larger WAL would absorb a short measurement.
-            t.row(
-                format!("bandwidth/{engine}/{kib}KiB-shards-{shards}"),
-                move |it| disturbance::bandwidth_share(it, kib),
-            )
-            .shards(shards)
-            .flags(&format!("--wal-size={}MiB", 256 / shards))
-            .target(metric(disturbance::BANDWIDTH_SHARE).at_least(share_min));
-        }
-    }
-    for engine in COMPARED_ENGINES {
-        with_engine(t, engine);
-        t.template.nodes(3);
-        // Without load, a request takes one round trip and one durable write.
-        let idle = format!("replication/{engine}/idle");
-        t.row(&idle, settled(200, 1));
-        t.row(format!("replication/{engine}/loaded"), settled(2000, 1))
-            .target(metric(P50).over(&idle).at_most(1.3));
-    }
-}
-
 fn three_nodes(t: &mut Table<'_>) {
     let slow = Traffic::open(4, 300).parked();
     t.load("latency/standalone", slow);
@@ -693,71 +577,4 @@ fn java_clients(t: &mut Table<'_>) {
     t.row("cost", through::cost)
         .target(metric(RECORD_CPU).at_most(150.0));
     t.row("counts", through::counts).once();
-}
-
-/// The deployment of these scenarios is the source of the mirror.
-fn mirroring(t: &mut Table<'_>) {
-    t.defaults().on(Kafka).placement(Shared);
-    t.row("disk", shadow::disk).on(Host);
-    t.row("from-kafka/consumer", shadow::consumer);
-    t.row("from-kafka/mirror-maker", shadow::mirror_maker);
-    t.row("from-kafka/shadow", shadow::shadow)
-        .target(metric(READ_RATE).over("from-kafka/mirror-maker"))
-        .target(metric(P99).over("from-kafka/mirror-maker"));
-}
-
-fn registry_and_http(t: &mut Table<'_>) {
-    t.defaults()
-        .fresh()
-        .placement(Shared)
-        .flags(SMALL_MEMORY)
-        .flags("--wal-size=32MiB");
-    for (name, script) in [("lookup", None), ("register", Some("drivers/register.lua"))] {
-        let bare = format!("registry/{name}-bare-axum");
-        t.row(&bare, move |it| services::bare_axum(it, script))
-            .on(Host);
-        t.row(format!("registry/{name}"), move |it| {
-            services::registry(it, script)
-        })
-        .target(metric(REQUEST_RATE).over(&bare));
-    }
-    t.row("startup", services::registry_startup)
-        .target(metric(ELAPSED).at_most(2000.0));
-    t.row("subscribers", services::subscribers);
-    t.row("produce/without-services", services::native_produce);
-    t.row("produce/idle", services::native_produce_with_services)
-        .target(metric(P99).over("produce/without-services"));
-    t.row("produce/http", services::http_produce)
-        .target(metric(P50).over("produce/idle").at_most(2.0));
-}
-
-fn sql_and_search(t: &mut Table<'_>) {
-    t.defaults().shards(2).placement(Shared);
-    t.row("scan/duckdb", analytics::duckdb_scan);
-    t.row("scan/sql", analytics::scan)
-        .target(metric(ELAPSED).over("scan/duckdb").at_most(0.5));
-    t.row("recent", analytics::recent)
-        .target(metric(analytics::READ_AMPLIFICATION).at_most(1.0))
-        .target(metric(ELAPSED).over("scan/sql"));
-    t.row("short/alone", analytics::short_queries)
-        .target(metric(P50).at_most(10_000.0));
-    t.row(
-        "short/beside-hostile",
-        analytics::short_queries_beside_hostile,
-    )
-    .target(metric(P50).over("short/alone").at_most(3.0))
-    .target(metric(END_TO_END_P50).over("short/alone").at_most(3.0));
-    t.row("sink", analytics::sink).target(
-        metric(RECORD_RATE)
-            .over_metric(analytics::PYTHON_RATE)
-            .at_least(5.0),
-    );
-    t.row("produce/alone", services::native_produce);
-    t.row("produce/during-scans", analytics::produce_during_scans)
-        .target(metric(P99).over("produce/alone"));
-    // This workload adds records to the topic.
-    t.row("search", analytics::search)
-        .fresh()
-        .target(metric(P50).at_most(50_000.0))
-        .target(metric(END_TO_END_P50).at_most(2_000_000.0));
 }

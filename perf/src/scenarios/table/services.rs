@@ -1,0 +1,71 @@
+//! The scenarios of mirroring and the services.
+
+use super::*;
+use crate::workloads::services;
+
+/// The deployment of these scenarios is the source of the mirror.
+pub(super) fn mirroring(t: &mut Table<'_>) {
+    t.defaults().on(Kafka).placement(Shared);
+    t.row("disk", shadow::disk).on(Host);
+    t.row("from-kafka/consumer", shadow::consumer);
+    t.row("from-kafka/mirror-maker", shadow::mirror_maker);
+    t.row("from-kafka/shadow", shadow::shadow)
+        .target(metric(READ_RATE).over("from-kafka/mirror-maker"))
+        .target(metric(P99).over("from-kafka/mirror-maker"));
+}
+
+pub(super) fn registry_and_http(t: &mut Table<'_>) {
+    t.defaults()
+        .fresh()
+        .placement(Shared)
+        .flags(SMALL_MEMORY)
+        .flags("--wal-size=32MiB");
+    for (name, script) in [("lookup", None), ("register", Some("drivers/register.lua"))] {
+        let bare = format!("registry/{name}-bare-axum");
+        t.row(&bare, move |it| services::bare_axum(it, script))
+            .on(Host);
+        t.row(format!("registry/{name}"), move |it| {
+            services::registry(it, script)
+        })
+        .target(metric(REQUEST_RATE).over(&bare));
+    }
+    t.row("startup", services::registry_startup)
+        .target(metric(ELAPSED).at_most(2000.0));
+    t.row("subscribers", services::subscribers);
+    t.row("produce/without-services", services::native_produce);
+    t.row("produce/idle", services::native_produce_with_services)
+        .target(metric(P99).over("produce/without-services"));
+    t.row("produce/http", services::http_produce)
+        .target(metric(P50).over("produce/idle").at_most(2.0));
+}
+
+pub(super) fn sql_and_search(t: &mut Table<'_>) {
+    t.defaults().shards(2).placement(Shared);
+    t.row("scan/duckdb", analytics::duckdb_scan);
+    t.row("scan/sql", analytics::scan)
+        .target(metric(ELAPSED).over("scan/duckdb").at_most(0.5));
+    t.row("recent", analytics::recent)
+        .target(metric(analytics::READ_AMPLIFICATION).at_most(1.0))
+        .target(metric(ELAPSED).over("scan/sql"));
+    t.row("short/alone", analytics::short_queries)
+        .target(metric(P50).at_most(10_000.0));
+    t.row(
+        "short/beside-hostile",
+        analytics::short_queries_beside_hostile,
+    )
+    .target(metric(P50).over("short/alone").at_most(3.0))
+    .target(metric(END_TO_END_P50).over("short/alone").at_most(3.0));
+    t.row("sink", analytics::sink).target(
+        metric(RECORD_RATE)
+            .over_metric(analytics::PYTHON_RATE)
+            .at_least(5.0),
+    );
+    t.row("produce/alone", services::native_produce);
+    t.row("produce/during-scans", analytics::produce_during_scans)
+        .target(metric(P99).over("produce/alone"));
+    // This workload adds records to the topic.
+    t.row("search", analytics::search)
+        .fresh()
+        .target(metric(P50).at_most(50_000.0))
+        .target(metric(END_TO_END_P50).at_most(2_000_000.0));
+}
