@@ -20,7 +20,9 @@ use crate::engine::EngineHandle;
 use crate::engine::glommio::file as glommio;
 use crate::engine::native::file as native;
 use crate::file_encryption::{decrypt, encrypt, file_keys};
-use crate::io_scheduler::{Admitted, ClassStats, IoClass, OPERATION_BYTES_MAX, Operation, Volume};
+use crate::io_scheduler::{
+    Admitted, ClassStats, IoClass, OPERATION_BYTES_MAX, Operation, Volume, WriteDemand, WriteStep,
+};
 use crate::sim::engine::file as sim;
 use crate::time::Instant;
 
@@ -314,6 +316,11 @@ impl File {
                 Inner::Sim(file) => file.close().await,
             }
         })
+    }
+
+    /// Returns the next step of a background write of `range_bytes` in total.
+    pub fn write_step(&self, demand: WriteDemand, range_bytes: u64) -> WriteStep {
+        self.context.io.write_step(self.volume, demand, range_bytes)
     }
 
     fn admit(&self, class: IoClass, operation: Operation) -> impl Future<Output = Admitted<'_>> {

@@ -62,7 +62,7 @@ pub use file::{File, OpenOptions};
 pub use file_encryption::{FileKeys, file_keys, set_file_keys};
 pub use io_scheduler::{
     ClassStats, FULL_SHARE, IoClass, IoDevice, IoDevices, IoLimits, IoResource, IoStats,
-    PerResource, ResourceUsage, background_step_bytes, configure_devices, io_stats,
+    PerResource, ResourceUsage, WriteDemand, WriteStep, configure_devices, io_stats,
     is_wal_bandwidth_scarce, reserve_wal_write, set_background_share, shards_for_iops,
 };
 pub use latency::{

@@ -5,9 +5,11 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use super::background_writes::{NextTurn, STEP_BYTES_MIN};
+use super::cold_reads::ColdReadLimit;
 use super::cost::{Cost, IoLimits, IoResource, OPERATION_BYTES_MAX, Operation, PerResource};
 use super::estimator::{Estimator, Window};
 use super::rate_budget::RateBudget;
@@ -28,9 +30,6 @@ const EXHAUSTED_FROM: f64 = 0.85;
 /// Bandwidth stays scarce until less than this fraction has been used for [`SCARCE_NANOS`]. Twice as much then fits.
 const SCARCE_ABOVE: f64 = 0.45;
 const SCARCE_NANOS: u64 = 1_000_000_000;
-
-/// The smallest step of a background write.
-const STEP_BYTES_MIN: u64 = 32 << 10;
 
 /// One shard's completions in the current window.
 #[derive(Debug, Default)]
@@ -86,6 +85,8 @@ struct Estimation {
 #[derive(Debug)]
 pub struct IoDevice {
     pub(super) budgets: PerResource<RateBudget>,
+    pub(super) next_turn: NextTurn,
+    pub(super) cold_reads: Arc<ColdReadLimit>,
     completions: Box<[Completions]>,
     reads: Baseline,
     writes: Baseline,
@@ -99,6 +100,8 @@ impl IoDevice {
     pub(super) fn new(shards: u16) -> Self {
         Self {
             budgets: PerResource::default(),
+            next_turn: NextTurn::default(),
+            cold_reads: Arc::default(),
             completions: (0..shards).map(|_| Completions::default()).collect(),
             reads: Baseline::default(),
             writes: Baseline::default(),
@@ -148,7 +151,8 @@ impl IoDevice {
             && now().as_nanos() < self.bandwidth_scarce_until_nanos.load(Relaxed)
     }
 
-    /// See [`super::background_step_bytes`].
+    /// Returns the best size for a background write that is in no hurry, from 32 to 256 KiB. Small writes delay the WAL
+    /// least on a fast device. On a distant device, or one with few IOPS, they only waste operations.
     pub(super) fn step_bytes(&self) -> u64 {
         // What a modest device transfers, at 250 MB/s, in the time that its fastest write takes.
         let for_latency = self.writes.0.load(Relaxed) / 4;

@@ -43,8 +43,8 @@ impl DeviceLimit {
         self.busy_shards.0.load(Ordering::Relaxed) as u32
     }
 
-    /// Waits in FIFO order until this shard has fewer operations in flight than its part of the limit, and than
-    /// `depth_max` if that is given. One operation is always allowed.
+    /// Waits in FIFO order until this shard has fewer operations in flight than its part of the limit, which
+    /// `depth_max` can lower. One operation is always allowed.
     pub(super) async fn acquire(&self, depth_max: Option<u64>) -> DeviceSlot<'_> {
         if self.operations.replace(self.operations.get() + 1) == 0 {
             self.busy_shards.0.fetch_add(1, Ordering::Relaxed);
@@ -55,8 +55,8 @@ impl DeviceLimit {
             permit: None,
         };
         let total = self.permits.total();
-        let part = total / self.busy_shards.0.load(Ordering::Relaxed);
-        let depth = part.min(depth_max.unwrap_or(total)).max(1);
+        let limit = total.min(depth_max.unwrap_or(total));
+        let depth = (limit / self.busy_shards.0.load(Ordering::Relaxed)).max(1);
         slot.permit = Some(self.permits.acquire(total / depth).await);
         slot
     }
@@ -92,7 +92,7 @@ mod tests {
             let busy = shards[1..].iter().take(others);
             let _held: Vec<_> = busy.map(|shard| fill(shard, None)).collect();
             assert_eq!(fill(&shards[0], None).len(), depth, "{others} others");
-            assert_eq!(fill(&shards[0], Some(2)).len(), depth.min(2));
+            assert_eq!(fill(&shards[0], Some(8)).len(), (depth / 2).max(1));
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::IoClass;
+use super::cold_reads::ColdReadQueue;
 use super::cost::{Cost, IoResource, PerResource};
 use super::device::IoDevice;
 use super::rate_budget::Reservation;
@@ -19,6 +20,7 @@ const SLEEP_MIN: Duration = Duration::from_micros(100);
 pub(super) struct DeviceQueue {
     pub(super) device: Arc<IoDevice>,
     pub(super) shard: ShardId,
+    pub(super) cold_reads: ColdReadQueue,
     /// One permit per reservation that a class may hold. Reservations are served in order, so these are weights.
     reservations: [Semaphore; IoClass::ALL.len()],
     /// The start and the size of the reservation for the next WAL write.
@@ -44,6 +46,7 @@ impl Drop for Pending<'_> {
 impl DeviceQueue {
     pub(super) fn new(device: Arc<IoDevice>, shard: ShardId) -> Self {
         Self {
+            cold_reads: ColdReadQueue::new(Arc::clone(&device.cold_reads)),
             device,
             shard,
             reservations: IoClass::ALL.map(|class| Semaphore::new(class.weight())),

@@ -5,12 +5,14 @@
 //! 1. Its class's limit on operations in flight (device_limit.rs).
 //! 2. Its class's fraction of the time, if [`set_background_share`] has lowered that (duty_cycle.rs).
 //! 3. If the device has a known IOPS or bandwidth limit, the budgets that all shards share (device_queue.rs).
-//! 4. For a cold read, a gap between WAL writes (cold_read_gate.rs).
+//! 4. For a cold read, a gap between WAL writes (cold_reads.rs).
 //!
-//! Its completion is a sample for estimating those limits (device.rs).
+//! Its completion is a sample for estimating those limits (device.rs). Long background work is divided into steps first
+//! (background_writes.rs, discard.rs).
 
+mod background_writes;
 mod class;
-mod cold_read_gate;
+mod cold_reads;
 mod cost;
 mod device;
 mod device_limit;
@@ -27,8 +29,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+pub use background_writes::{WriteDemand, WriteStep};
 pub use class::{ClassStats, IoClass, IoStats};
-use cold_read_gate::{ColdReadGate, GateGuard};
+use cold_reads::InFlight;
 use cost::Cost;
 pub use cost::{IoLimits, IoResource, PerResource, shards_for_iops};
 pub(crate) use cost::{OPERATION_BYTES_MAX, Operation};
@@ -109,12 +112,6 @@ pub fn is_wal_bandwidth_scarce() -> bool {
     })
 }
 
-/// Returns the best size for a background write that is in no hurry, from 32 to 256 KiB. Small writes delay the WAL
-/// least on a fast device. On a distant device, or one with few IOPS, they only waste operations.
-pub fn background_step_bytes() -> u64 {
-    context::with(|context| context.io.data.device.step_bytes())
-}
-
 /// The scheduler's state that all shards of a process share.
 #[derive(Debug)]
 pub struct IoDevices {
@@ -156,7 +153,7 @@ pub(crate) struct Admitted<'a> {
     cost: Cost,
     began: Instant,
     _paced: Option<DutyCycleGuard<'a>>,
-    _gate_guard: Option<GateGuard<'a>>,
+    _in_flight: Option<InFlight<'a>>,
     _slot: Option<DeviceSlot<'a>>,
 }
 
@@ -177,7 +174,6 @@ pub(crate) struct IoScheduler {
     wal: OnceCell<(PathBuf, DeviceQueue)>,
     limits: [Option<DeviceLimit>; IoClass::ALL.len()],
     duty_cycles: [DutyCycle; IoClass::ALL.len()],
-    gate: ColdReadGate,
     pub(crate) discards: DiscardPacer,
     /// The fraction of time in which background I/O may run, in thousandths.
     share: Cell<u32>,
@@ -198,7 +194,6 @@ impl IoScheduler {
                 ))
             }),
             duty_cycles: Default::default(),
-            gate: ColdReadGate::default(),
             discards: DiscardPacer::new(devices.discarding_shards.clone()),
             share: Cell::new(FULL_SHARE),
             is_freeing: Cell::new(false),
@@ -232,6 +227,15 @@ impl IoScheduler {
                 .exceeds_burst(len as u64)
     }
 
+    pub(crate) fn write_step(
+        &self,
+        volume: Volume,
+        demand: WriteDemand,
+        range_bytes: u64,
+    ) -> WriteStep {
+        WriteStep::new(Arc::clone(&self.queue(volume).device), demand, range_bytes)
+    }
+
     /// Waits until an operation may start.
     pub(crate) async fn admit(
         &self,
@@ -239,8 +243,9 @@ impl IoScheduler {
         class: IoClass,
         operation: Operation,
     ) -> Admitted<'_> {
+        let (queue, cost) = (self.queue(volume), operation.cost(class == IoClass::Wal));
         let depth_max = match class {
-            IoClass::ColdRead => self.gate.depth_max(),
+            IoClass::ColdRead => queue.cold_reads.depth_max(),
             _ => None,
         };
         let slot = match &self.limits[class.index()] {
@@ -249,13 +254,12 @@ impl IoScheduler {
         };
         let duty_cycle = &self.duty_cycles[class.index()];
         let paced = duty_cycle.begin(|| self.share_of(class)).await;
-        let (queue, cost) = (self.queue(volume), operation.cost(class == IoClass::Wal));
         if queue.device.is_limited() {
             queue.acquire(class, cost).await;
         }
-        let gate_guard = match (class, volume) {
-            (IoClass::Wal | IoClass::Bypass, Volume::Data) => Some(self.gate.begin_wal_write()),
-            (IoClass::ColdRead, _) => Some(self.gate.read().await),
+        let in_flight = match class {
+            IoClass::Wal | IoClass::Bypass => Some(queue.cold_reads.begin_wal_write()),
+            IoClass::ColdRead => Some(queue.cold_reads.read().await),
             _ => None,
         };
         Admitted {
@@ -264,7 +268,7 @@ impl IoScheduler {
             cost,
             began: poll_began(),
             _paced: paced,
-            _gate_guard: gate_guard,
+            _in_flight: in_flight,
             _slot: slot,
         }
     }

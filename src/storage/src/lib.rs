@@ -44,7 +44,6 @@ mod golden;
 mod ids;
 mod log;
 mod offsets;
-mod pacing;
 mod read_retry;
 mod recovery;
 mod replica;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use tailwater_shards::sync::{Notify, Permit, Semaphore};
-use tailwater_shards::{Task, configure_devices, dir, now, spawn, timeout};
+use tailwater_shards::{Task, WriteDemand, configure_devices, dir, now, spawn, timeout};
 use uuid::Uuid;
 
 use crate::bypass::Bypass;
@@ -23,7 +23,6 @@ use crate::error::StorageError;
 use crate::ids::{Generation, Timeline, TopicPartition};
 use crate::log::scrub::Suspects;
 use crate::log::{Log, ReadAhead, RecoveredLog};
-use crate::pacing::WriteStep;
 use crate::recovery::{OldFileInfo, RecoveredShard};
 use crate::replica::RootFile;
 use crate::replica_drop::{ReplicaDrops, drop_replica};
@@ -123,21 +122,21 @@ impl StorageShard {
         }
     }
 
-    /// Returns the pacing for a segment flush with a backlog of `backlog_bytes`. Accounts for other logs that need a
-    /// flush, and disables pacing if a task is waiting for the flush permits.
-    pub(crate) fn next_step(&self, backlog_bytes: u64) -> WriteStep {
+    /// Returns the demand of a segment flush with a backlog of `backlog_bytes`. Accounts for other logs that need a
+    /// flush, and is urgent if a task is waiting for the flush permits.
+    pub(crate) fn flush_demand(&self, backlog_bytes: u64) -> WriteDemand {
         let others =
             self.needs_segment_flush.borrow().len() as u64 * self.config.segment_flush_bytes;
         match self.pressure() {
             WalPressure::Low if !self.has_flush_waiters() => {
-                let step = WriteStep::of(backlog_bytes + others, self.wal.left_for_appends())
-                    .for_device(backlog_bytes);
+                let demand =
+                    WriteDemand::for_backlog(backlog_bytes + others, self.wal.left_for_appends());
                 match self.wal.is_write_cached_only() {
-                    true => step.merged(backlog_bytes),
-                    false => step,
+                    true => demand.merged(),
+                    false => demand,
                 }
             }
-            WalPressure::Low | WalPressure::High | WalPressure::Stopping => WriteStep::URGENT,
+            WalPressure::Low | WalPressure::High | WalPressure::Stopping => WriteDemand::URGENT,
         }
     }
 

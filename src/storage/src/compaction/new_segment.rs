@@ -74,7 +74,11 @@ impl<'a> NewSegment<'a> {
         while let Some((piece, after)) = rest.split_at_checked(PIECE_BYTES - self.pending.len()) {
             self.pending.extend_from_slice(piece);
             self.write().await?;
-            self.shared.next_step(0).pause().await;
+            if let Some(file) = &self.file {
+                file.write_step(self.shared.flush_demand(0), 0)
+                    .pause()
+                    .await;
+            }
             rest = after;
         }
         self.pending.extend_from_slice(rest);

@@ -4,7 +4,7 @@
 #![deny(clippy::indexing_slicing)]
 
 use tailwater_codec::disk::U62_END;
-use tailwater_shards::{File, IoClass};
+use tailwater_shards::{File, IoClass, WriteDemand};
 
 use super::dir_lock::DirLock;
 use super::previous::{Checkpoints, add_seal};
@@ -15,7 +15,6 @@ use crate::config::{BLOCK, StorageConfig};
 use crate::dir_meta::DataDirMeta;
 use crate::error::StorageError;
 use crate::ids::{Generation, TopicPartition};
-use crate::pacing::WriteStep;
 use crate::wal::StreamStart;
 use crate::wal::batch::{BatchChain, BatchLayout, build_header_only_batch};
 use crate::wal::file::{Fill, WalFile, WalName};
@@ -148,7 +147,7 @@ pub(super) async fn seal_previous_wals(
         &config.wal_path(),
         name,
         dir_meta.cluster_id,
-        (bytes, Fill::Whole(&|_| WriteStep::URGENT)),
+        (bytes, Fill::Whole(&|_| WriteDemand::URGENT)),
         0,
     )
     .await?;

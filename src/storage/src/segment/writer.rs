@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{DmaBuf, File, IoClass, OpenOptions, SharedBuf, dir, now, sleep};
+use tailwater_shards::{
+    DmaBuf, File, IoClass, OpenOptions, SharedBuf, WriteDemand, dir, now, sleep,
+};
 
 use super::index::MemIndex;
 use super::{SegmentName, aborted_path, index_path, log_path};
@@ -18,7 +20,6 @@ use crate::config::{BLOCK, blocks};
 use crate::deletion::remove_large_file;
 use crate::error::{Corrupt, ReadError, StorageError};
 use crate::log::{FlushRange, Log, WalExtent};
-use crate::pacing::WriteStep;
 use crate::storage::StorageShard;
 use crate::wal::file::usize_of;
 
@@ -130,10 +131,11 @@ async fn write_steps(
     let (mut at, mut synced) = (next.from, next.from);
     while at < next.upto {
         // An append that bypasses the WAL may be waiting for this segment.
-        let step = match log.is_bypassing_wal() {
-            true => WriteStep::URGENT,
-            false => shared.next_step(next.upto - next.from),
+        let demand = match log.is_bypassing_wal() {
+            true => WriteDemand::URGENT,
+            false => shared.flush_demand(next.upto - next.from),
         };
+        let step = file.write_step(demand, next.upto - next.from);
         let end = next.upto.min(at + step.bytes);
         let Some(buf) = collect(log, next.name.base, at, end).await? else {
             return Ok(false);
@@ -144,7 +146,10 @@ async fn write_steps(
         step.pause().await;
         at = end;
         // The last part is covered by the caller's final fsync.
-        if step != WriteStep::URGENT && at - synced >= SYNC_BYTES && next.upto - at >= SYNC_BYTES {
+        if demand != WriteDemand::URGENT
+            && at - synced >= SYNC_BYTES
+            && next.upto - at >= SYNC_BYTES
+        {
             sync(file, path).await?;
             synced = at;
         }

@@ -9,14 +9,15 @@ use std::rc::Rc;
 use bytes::Bytes;
 use tailwater_codec::disk::{Reader, Writer};
 use tailwater_shards::mutant::{self, Mutant};
-use tailwater_shards::{BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, SharedBuf, dir};
+use tailwater_shards::{
+    BLOCK_BYTES, DmaBuf, File, IoClass, OpenOptions, SharedBuf, WriteDemand, WriteStep, dir,
+};
 use uuid::Uuid;
 
 use crate::config::BLOCK;
 use crate::error::StorageError;
 use crate::file_header::{FileHeader, FileKind};
 use crate::ids::{Generation, TopicPartition};
-use crate::pacing::WriteStep;
 
 /// Bit in a WAL file's sequence number that marks the file as recovery's copy of an unsynced WAL tail. No broker run
 /// creates enough files for an ordinary sequence number to reach this bit.
@@ -142,8 +143,8 @@ const WINDOW_BYTES: usize = 64 << 10;
 
 /// The part of a new file that is zero-filled before it is used.
 pub(crate) enum Fill<'a> {
-    /// Zero-fill the whole file. The callback returns the write pacing, given the number of bytes remaining.
-    Whole(&'a dyn Fn(u64) -> WriteStep),
+    /// Zero-fill the whole file. The callback returns the demand, given the number of bytes remaining.
+    Whole(&'a dyn Fn(u64) -> WriteDemand),
     /// Zero-fill only the first eighth, if the file system can preallocate the rest. [`WalFile::fill_next`] fills the
     /// rest later, so that startup need not wait.
     Prefix,
@@ -162,11 +163,11 @@ impl WalFile {
             bytes.is_multiple_of(BLOCK) && bytes >= 2 * BLOCK,
             "a WAL file must be block-aligned and at least two blocks long"
         );
-        let (first, step): (_, &dyn Fn(u64) -> WriteStep) = match fill {
-            Fill::Whole(step) => (bytes, step),
+        let (first, demand): (_, &dyn Fn(u64) -> WriteDemand) = match fill {
+            Fill::Whole(demand) => (bytes, demand),
             Fill::Prefix => {
                 let first = (bytes / 8).next_multiple_of(BLOCK).max(2 * BLOCK);
-                (first, &|_| WriteStep::URGENT)
+                (first, &|_| WriteDemand::URGENT)
             }
         };
         let path = dir_path.join(name.file_name());
@@ -179,7 +180,7 @@ impl WalFile {
         if !locked {
             return Err(StorageError::Locked { path });
         }
-        let filled = match fill_first(&file, bytes, first, step).await {
+        let filled = match fill_first(&file, bytes, first, demand).await {
             Ok(filled) => filled,
             Err(error) => {
                 file.close().await;
@@ -226,12 +227,16 @@ impl WalFile {
     /// step.
     pub(crate) async fn fill_next(&self, position: u64) -> Result<Option<WriteStep>, StorageError> {
         let from = self.filled.get();
-        let step = WriteStep::of(0, from.saturating_sub(position)).for_device(self.bytes - from);
-        let upto = self.bytes.min(from + step.bytes);
-        if from == upto {
+        if from == self.bytes {
             return Ok(None);
         }
-        fill_with_zeros(&self.handle(), from..upto, &|_| step)
+        let (file, demand) = (
+            self.handle(),
+            WriteDemand::for_backlog(0, from.saturating_sub(position)),
+        );
+        let step = file.write_step(demand, self.bytes - from);
+        let upto = self.bytes.min(from + step.bytes);
+        fill_with_zeros(&file, from..upto, &|_| demand)
             .await
             .map_err(StorageError::io("cannot zero-fill", &self.path))?;
         self.filled.set(upto);
@@ -371,7 +376,7 @@ async fn fill_first(
     file: &File,
     bytes: u64,
     first: u64,
-    step: &dyn Fn(u64) -> WriteStep,
+    demand: &dyn Fn(u64) -> WriteDemand,
 ) -> std::io::Result<u64> {
     let mut filled = bytes;
     if first < bytes {
@@ -384,21 +389,21 @@ async fn fill_first(
             Err(_) => {}
         }
     }
-    fill_with_zeros(file, 0..filled, step).await?;
+    fill_with_zeros(file, 0..filled, demand).await?;
     Ok(filled)
 }
 
 async fn fill_with_zeros(
     file: &File,
     range: Range<u64>,
-    step: &dyn Fn(u64) -> WriteStep,
+    demand: &dyn Fn(u64) -> WriteDemand,
 ) -> std::io::Result<()> {
     let file = file.unencrypted();
     let mut zeros: Option<SharedBuf> = None;
     let mut at = range.start;
     while at < range.end {
         let left = range.end - at;
-        let step = step(left);
+        let step = file.write_step(demand(left), left);
         let len = usize_of(left.min(step.bytes));
         let zeros = match zeros.take().filter(|zeros| zeros.len() == len) {
             Some(same) => zeros.insert(same),

@@ -3,13 +3,12 @@
 
 use std::rc::Rc;
 
-use tailwater_shards::{Instant, Shutdown, dir, fatal, now, spawn};
+use tailwater_shards::{Instant, Shutdown, WriteDemand, dir, fatal, now, spawn};
 
 use super::Wal;
 use super::file::{Fill, WalFile, WalName};
 use super::ring::Prepare;
 use crate::error::StorageError;
-use crate::pacing::WriteStep;
 
 impl Wal {
     /// Spawns the task that zero-fills the rest of the first file and then keeps one file ready. It waits for
@@ -74,20 +73,19 @@ impl Wal {
         self.placement_state.starved.get()
     }
 
-    /// Returns the pacing for zero-filling the next WAL file, with `left` bytes to go. Appends block if that file is
+    /// Returns the demand for zero-filling the next WAL file, with `left` bytes to go. Appends block if that file is
     /// not ready in time. `had` is the number of bytes that could still be appended at `began`, when filling started.
-    fn fill_step(&self, left: u64, began: Instant, had: u64) -> WriteStep {
+    fn fill_demand(&self, left: u64, began: Instant, had: u64) -> WriteDemand {
         if self.is_starved() || self.stopping.get() {
-            return WriteStep::URGENT;
+            return WriteDemand::URGENT;
         }
         // The first WAL file is small, and many clients may reconnect at once after startup.
         if self.ring.borrow().is_first() {
-            return WriteStep::AT_STARTUP;
+            return WriteDemand::AT_STARTUP;
         }
         let ahead = self.ring.borrow().left_without_next();
         let took = u64::try_from((now() - began).as_millis()).unwrap_or(u64::MAX);
-        WriteStep::for_deadline(left, ahead, had.saturating_sub(ahead) / took.max(1))
-            .for_device(left)
+        WriteDemand::for_deadline(left, ahead, had.saturating_sub(ahead) / took.max(1))
     }
 
     async fn prepare_file(&self, next: Prepare) -> Result<(), StorageError> {
@@ -108,7 +106,7 @@ impl Wal {
                     seq,
                 };
                 let (began, had) = (now(), self.ring.borrow().left_without_next());
-                let step = |left| self.fill_step(left, began, had);
+                let step = |left| self.fill_demand(left, began, had);
                 WalFile::create(
                     &self.dir,
                     name,

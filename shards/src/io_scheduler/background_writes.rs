@@ -1,0 +1,225 @@
+//! Schedules a device's background writes in small steps, with gaps for the WAL.
+//!
+//! A WAL write completes only after the device has also stored everything submitted before it, so a single background
+//! write of 1 MiB adds milliseconds to an acknowledgement, even far below the device's limits.
+//!
+//! A writer states the rate that it needs, and gets a step's size and the pause after it. The writers of all shards take
+//! turns, as far as their rates allow.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use super::cost::OPERATION_BYTES_MAX;
+use super::device::IoDevice;
+use crate::time::{Instant, now, sleep_until};
+
+pub(super) const STEP_BYTES_MIN: u64 = 32 << 10;
+const STEP_BYTES_MAX: u64 = 1 << 20;
+
+/// The size of a [merged](WriteDemand::merged) step. It is moderate, because other shards use the same device.
+const MERGED_STEP_BYTES: u64 = 128 << 10;
+
+/// The pause after the smallest step, during which the WAL has the device to itself.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// The most by which a high rate shortens a pause, and other writers lengthen it.
+const PAUSE_FACTOR_MAX: u32 = 4;
+
+/// The target time for writing out a backlog.
+const CATCH_UP_MS: u64 = 64;
+
+/// The WAL headroom below which writes are urgent. A fast device fills this much in a few milliseconds.
+const HEADROOM_BYTES_MIN: u64 = 2 << 20;
+
+/// How fast a background writer must proceed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WriteDemand {
+    /// `None` if there must be no pauses.
+    bytes_per_ms: Option<u64>,
+    step_bytes_min: u64,
+}
+
+impl WriteDemand {
+    /// The largest steps, without pauses.
+    pub const URGENT: Self = Self {
+        bytes_per_ms: None,
+        step_bytes_min: STEP_BYTES_MAX,
+    };
+
+    /// Moderate steps, without pauses. All shards zero a WAL file at startup, and the WAL queues behind one step of each.
+    pub const AT_STARTUP: Self = Self {
+        bytes_per_ms: None,
+        step_bytes_min: OPERATION_BYTES_MAX as u64,
+    };
+
+    /// Returns the demand for `backlog` bytes, when `headroom` more bytes can be appended before appends block.
+    pub fn for_backlog(backlog: u64, headroom: u64) -> Self {
+        Self::at(backlog / CATCH_UP_MS, headroom)
+    }
+
+    /// Returns the demand for writing `left` bytes before appends, at `append_rate` bytes per millisecond, use up `headroom`
+    /// bytes. It aims for a quarter of that time, because the writes themselves take time too.
+    pub fn for_deadline(left: u64, headroom: u64, append_rate: u64) -> Self {
+        Self::at(
+            left.saturating_mul(append_rate.saturating_mul(4)) / headroom.max(1),
+            headroom,
+        )
+    }
+
+    fn at(bytes_per_ms: u64, headroom: u64) -> Self {
+        match headroom < HEADROOM_BYTES_MIN {
+            true => Self::URGENT,
+            false => Self {
+                bytes_per_ms: Some(bytes_per_ms),
+                step_bytes_min: STEP_BYTES_MIN,
+            },
+        }
+    }
+
+    /// Asks for larger steps at the same rate. That saves CPU time when small ones would not shorten any acknowledgement.
+    #[must_use]
+    pub fn merged(self) -> Self {
+        Self {
+            step_bytes_min: self.step_bytes_min.max(MERGED_STEP_BYTES),
+            ..self
+        }
+    }
+}
+
+/// The time from which a device is free for another background write, in nanoseconds.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+pub(super) struct NextTurn(AtomicU64);
+
+/// The size of the next background write, and the pause after it.
+#[derive(Debug)]
+pub struct WriteStep {
+    /// The size in bytes, a multiple of the block size.
+    pub bytes: u64,
+    device: Arc<IoDevice>,
+    /// The pause of a writer that is alone, and the longest one that still gives it its rate.
+    pause_min: Duration,
+    pause_max: Duration,
+}
+
+impl WriteStep {
+    /// Returns a step for a range of `range_bytes`. Higher rates first shorten the pause, and then enlarge the write.
+    pub(super) fn new(device: Arc<IoDevice>, demand: WriteDemand, range_bytes: u64) -> Self {
+        let Some(rate) = demand.bytes_per_ms else {
+            return Self {
+                bytes: demand.step_bytes_min,
+                device,
+                pause_min: Duration::ZERO,
+                pause_max: Duration::ZERO,
+            };
+        };
+        let per_ms = rate
+            .div_ceil(STEP_BYTES_MIN)
+            .clamp(1, PAUSE_FACTOR_MAX.into());
+        let single = (rate / per_ms)
+            .clamp(STEP_BYTES_MIN, STEP_BYTES_MAX)
+            .next_power_of_two();
+        let suited = demand.step_bytes_min.max(device.step_bytes());
+        let merged = (range_bytes.min(suited) / single).max(1);
+        let (bytes, pause_min) = (single * merged, PAUSE * merged as u32 / per_ms as u32);
+        let period = Duration::from_micros(1000 * bytes / rate.max(1));
+        Self {
+            bytes,
+            device,
+            pause_min,
+            pause_max: period.clamp(pause_min, pause_min * PAUSE_FACTOR_MAX),
+        }
+    }
+
+    /// Waits after the write until it is this writer's turn again.
+    pub async fn pause(self) {
+        if self.pause_min.is_zero() {
+            return;
+        }
+        // Two shards may take the same turn, which is harmless.
+        let (next_turn, ended) = (&self.device.next_turn.0, now());
+        let turn = Instant::from_nanos(next_turn.load(Relaxed))
+            .clamp(ended + self.pause_min, ended + self.pause_max);
+        next_turn.fetch_max((turn + self.pause_min).as_nanos(), Relaxed);
+        sleep_until(turn).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::super::Operation;
+    use super::*;
+    use crate::ShardId;
+    use crate::sim::Simulation;
+
+    const MIB: u64 = 1 << 20;
+
+    fn device_with_latency(latency_us: u64) -> Arc<IoDevice> {
+        let (device, write) = (IoDevice::new(1), Operation::Write(4096));
+        let [began, ended] = [0, 1000 * latency_us].map(Instant::from_nanos);
+        device.record_completion(ShardId(0), write, write.cost(true), began, ended);
+        Arc::new(device)
+    }
+
+    /// Returns the MiB that each writer of one fast device writes in a second.
+    fn written_mib(demands: Vec<WriteDemand>) -> Vec<u64> {
+        Simulation::new(1).run(async move {
+            let (device, end) = (device_with_latency(50), now() + Duration::from_secs(1));
+            let write = async |demand| {
+                let mut bytes = 0;
+                while now() < end {
+                    let step = WriteStep::new(Arc::clone(&device), demand, MIB);
+                    bytes += step.bytes;
+                    step.pause().await;
+                }
+                bytes / MIB
+            };
+            join_all(demands.into_iter().map(write)).await
+        })
+    }
+
+    #[test]
+    fn step_suits_the_demand_the_device_and_the_range() {
+        let step = |latency_us, demand, range_bytes| {
+            let step = WriteStep::new(device_with_latency(latency_us), demand, range_bytes);
+            (step.bytes >> 10, step.pause_min.as_micros())
+        };
+        let slowest = WriteDemand::for_backlog(0, 9 * MIB);
+        assert_eq!(step(50, slowest, MIB), (32, 1000));
+        assert_eq!(step(700, slowest, MIB), (256, 8000));
+        assert_eq!(step(50, slowest.merged(), MIB), (128, 4000));
+        assert_eq!(step(700, slowest.merged(), 40 << 10), (32, 1000));
+        let at = |append_rate| WriteDemand::for_deadline(32 * MIB, 16 * MIB, append_rate);
+        assert_eq!(step(50, at(8 << 10), MIB), (32, 500));
+        assert_eq!(step(50, at(MIB), MIB), (1024, 250));
+        assert_eq!(
+            step(50, WriteDemand::for_backlog(0, MIB).merged(), MIB),
+            (1024, 0)
+        );
+    }
+
+    #[test]
+    fn writers_in_no_hurry_share_the_rate_of_one() {
+        let slowest = WriteDemand::for_backlog(0, 9 * MIB);
+        assert_eq!(written_mib(vec![slowest]), [31]);
+        assert_eq!(written_mib(vec![slowest; 4]), [7; 4]);
+    }
+
+    #[test]
+    fn each_writer_gets_its_rate_beside_any_others() {
+        let backlogs_mib = [0, 1, 4, 9, 20, 60].repeat(4);
+        let demands = backlogs_mib
+            .iter()
+            .map(|mib| WriteDemand::for_backlog(mib * MIB, 9 * MIB));
+        for (written, backlog) in written_mib(demands.collect()).into_iter().zip(backlogs_mib) {
+            assert!(
+                written >= (backlog * 15).max(7),
+                "{backlog} MiB: {written} MiB/s"
+            );
+        }
+    }
+}
