@@ -73,7 +73,7 @@ impl CoordinatorKind for GroupCoordinatorShard {
             runtime.load_count(),
         );
         spawn("group assignment", async move {
-            let computed = offload(move || job.run()).await;
+            let (computed, job) = offload(move || (job.run(), job)).await;
             if let Some((broker, runtime)) = broker.upgrade().zip(runtime.upgrade())
                 && runtime.load_count() == load_count
             {
@@ -82,6 +82,8 @@ impl CoordinatorKind for GroupCoordinatorShard {
                 });
                 Coordinators::after_step(&broker, &runtime, step_ok);
             }
+            // It has the last references to the previous targets.
+            offload(move || drop(job)).await;
         })
         .detach();
     }

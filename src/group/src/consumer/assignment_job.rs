@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use tailwater_coordinator::Record;
 use uuid::Uuid;
 
+use super::member::{Target, target_record};
 use crate::assignor::{Assignor, Partitions, Subscriber};
 
 /// A snapshot of everything that determines a group's next target assignment.
@@ -28,7 +30,7 @@ pub(super) struct MemberSnapshot {
     pub(super) instance: Option<Arc<str>>,
     pub(super) topic_names: Arc<[Arc<str>]>,
     pub(super) regex: Option<Arc<str>>,
-    pub(super) target: Option<Arc<Partitions>>,
+    pub(super) target: Option<Arc<Target>>,
 }
 
 /// The result of an [`AssignmentJob`].
@@ -36,14 +38,15 @@ pub(super) struct MemberSnapshot {
 pub struct ComputedAssignment {
     pub(crate) group: Arc<str>,
     pub(super) epoch: i32,
-    /// The targets that differ from those in the snapshot, by member ID.
-    pub(super) changed: Vec<(Arc<str>, Partitions)>,
+    /// The targets that differ from those in the snapshot, with their member IDs and encoded records.
+    pub(super) changed: Vec<(Arc<str>, Arc<Target>, Record)>,
     pub(super) partition_counts: BTreeMap<Uuid, i32>,
 }
 
 impl AssignmentJob {
-    /// Runs the assignor. The time grows with the number of partitions, and with members times topics.
-    pub fn run(self) -> ComputedAssignment {
+    /// Runs the assignor and encodes its result. The time grows with the number of partitions, and with members times
+    /// topics. So does that of dropping the job, if it has outlived the targets that its result replaces.
+    pub fn run(&self) -> ComputedAssignment {
         // Members with identical subscriptions, the common case, share one set of topic IDs.
         let mut subscriptions = BTreeMap::new();
         for member in &self.members {
@@ -56,19 +59,27 @@ impl AssignmentJob {
             id: &member.id,
             instance: member.instance.as_deref(),
             topics: &subscriptions[&(&member.topic_names, &member.regex)],
-            target: member.target.as_deref().unwrap_or(&none),
+            target: member.target.as_ref().map_or(&none, |it| &it.partitions),
         });
         let targets = self
             .assignor
             .assign(&Vec::from_iter(subscribers), &self.partition_counts);
-        let changed = std::iter::zip(self.members, targets)
-            .filter(|(member, target)| member.target.as_deref() != Some(target))
-            .map(|(member, target)| (member.id, target));
+        let changed = std::iter::zip(&self.members, targets)
+            .filter(|(member, target)| {
+                member
+                    .target
+                    .as_ref()
+                    .is_none_or(|it| it.partitions != *target)
+            })
+            .map(|(member, target)| {
+                let record = target_record(&self.group, &member.id, &target);
+                (member.id.clone(), Target::new(target), record)
+            });
         ComputedAssignment {
-            group: self.group,
+            group: self.group.clone(),
             epoch: self.epoch,
             changed: changed.collect(),
-            partition_counts: self.partition_counts,
+            partition_counts: self.partition_counts.clone(),
         }
     }
 

@@ -244,7 +244,7 @@ impl ConsumerGroup {
             .targets
             .get(&member.id)
             .into_iter()
-            .flat_map(|target| target.iter());
+            .flat_map(|target| &target.partitions);
         let mut partitions = target.flat_map(|(topic, list)| list.iter().map(|it| (*topic, *it)));
         partitions.any(|at| {
             self.owners

@@ -13,7 +13,7 @@ use super::classic::embedded_assignment;
 use super::group::ConsumerGroup;
 use super::heartbeat::Context;
 use super::heartbeat::sorted;
-use super::member::{Member, Owned};
+use super::member::{Member, Owned, Target};
 use crate::assignor::Partitions;
 use crate::error::GroupError;
 use crate::records::{ClassicMetadata, ConsumerMemberValue};
@@ -75,7 +75,7 @@ impl ConsumerGroup {
                 .map(|(topic, partitions)| (*topic, partitions.keys().copied().collect()))
                 .collect();
             group.apply_member_metadata(&member.id, member.meta.clone());
-            group.apply_target(&member.id, Some(target));
+            group.apply_target(&member.id, Some(Target::new(target)));
             group.apply_current(member);
         }
         group.snapshot(out);

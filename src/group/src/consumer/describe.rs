@@ -43,7 +43,7 @@ impl ConsumerGroup {
             .targets
             .get(&member.id)
             .into_iter()
-            .flat_map(|target| target.iter())
+            .flat_map(|target| &target.partitions)
             .map(|(topic, partitions)| (*topic, partitions.iter().copied().collect()))
             .collect();
         let meta = &member.meta;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tailwater_coordinator::{Record, RecordError, StepContext, TimerId};
 use uuid::Uuid;
 
-use super::member::{Member, target_of_value, target_value};
+use super::member::{Member, Target, target_of_value, target_record};
 use super::memory::{PARTITION_BYTES, member_metadata_bytes, regex_bytes, target_bytes};
 use super::timers::{DeadlineKind, Timers};
 use crate::assignor::{Assignor, Partitions};
@@ -40,7 +40,7 @@ pub(crate) struct ConsumerGroup {
     pub(super) static_members: BTreeMap<Arc<str>, Arc<str>>,
     /// The number of members that subscribe to each topic by name.
     subscriber_counts: BTreeMap<Arc<str>, usize>,
-    pub(super) targets: BTreeMap<Arc<str>, Arc<Partitions>>,
+    pub(super) targets: BTreeMap<Arc<str>, Arc<Target>>,
     /// Whether a heartbeat has left the next target assignment to a job that has not started yet.
     pub(crate) needs_job: bool,
     /// Whether the result of the coordinator's job in flight is valid for this group.
@@ -298,15 +298,15 @@ impl ConsumerGroup {
         self.members.insert(member.id.clone(), member);
     }
 
-    pub(super) fn apply_target(&mut self, id: &Arc<str>, target: Option<Partitions>) {
+    pub(super) fn apply_target(&mut self, id: &Arc<str>, target: Option<Arc<Target>>) {
         let old = match target {
             Some(target) => {
-                self.bytes += target_bytes(&target);
-                self.targets.insert(id.clone(), Arc::new(target))
+                self.bytes += target.bytes;
+                self.targets.insert(id.clone(), target)
             }
             None => self.targets.remove(id),
         };
-        self.bytes -= old.map_or(0, |old| target_bytes(&old));
+        self.bytes -= old.map_or(0, |old| old.bytes);
     }
 
     fn apply_regex(&mut self, regex: &Arc<str>, value: Option<RegexValue>) {
@@ -346,8 +346,8 @@ impl ConsumerGroup {
     }
 
     pub(super) fn set_target(&mut self, id: &Arc<str>, target: Partitions, out: &mut Vec<Record>) {
-        out.push(self.target_record(id, &target));
-        self.apply_target(id, Some(target));
+        out.push(target_record(&self.id, id, &target));
+        self.apply_target(id, Some(Target::new(target)));
     }
 
     pub(super) fn set_target_epoch(&mut self, epoch: i32, out: &mut Vec<Record>) {
@@ -416,14 +416,6 @@ impl ConsumerGroup {
         key.record(member.meta.encode())
     }
 
-    fn target_record(&self, id: &Arc<str>, target: &Partitions) -> Record {
-        let key = Key::TargetMember {
-            group: self.id.clone(),
-            member: id.clone(),
-        };
-        key.record(target_value(target).encode())
-    }
-
     fn target_epoch_record(&self) -> Record {
         let value = TargetEpochValue {
             epoch: self.target_epoch,
@@ -469,8 +461,12 @@ impl ConsumerGroup {
             (SnapshotPosition::at(Regex, regex), record)
         });
         let targets = after.rest(Target, &self.targets);
-        let targets =
-            targets.map(|(id, it)| (SnapshotPosition::at(Target, id), self.target_record(id, it)));
+        let targets = targets.map(|(id, it)| {
+            (
+                SnapshotPosition::at(Target, id),
+                target_record(&self.id, id, &it.partitions),
+            )
+        });
         let target_epoch = after.is_before(TargetEpoch);
         let target_epoch = target_epoch.then(|| self.target_epoch_record());
         let target_epoch = target_epoch.map(|record| (SnapshotPosition::of(TargetEpoch), record));
@@ -539,7 +535,7 @@ impl ConsumerGroup {
             }
             (Key::TargetMember { member, .. }, Some(value)) => {
                 let target = target_of_value(&TargetMemberValue::decode(value)?);
-                self.apply_target(member, Some(target));
+                self.apply_target(member, Some(Target::new(target)));
             }
             (Key::TargetMember { member, .. }, None) => {
                 self.apply_target(member, None);
@@ -582,7 +578,11 @@ impl ConsumerGroup {
             .values()
             .map(|it| member_metadata_bytes(&it.id, &it.meta))
             .sum();
-        let targets: u64 = self.targets.values().map(|it| target_bytes(it)).sum();
+        let targets: u64 = self
+            .targets
+            .values()
+            .map(|it| target_bytes(&it.partitions))
+            .sum();
         let regexes: u64 = self
             .regexes
             .iter()
@@ -631,7 +631,7 @@ impl ConsumerGroup {
             );
         }
         let mut targets = BTreeSet::new();
-        for (topic, partitions) in self.targets.values().flat_map(|target| target.iter()) {
+        for (topic, partitions) in self.targets.values().flat_map(|target| &target.partitions) {
             for partition in partitions {
                 assert!(
                     targets.insert((*topic, *partition)),

@@ -268,12 +268,16 @@ impl ConsumerGroup {
         let Some(static_member) = &found.replaces else {
             return;
         };
-        let target = self.targets.get(static_member).cloned().unwrap_or_default();
+        let target = self
+            .targets
+            .get(static_member)
+            .map(|it| it.partitions.clone())
+            .unwrap_or_default();
         let id = found.member.id.clone();
         self.timers.cancel_all(static_member);
         self.remove(static_member, out);
         self.set_member_metadata(&id, found.member.meta.clone(), out);
-        self.set_target(&id, Arc::unwrap_or_clone(target), out);
+        self.set_target(&id, target, out);
         // A job in flight knows this target under the old ID, and may give its partitions to others.
         self.awaits_job = false;
         self.set_current(found.member.clone(), out);

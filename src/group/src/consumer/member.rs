@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tailwater_coordinator::Topics;
+use tailwater_coordinator::{Record, Topics};
 use uuid::Uuid;
 
+use super::memory::target_bytes;
 use crate::assignor::Partitions;
-use crate::records::{AssignedTopic, ConsumerMemberValue, CurrentValue, TargetMemberValue};
+use crate::records::{AssignedTopic, ConsumerMemberValue, CurrentValue, Key, TargetMemberValue};
 
 /// The epoch of a static member that has left temporarily.
 pub(super) const STATIC_LEAVE_EPOCH: i32 = -2;
@@ -178,8 +179,22 @@ fn owned_of_topics(topics: &[AssignedTopic], epoch: i32) -> Owned {
     owned
 }
 
-/// Converts a target assignment to its record value.
-pub(super) fn target_value(target: &Partitions) -> TargetMemberValue {
+/// A member's target assignment, with its estimated memory usage.
+#[derive(Debug)]
+pub(super) struct Target {
+    pub(super) partitions: Partitions,
+    pub(super) bytes: u64,
+}
+
+impl Target {
+    pub(super) fn new(partitions: Partitions) -> Arc<Self> {
+        let bytes = target_bytes(&partitions);
+        Arc::new(Self { partitions, bytes })
+    }
+}
+
+/// Encodes a member's target assignment.
+pub(super) fn target_record(group: &Arc<str>, member: &Arc<str>, target: &Partitions) -> Record {
     let topics = target
         .iter()
         .map(|(topic, partitions)| AssignedTopic {
@@ -188,7 +203,8 @@ pub(super) fn target_value(target: &Partitions) -> TargetMemberValue {
             epochs: None,
         })
         .collect();
-    TargetMemberValue { topics }
+    let (group, member) = (group.clone(), member.clone());
+    Key::TargetMember { group, member }.record(TargetMemberValue { topics }.encode())
 }
 
 /// Converts a record value to a target assignment.

@@ -115,7 +115,7 @@ impl ConsumerGroup {
             return self.partition_counts.clone();
         }
         let mut partition_counts = BTreeMap::new();
-        for (topic, partitions) in self.targets.values().flat_map(|target| target.iter()) {
+        for (topic, partitions) in self.targets.values().flat_map(|target| &target.partitions) {
             let count = partition_counts.entry(*topic).or_insert(0);
             let end = partitions.last().map_or(0, |last| last + 1);
             *count = end.max(*count);

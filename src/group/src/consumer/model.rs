@@ -601,7 +601,7 @@ impl Model {
             let target = self.group.targets.get(&*client.member);
             let target: PartitionSet = target
                 .into_iter()
-                .flat_map(|target| target.iter())
+                .flat_map(|target| &target.partitions)
                 .flat_map(|(topic, list)| list.iter().map(|it| (*topic, *it)))
                 .collect();
             assert_eq!(client.owned_partitions, target, "{}", client.member);

@@ -145,9 +145,10 @@ impl ConsumerGroup {
     }
 
     fn set_targets(&mut self, computed: ComputedAssignment, out: &mut Vec<Record>) {
-        for (id, target) in computed.changed {
+        for (id, target, record) in computed.changed {
             if self.members.contains_key(&id) {
-                self.set_target(&id, target, out);
+                out.push(record);
+                self.apply_target(&id, Some(target));
             }
         }
         self.partition_counts = computed.partition_counts;
@@ -188,7 +189,10 @@ impl ConsumerGroup {
         let none = Partitions::new();
         let reconciler = Reconciler {
             target_epoch: self.target_epoch,
-            target: self.targets.get(&member.id).map_or(&none, AsRef::as_ref),
+            target: self
+                .targets
+                .get(&member.id)
+                .map_or(&none, |it| &it.partitions),
             subscribed: &self.subscribed_ids(member, context.topics),
             subscription_changed,
             reported_owned,
