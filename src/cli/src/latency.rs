@@ -153,14 +153,24 @@ fn name_slowest_follower(node: &Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints the likely causes of a node's latency, with their remedies.
-fn print_diagnosis(node: &Node, query: &str) {
+/// Prints the likely causes of a node's latency, with their remedies, each after `label`. Only the slowest node gets the
+/// findings that every healthy node has.
+fn print_diagnosis(node: &Node, query: &str, label: &str, is_slowest: bool) {
+    const ORDINARY_CAUSES: [&str; 5] = [
+        "none",
+        "disk_latency",
+        "network",
+        "replication",
+        "long_poll",
+    ];
     match node.list(&format!("/v1/diagnosis?{query}"), "findings") {
         Ok(findings) => {
             for finding in findings {
                 let text = |field: &str| finding[field].as_str().unwrap_or_default();
-                notice!("diagnosis: {}", text("summary"));
-                notice!("remedy: {}", text("remedy"));
+                if is_slowest || !ORDINARY_CAUSES.contains(&text("cause")) {
+                    notice!("diagnosis: {label}{}", text("summary"));
+                    notice!("remedy: {}", text("remedy"));
+                }
             }
         }
         // An older broker has no diagnosis.
@@ -244,7 +254,15 @@ impl Latency {
             name_slowest_follower(node)?;
         }
         print_waterfall(&self.output, &at["stages"])?;
-        print_diagnosis(node, &query);
+        for (other, _) in &responses {
+            let label = is_cluster.then(|| format!("{}: ", other.name()));
+            print_diagnosis(
+                other,
+                &query,
+                &label.unwrap_or_default(),
+                other.name() == node.name(),
+            );
+        }
         Ok(())
     }
 

@@ -169,6 +169,25 @@ def test_slow_follower(deploy):
 
 
 @pytest.mark.slow
+def test_names_the_pause_of_each_broker(deploy):
+    with deploy("pauses", StableCluster) as cluster:
+        cluster.start()
+        cluster.create_topic("spread", 3, 1)
+        producer, leaders = cluster.producer(UNBATCHED), [cluster.leader("spread", partition) for partition in range(2)]
+
+        def attempt(partition):
+            with leaders[partition].paused():
+                producer.produce("spread", "x", partition=partition)
+                time.sleep(1)
+            assert producer.flush(120) == 0
+            return "paused" in findings(leaders[partition])
+
+        cluster.wait("both pauses have been noticed", lambda: attempt(0) and attempt(1))
+        for leader in leaders:
+            cluster.cli.run("latency", says=f"diagnosis: broker {leader.id}: .*paused")
+
+
+@pytest.mark.slow
 def test_broker_starts_with_the_settings_of_tune(broker):
     file = broker.work / "tuned.toml"
     file.write_bytes(broker.cli.run("tune", "--seconds", 1, "--data-dir", broker.node.data))
