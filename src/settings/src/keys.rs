@@ -193,6 +193,12 @@ const LEADING_KEYS: &[Key] = &[
         doc: "Further host names under which the schema registry, the HTTP API and the analytics service may be reached without TLS. IP addresses and localhost are always accepted.",
     },
     Key {
+        name: "services-trusted-proxies",
+        shape: "CIDR,...",
+        default: None,
+        doc: "Addresses of the proxies in front of the services, including the console. Each must name its clients with X-Forwarded-For or the PROXY protocol. Limits on failed sign-ins and the audit log then use the client's address.",
+    },
+    Key {
         name: "services-registry-url",
         shape: "URL",
         default: None,

@@ -1,4 +1,6 @@
 """Authentication, ACLs, TLS and per-user limits of SQL, over HTTP and the PostgreSQL protocol."""
+import socket
+import struct
 import subprocess
 
 import psycopg
@@ -57,6 +59,31 @@ def test_limits_password_guesses(service, cleanup):
         if "too many failed" in str(raised.value):
             return
     pytest.fail("the guesses were not limited")
+
+
+@pytest.mark.parametrize("proxies", ["127.0.0.0/8", "10.0.0.1"])
+def test_only_a_trusted_proxy_can_name_its_clients(broker, start_service, proxies):
+    service = start_service("--services-trusted-proxies", proxies)
+    name, password = broker.user(f"behind-{proxies[:2]}").split(":")
+
+    def status(client, password):
+        return service.request("GET", "/v1/tables", user=f"{name}:{password}", headers={"X-Forwarded-For": f"192.0.2.2, {client}"}).status
+
+    def postgres_reply(client):
+        def framed(body):
+            return struct.pack(">i", len(body) + 4) + body.encode()
+
+        with socket.create_connection(("127.0.0.1", service.postgres_port)) as connection:
+            header = f"PROXY TCP4 {client} 127.0.0.1 1 2\r\n".encode()
+            connection.sendall(header + framed(f"\0\3\0\0user\0{name}\0\0") + b"p" + framed(f"{password}\0") + b"X" + framed(""))
+            return connection.makefile("rb").read()
+
+    assert [status("192.0.2.1", f"guess{n}") for n in range(6)] == [401] * 5 + [429]
+    if proxies == "10.0.0.1":
+        assert status("192.0.2.2", password) == 429
+    else:
+        assert [status("192.0.2.2", password), status("192.0.2.1", password)] == [200, 429]
+        assert b"too many failed" in postgres_reply("192.0.2.1") and b"server_version" in postgres_reply("192.0.2.2")
 
 
 def test_requires_tls_if_configured(broker, alice, start_service, cleanup):

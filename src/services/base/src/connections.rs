@@ -1,6 +1,7 @@
 //! The limits on a listener's connections. At a limit, idle connections make room for new ones.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -23,15 +24,20 @@ pub fn limit_key(client: IpAddr) -> IpAddr {
 /// The open connections of one listener.
 #[derive(Debug)]
 pub struct ConnectionTable {
+    addresses: Arc<Mutex<Addresses>>,
+    open: Gauge,
+    /// The busy connections of each user.
+    by_user: Arc<Quota<String>>,
+}
+
+#[derive(Debug)]
+struct Addresses {
     total_max: usize,
     per_address_max: usize,
-    open: Gauge,
     /// The connections that count, and those that have closed since a limit was last reached.
     by_address: HashMap<IpAddr, Vec<Weak<CountedConnection>>>,
     /// The sum of the lengths in `by_address`.
     total: usize,
-    /// The busy connections of each user.
-    by_user: Arc<Quota<String>>,
 }
 
 /// A connection's place in a [`ConnectionTable`], which is free once all clones are dropped. It is an extension of every
@@ -41,6 +47,9 @@ pub struct ConnectionPermit(Arc<CountedConnection>);
 
 #[derive(Debug)]
 struct CountedConnection {
+    addresses: Arc<Mutex<Addresses>>,
+    /// Its key in `addresses`.
+    address: Mutex<IpAddr>,
     open: Gauge,
     is_active: AtomicBool,
     /// Since when the connection has had nothing to do, or `None` while it is busy.
@@ -61,12 +70,15 @@ impl ConnectionTable {
     /// three quarters of an address's connections busy, which leaves room for others behind the same proxy.
     #[must_use]
     pub fn new(total_max: usize, per_address_max: usize, open: Gauge) -> Self {
-        Self {
+        let addresses = Addresses {
             total_max,
             per_address_max,
-            open,
             by_address: HashMap::new(),
             total: 0,
+        };
+        Self {
+            addresses: Arc::new(addresses.into()),
+            open,
             by_user: Arc::new(Quota::new(usize::MAX, per_address_max / 4 * 3)),
         }
     }
@@ -74,14 +86,10 @@ impl ConnectionTable {
     /// Adds a connection, which starts idle. At a limit it evicts an idle one, or returns `None` if all are busy.
     pub fn admit(&mut self, client: IpAddr) -> Option<ConnectionPermit> {
         let address = limit_key(client);
-        if self.is_full_for(address) {
-            self.forget_closed();
-        }
-        if self.is_full_for(address) {
-            self.evict(Some(address).filter(|it| self.count(*it) >= self.per_address_max))?;
-        }
         self.open.inc();
         let connection = Arc::new(CountedConnection {
+            addresses: Arc::clone(&self.addresses),
+            address: address.into(),
             open: self.open.clone(),
             is_active: AtomicBool::new(false),
             idle_since: Mutex::new(Some(Instant::now())),
@@ -89,10 +97,39 @@ impl ConnectionTable {
             by_user: Arc::clone(&self.by_user),
             user: Mutex::default(),
         });
-        let of_address = self.by_address.entry(address).or_default();
-        of_address.push(Arc::downgrade(&connection));
-        self.total += 1;
+        lock(&self.addresses).insert(address, &connection)?;
         Some(ConnectionPermit(connection))
+    }
+}
+
+impl Addresses {
+    fn insert(&mut self, address: IpAddr, connection: &Arc<CountedConnection>) -> Option<()> {
+        if self.is_full_for(address) {
+            self.forget_closed();
+        }
+        if self.is_full_for(address) {
+            self.evict(Some(address).filter(|it| self.count(*it) >= self.per_address_max))?;
+        }
+        self.by_address
+            .entry(address)
+            .or_default()
+            .push(Arc::downgrade(connection));
+        self.total += 1;
+        Some(())
+    }
+
+    /// Returns `None` if the connection has been evicted.
+    fn remove(&mut self, address: IpAddr, connection: &Arc<CountedConnection>) -> Option<()> {
+        let all = self.by_address.get_mut(&address)?;
+        let index = all
+            .iter()
+            .rposition(|it| it.as_ptr() == Arc::as_ptr(connection))?;
+        all.swap_remove(index);
+        if all.is_empty() {
+            self.by_address.remove(&address);
+        }
+        self.total -= 1;
+        Some(())
     }
 
     fn count(&self, address: IpAddr) -> usize {
@@ -133,6 +170,23 @@ impl ConnectionTable {
 }
 
 impl ConnectionPermit {
+    /// Counts a proxy's connection against the limit of the client that it now serves.
+    ///
+    /// # Errors
+    /// Fails if all of that client's connections are busy. The caller must then close this one.
+    pub fn set_client(&self, client: IpAddr) -> io::Result<()> {
+        let new = limit_key(client);
+        let old = std::mem::replace(&mut *lock(&self.0.address), new);
+        if old == new {
+            return Ok(());
+        }
+        let mut addresses = lock(&self.0.addresses);
+        let moved = addresses
+            .remove(old, &self.0)
+            .and_then(|()| addresses.insert(new, &self.0));
+        moved.ok_or_else(|| io::Error::other("the client is at its connection limit"))
+    }
+
     /// Says whether the connection is doing something for its client. A busy one is not evicted.
     pub fn set_busy(&self, is_busy: bool) {
         *lock(&self.0.idle_since) = (!is_busy).then(Instant::now);
@@ -199,6 +253,19 @@ mod tests {
         assert!(assign(3, "other"));
         open[0].set_busy(false);
         assert!(assign(3, "greedy"));
+    }
+
+    #[test]
+    fn clients_of_a_proxy_have_their_own_limits() {
+        let mut table = ConnectionTable::new(8, 2, Gauge::default());
+        let open = [2, 2, 2, 3].map(|client| {
+            let permit = table.admit([10, 0, 0, 1].into()).unwrap();
+            permit.set_busy(true);
+            permit
+                .set_client([10, 0, 0, client].into())
+                .map(|()| permit)
+        });
+        assert_eq!(open.map(|it| it.is_ok()), [true, true, false, true]);
     }
 
     #[test]

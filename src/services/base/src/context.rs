@@ -17,8 +17,8 @@ use crate::logins::{ConnectionAuth, Logins};
 use crate::metrics::Metrics;
 use crate::pipeline::Pipeline;
 use crate::{
-    AuditLog, Caller, ConnectionLimits, HostCheck, ServiceError, credentials, lock, server,
-    supported_mechanisms,
+    AuditLog, Caller, ConnectionLimits, HostCheck, ServiceError, TrustedProxies, credentials, lock,
+    server, supported_mechanisms,
 };
 
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,6 +37,8 @@ pub struct ServiceConfig {
     pub tls: Option<Arc<rustls::ServerConfig>>,
     /// The accepted `Host` names besides IP addresses, `localhost` and the bootstrap servers.
     pub host_names: Vec<String>,
+    /// The proxies that may name their clients.
+    pub trusted_proxies: TrustedProxies,
     /// The other origins whose web pages may send requests, such as `https://app.example`. `*` allows all.
     pub allowed_origins: Vec<String>,
     /// The audit log.
@@ -85,6 +87,7 @@ pub struct ServiceContext {
     pub(crate) host_check: HostCheck,
     pub(crate) allowed_origins: Vec<String>,
     tls: Option<Arc<rustls::ServerConfig>>,
+    trusted_proxies: TrustedProxies,
     unready: Mutex<Option<String>>,
     /// When the brokers were last probed, and whether one was reachable.
     probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
@@ -117,6 +120,7 @@ impl ServiceContext {
             host_check,
             allowed_origins: config.allowed_origins,
             tls: config.tls,
+            trusted_proxies: config.trusted_proxies,
             unready: Mutex::default(),
             probe: tokio::sync::Mutex::default(),
         }))
@@ -132,6 +136,12 @@ impl ServiceContext {
     #[must_use]
     pub fn known_brokers(&self) -> &KnownBrokers {
         &self.logins.kafka.known
+    }
+
+    /// Returns the proxies that may name their clients.
+    #[must_use]
+    pub fn trusted_proxies(&self) -> &TrustedProxies {
+        &self.trusted_proxies
     }
 
     /// Returns whether callers need credentials.
@@ -155,7 +165,7 @@ impl ServiceContext {
         let headers = HeaderMap::from_iter([(header::AUTHORIZATION, authorization)]);
         let login = self
             .logins
-            .authenticate(&headers, &ConnectionAuth::new(address))
+            .authenticate(&headers, address, &ConnectionAuth::default())
             .await?;
         Ok(Caller {
             login,
@@ -227,11 +237,9 @@ impl ServiceContext {
             idle_timeout: timeouts.idle,
         };
         let pipeline = Arc::new(Pipeline::new(Arc::clone(&self), router, options, timeouts));
-        let new_handler = |address| {
-            let (pipeline, connection) = (
-                Arc::clone(&pipeline),
-                Arc::new(ConnectionAuth::new(address)),
-            );
+        let new_handler = || {
+            let (pipeline, connection) =
+                (Arc::clone(&pipeline), Arc::new(ConnectionAuth::default()));
             move |request| Box::pin(Arc::clone(&pipeline).handle(Arc::clone(&connection), request))
         };
         let expire = async {
@@ -242,7 +250,7 @@ impl ServiceContext {
         };
         let (tls, open) = (self.tls.clone(), self.metrics.connections.clone());
         tokio::select! {
-            () = server::accept(listener, tls, limits, open, new_handler, shutdown) => {}
+            () = server::accept(listener, tls, &self.trusted_proxies, limits, open, new_handler, shutdown) => {}
             () = expire => {}
             // With SASL the service has no credentials, so only its callers' clients discover brokers.
             () = self.discover_brokers(), if self.logins.mechanisms.is_empty() => {}

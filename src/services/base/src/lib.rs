@@ -17,6 +17,7 @@
 //!     sasl_mechanisms: vec!["SCRAM-SHA-512".to_owned()],
 //!     tls: None,
 //!     host_names: Vec::new(),
+//!     trusted_proxies: Default::default(),
 //!     allowed_origins: Vec::new(),
 //!     audit: AuditLog::default(),
 //! };
@@ -53,6 +54,7 @@ mod permissions;
 mod pipeline;
 mod pool;
 mod process;
+mod proxies;
 mod quota;
 mod server;
 mod state_topic;
@@ -80,6 +82,7 @@ pub use metrics::GaugeGuard;
 pub use origin::{HostCheck, header_text, is_same_origin};
 pub use pool::{ClientPool, PooledClient};
 pub use process::{ProcessPool, WorkerChannel, WorkerExit, WorkerProcess};
+pub use proxies::TrustedProxies;
 pub use quota::{Quota, QuotaPermit};
 pub use server::{ConnectionLimits, Peer, serve_router};
 pub use state_topic::create_state_topic;

@@ -96,19 +96,10 @@ impl Table {
 }
 
 /// The authentication state of one HTTP connection.
+#[derive(Default)]
 pub(crate) struct ConnectionAuth {
-    pub(crate) address: IpAddr,
-    /// The login of its last authenticated request.
-    last: Mutex<Option<LoginId>>,
-}
-
-impl ConnectionAuth {
-    pub(crate) fn new(address: IpAddr) -> Self {
-        Self {
-            address,
-            last: Mutex::default(),
-        }
-    }
+    /// The client and the login of its last authenticated request. A proxy's connection has many clients.
+    last: Mutex<Option<(IpAddr, LoginId)>>,
 }
 
 pub(crate) struct Logins {
@@ -165,12 +156,12 @@ impl Logins {
     pub(crate) async fn authenticate(
         self: &Arc<Self>,
         headers: &HeaderMap,
+        address: IpAddr,
         connection: &ConnectionAuth,
     ) -> Result<Arc<Login>, ServiceError> {
         if self.mechanisms.is_empty() {
             return Ok(Arc::clone(&self.anonymous));
         }
-        let address = connection.address;
         // A request without credentials is not a failure: many clients wait for the challenge.
         let authorization = credentials::authorization(headers)?;
         let malformed = |error: &ServiceError| self.record_failure("", address, "", error);
@@ -180,8 +171,8 @@ impl Logins {
         let cached = self.cached(id);
         // The limit also applies to cached passwords, because the cache could otherwise be used to test guesses. A
         // connection that has already presented the password keeps working.
-        let is_exempt =
-            cached.is_some() && (scheme == Scheme::Bearer || *lock(&connection.last) == Some(id));
+        let is_exempt = cached.is_some()
+            && (scheme == Scheme::Bearer || *lock(&connection.last) == Some((address, id)));
         let login = match cached {
             Some(login) => {
                 if !is_exempt {
@@ -196,7 +187,7 @@ impl Logins {
             }
             None => self.join_attempt(id, parse()?, address)?.await?,
         };
-        *lock(&connection.last) = Some(id);
+        *lock(&connection.last) = Some((address, id));
         Ok(login)
     }
 

@@ -19,8 +19,8 @@ use crate::context::Timeouts;
 use crate::logins::ConnectionAuth;
 use crate::metrics::{Route, label_route};
 use crate::{
-    BEARER, Caller, ConnectionPermit, Quota, ServerOptions, ServiceContext, ServiceError, body,
-    error_response, header_text, memory, origin,
+    BEARER, Caller, ConnectionPermit, Peer, Quota, ServerOptions, ServiceContext, ServiceError,
+    body, error_response, header_text, memory, origin,
 };
 
 pub(crate) struct Pipeline {
@@ -131,14 +131,15 @@ impl Pipeline {
             }
             _ => {}
         }
+        let &Peer(address) = parts.extensions.get().ok_or(ServiceError::Internal)?;
         let login = context
             .logins
-            .authenticate(&parts.headers, connection)
+            .authenticate(&parts.headers, address, connection)
             .await?;
         if is_get && path == "/metrics" {
             return labelled(context.metrics.response()?);
         }
-        let (logins, address) = (Arc::clone(&context.logins), connection.address);
+        let logins = Arc::clone(&context.logins);
         let caller = Caller {
             login,
             logins,

@@ -1,6 +1,5 @@
 //! The HTTP server: accepting connections, TLS, and the limits of each connection.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,6 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use crate::TrustedProxies;
 use crate::timed_stream::TimedStream;
 use crate::{ConnectionPermit, ConnectionTable};
 
@@ -53,7 +53,7 @@ pub struct ConnectionLimits {
     pub idle_timeout: Duration,
 }
 
-/// The address from which a request came. An extension of every request.
+/// The address from which a request came, which a trusted proxy may have named. An extension of every request.
 #[derive(Debug, Clone, Copy)]
 pub struct Peer(pub IpAddr);
 
@@ -63,16 +63,18 @@ pub struct Peer(pub IpAddr);
 pub async fn serve_router(
     listener: TcpListener,
     tls: Option<Arc<rustls::ServerConfig>>,
+    proxies: TrustedProxies,
     router: Router,
     limits: ConnectionLimits,
 ) {
-    let new_handler = |_| {
+    let new_handler = || {
         let service = TowerToHyperService::new(router.clone());
         move |request| service.call(request).map(|Ok(response)| response)
     };
     accept(
         listener,
         tls,
+        &proxies,
         limits,
         Gauge::default(),
         new_handler,
@@ -85,9 +87,10 @@ pub async fn serve_router(
 pub(crate) async fn accept<H, F>(
     listener: TcpListener,
     tls: Option<Arc<rustls::ServerConfig>>,
+    proxies: &TrustedProxies,
     limits: ConnectionLimits,
     open: Gauge,
-    new_handler: impl Fn(IpAddr) -> H,
+    new_handler: impl Fn() -> H,
     shutdown: impl Future<Output = ()>,
 ) where
     H: Fn(Request<Incoming>) -> F + Send + Sync + 'static,
@@ -121,12 +124,13 @@ pub(crate) async fn accept<H, F>(
         };
         let connection = Connection {
             peer,
+            proxies: proxies.clone(),
             permit: permit.clone(),
             limits,
             stopping: stopping.subscribe(),
         };
         let tls = tls.clone().map(TlsAcceptor::from);
-        let served = Box::pin(connection.open(stream, tls, new_handler(peer.0)));
+        let served = Box::pin(connection.open(stream, tls, new_handler()));
         connections.spawn(async move {
             tokio::select! {
                 () = served => {}
@@ -143,6 +147,7 @@ pub(crate) async fn accept<H, F>(
 
 struct Connection {
     peer: Peer,
+    proxies: TrustedProxies,
     permit: ConnectionPermit,
     limits: ConnectionLimits,
     /// Closed at shutdown.
@@ -151,13 +156,19 @@ struct Connection {
 
 impl Connection {
     async fn open<F: Future<Output = Response> + Send + 'static>(
-        self,
-        stream: TcpStream,
+        mut self,
+        mut stream: TcpStream,
         tls: Option<TlsAcceptor>,
         handler: impl Fn(Request<Incoming>) -> F + Send + Sync,
     ) {
         // Without it, streamed events are only delayed.
         let _ = stream.set_nodelay(true);
+        let client = self.proxies.client_of_connection(&mut stream, self.peer.0);
+        match timeout(self.limits.header_timeout, client).await {
+            Ok(Ok(client)) if self.permit.set_client(client).is_ok() => self.peer = Peer(client),
+            Ok(Err(error)) => return tracing::debug!(%error, "cannot read a PROXY header"),
+            _ => return,
+        }
         let stream = TimedStream::new(stream, &self.limits, self.permit.clone());
         let Some(tls) = tls else {
             return self.serve(stream, handler).await;
@@ -176,6 +187,7 @@ impl Connection {
     ) {
         let Self {
             peer,
+            proxies,
             permit,
             limits,
             mut stopping,
@@ -183,15 +195,23 @@ impl Connection {
         let request_started = Notify::new();
         let service = service_fn(|mut request: Request<Incoming>| {
             request_started.notify_one();
-            request.extensions_mut().insert(peer);
+            let client = proxies.client_of_request(request.headers(), peer.0);
+            if let Err(error) = permit.set_client(client) {
+                return std::future::ready(Err(error)).left_future();
+            }
+            request.extensions_mut().insert(Peer(client));
             request.extensions_mut().insert(permit.clone());
             permit.set_busy(true);
             let permit = permit.clone();
-            handler(request).map(move |response| {
-                let is_stream = response.body().size_hint().exact().is_none();
-                permit.set_busy(is_stream || response.status() == StatusCode::SWITCHING_PROTOCOLS);
-                Ok::<_, Infallible>(response)
-            })
+            handler(request)
+                .map(move |response| {
+                    let is_stream = response.body().size_hint().exact().is_none();
+                    permit.set_busy(
+                        is_stream || response.status() == StatusCode::SWITCHING_PROTOCOLS,
+                    );
+                    Ok(response)
+                })
+                .right_future()
         });
         let served = http1::Builder::new()
             .timer(TokioTimer::new())

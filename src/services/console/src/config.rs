@@ -25,6 +25,8 @@ pub struct ConsoleConfig {
     pub tls: Option<Arc<rustls::ServerConfig>>,
     /// Further names to accept in the `Host` header, such as that of a reverse proxy.
     pub host_names: Vec<String>,
+    /// The proxies that may name their clients.
+    pub trusted_proxies: tailwater_service::TrustedProxies,
     /// Whether users can read and produce records.
     pub shows_messages: bool,
     /// The version shown on every page.

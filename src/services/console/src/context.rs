@@ -261,6 +261,7 @@ pub(crate) mod tests {
             analytics: None,
             tls: None,
             host_names: Vec::new(),
+            trusted_proxies: Default::default(),
             shows_messages: false,
             version: "",
         }

@@ -19,6 +19,7 @@
 //!     analytics: None,
 //!     tls: None,
 //!     host_names: Vec::new(),
+//!     trusted_proxies: Default::default(),
 //!     shows_messages: true,
 //!     version: "1.0.0",
 //! };
@@ -75,10 +76,10 @@ pub async fn serve(
     listener: tokio::net::TcpListener,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    let tls = config.tls.clone();
+    let (tls, proxies) = (config.tls.clone(), config.trusted_proxies.clone());
     let console = Arc::new(context::Console::new(config, listener.local_addr()?)?);
     tokio::select! {
-        () = serve_router(listener, tls, routes::router(Arc::clone(&console)), LIMITS) => {}
+        () = serve_router(listener, tls, proxies, routes::router(Arc::clone(&console)), LIMITS) => {}
         () = Box::pin(sampler::run(&console)) => {}
         () = session::expire_periodically(&console.sessions) => {}
         () = shutdown => {}

@@ -73,6 +73,7 @@ impl Service for ConsoleService {
                 analytics: analytics.transpose().map_err(io::Error::other)?,
                 tls: context.service.tls,
                 host_names: context.service.host_names,
+                trusted_proxies: context.service.trusted_proxies,
                 shows_messages: own.shows_messages,
                 version: version(),
             };

@@ -49,6 +49,7 @@ pub(crate) struct Endpoint {
     pub(crate) certificate: Option<(PathBuf, PathBuf)>,
     pub(crate) sasl_mechanisms: Vec<String>,
     pub(crate) host_names: Vec<String>,
+    pub(crate) trusted_proxies: Vec<String>,
 }
 
 /// A service that other services call, such as the schema registry.

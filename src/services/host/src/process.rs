@@ -14,7 +14,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1};
 use signal_hook::iterator::Signals;
 use tailwater_client::Config;
 use tailwater_schema::RegistryClient;
-use tailwater_service::{AuditLog, ServiceConfig};
+use tailwater_service::{AuditLog, ServiceConfig, TrustedProxies};
 use tailwater_settings::{logging, secrets};
 use tailwater_shards_api::usable_cpus;
 use tailwater_terminal::to_message;
@@ -198,6 +198,8 @@ fn start(
         tls: enabled.endpoint.load_tls(key_prefix(service))?,
         sasl_mechanisms: enabled.endpoint.sasl_mechanisms,
         host_names: enabled.endpoint.host_names,
+        trusted_proxies: TrustedProxies::parse(&enabled.endpoint.trusted_proxies)
+            .expect("the settings were validated"),
         allowed_origins: enabled.allowed_origins,
         audit: shared.audit.clone(),
     };

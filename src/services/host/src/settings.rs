@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tailwater_client::Config;
 use tailwater_security::Scram;
 use tailwater_security::tls::{Keystore, check_handshake};
-use tailwater_service::AuditLog;
+use tailwater_service::{AuditLog, TrustedProxies};
 use tailwater_settings::{Settings, parse_listen_address, size};
 use tailwater_terminal::to_message;
 
@@ -112,6 +112,12 @@ pub(crate) fn endpoint(
         certificate,
         sasl_mechanisms: offered_mechanisms(security, allows_insecure, prefix)?,
         host_names: host_names(settings, &format!("{prefix}-hosts"))?,
+        trusted_proxies: list(
+            settings,
+            "services-trusted-proxies",
+            "expected IP addresses or networks, such as 10.0.0.0/24",
+            |network| TrustedProxies::parse(&[network]).is_some(),
+        )?,
     })
 }
 

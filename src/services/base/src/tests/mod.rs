@@ -34,6 +34,7 @@ impl Setup {
             sasl_mechanisms: mechanisms.iter().map(|name| (*name).to_owned()).collect(),
             tls: None,
             host_names: Vec::new(),
+            trusted_proxies: Default::default(),
             allowed_origins: vec!["https://app.example".to_owned()],
             audit: AuditLog::default(),
         };

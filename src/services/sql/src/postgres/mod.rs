@@ -110,11 +110,18 @@ pub(crate) async fn serve(
 impl PostgresServer {
     async fn serve_connection(
         &self,
-        stream: TcpStream,
-        address: IpAddr,
+        mut stream: TcpStream,
+        peer: IpAddr,
         permit: &ConnectionPermit,
     ) -> io::Result<()> {
         stream.set_nodelay(true)?;
+        let proxies = self.service.context.trusted_proxies();
+        let address = timeout(
+            STARTUP_TIMEOUT,
+            proxies.client_of_connection(&mut stream, peer),
+        )
+        .await??;
+        permit.set_client(address)?;
         let Some((mut socket, startup)) =
             timeout(STARTUP_TIMEOUT, self.negotiate(MessageSocket::new(stream))).await??
         else {

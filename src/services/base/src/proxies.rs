@@ -1,0 +1,135 @@
+//! The addresses of clients that connect through a trusted proxy.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::http::HeaderMap;
+use ipnet::IpNet;
+use proxy_header::{ParseConfig, ProxyHeader};
+use tokio::io::AsyncReadExt as _;
+use tokio::net::TcpStream;
+
+/// The first bytes of versions 1 and 2 of the PROXY protocol.
+const SIGNATURES: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r"];
+const PROXY_HEADER_BYTES_MAX: usize = 1500;
+
+/// The proxies that are believed when they name a client. Limits by address then tell their clients apart.
+#[derive(Debug, Clone, Default)]
+pub struct TrustedProxies(Arc<[IpNet]>);
+
+impl TrustedProxies {
+    /// Parses IP addresses and networks in CIDR notation. Returns `None` if one is invalid.
+    #[must_use]
+    pub fn parse(networks: &[impl AsRef<str>]) -> Option<Self> {
+        let parse = |text: &str| {
+            text.parse()
+                .ok()
+                .or_else(|| Some(IpNet::from(text.parse::<IpAddr>().ok()?)))
+        };
+        networks
+            .iter()
+            .map(|it| parse(it.as_ref()))
+            .collect::<Option<_>>()
+            .map(Self)
+    }
+
+    fn contains(&self, address: IpAddr) -> bool {
+        self.0.iter().any(|network| network.contains(&address))
+    }
+
+    /// Returns the client of a new connection from `peer`. If that is trusted, this waits for its first bytes, and consumes
+    /// a header of HAProxy's PROXY protocol.
+    ///
+    /// # Errors
+    /// Fails if the connection does, or if the header is invalid or incomplete.
+    pub async fn client_of_connection(
+        &self,
+        stream: &mut TcpStream,
+        peer: IpAddr,
+    ) -> io::Result<IpAddr> {
+        if !self.contains(peer) {
+            return Ok(peer);
+        }
+        let (mut buffer, mut consumed) = (vec![0; PROXY_HEADER_BYTES_MAX], 0);
+        loop {
+            let end = consumed + stream.peek(&mut buffer[consumed..]).await?;
+            if !SIGNATURES.iter().any(|it| buffer.starts_with(it)) {
+                return Ok(peer);
+            }
+            let (client, end) = match ProxyHeader::parse(&buffer[..end], ParseConfig::default()) {
+                Ok((header, len)) => (
+                    Some(header.proxied_address().map_or(peer, |it| it.source.ip())),
+                    len,
+                ),
+                Err(proxy_header::Error::BufferTooShort)
+                    if consumed < end && end < buffer.len() =>
+                {
+                    (None, end)
+                }
+                Err(error) => return Err(io::Error::other(error)),
+            };
+            consumed += stream.read_exact(&mut buffer[consumed..end]).await?;
+            if let Some(client) = client {
+                return Ok(client.to_canonical());
+            }
+        }
+    }
+
+    /// Returns the client of a request from `peer`: the last address in `X-Forwarded-For` that is not a trusted proxy's.
+    /// That client can have forged those before it.
+    pub(crate) fn client_of_request(&self, headers: &HeaderMap, peer: IpAddr) -> IpAddr {
+        let lines = headers.get_all("x-forwarded-for").iter();
+        let mut hops = lines
+            .rev()
+            .flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
+        let mut client = peer;
+        while self.contains(client)
+            && let Some(previous) = hops.next().and_then(parse_hop)
+        {
+            client = previous;
+        }
+        client
+    }
+}
+
+/// Parses an address, to which some proxies add the port.
+fn parse_hop(hop: &[u8]) -> Option<IpAddr> {
+    let text = str::from_utf8(hop).ok()?.trim();
+    let address = text
+        .parse()
+        .or_else(|_| text.parse().map(|it: std::net::SocketAddr| it.ip()));
+    Some(address.ok()?.to_canonical())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn believes_only_the_hops_that_trusted_proxies_added() {
+        let proxies = TrustedProxies::parse(&["10.0.0.0/8", "::1"]).unwrap();
+        for (peer, lines, client) in [
+            ("192.0.2.9", &["192.0.2.1"][..], "192.0.2.9"),
+            ("10.0.0.1", &[], "10.0.0.1"),
+            ("::1", &["192.0.2.1, 192.0.2.2:80, 10.0.0.2"], "192.0.2.2"),
+            (
+                "10.0.0.1",
+                &["192.0.2.1", "é, ::ffff:192.0.2.2"],
+                "192.0.2.2",
+            ),
+            ("10.0.0.1", &["192.0.2.1, unknown"], "10.0.0.1"),
+        ] {
+            let mut headers = HeaderMap::new();
+            for line in lines {
+                headers.append("x-forwarded-for", line.parse().unwrap());
+            }
+            assert_eq!(
+                proxies
+                    .client_of_request(&headers, peer.parse().unwrap())
+                    .to_string(),
+                client
+            );
+        }
+    }
+}
