@@ -32,10 +32,12 @@ def produce_avro(broker, service, topic, fields, value, **options):
 
 def test_command_line_creates_an_iceberg_table(broker, service, cli, lakehouse):
     broker.produce(broker.topic(3, name="orders"), [(str(n), {"n": n}) for n in range(20_000)])
-    command = f"sinks create orders-lake --topic orders --iceberg {lakehouse.catalog_url} --table shop.orders --partition-by day"
+    # All kinds of broker share the catalog.
+    name = f"shop.orders_{type(broker).__name__.lower()}"
+    command = f"sinks create orders-lake --topic orders --iceberg {lakehouse.catalog_url} --table {name} --partition-by day"
     cli.run(*command.split(), "--analytics-url", service.url)
     service.wait_until_caught_up("sinks", "orders-lake")
-    table = lakehouse.catalog().load_table("shop.orders")
+    table = lakehouse.catalog().load_table(name)
     assert sorted(table.scan().to_arrow()["n"].to_pylist()) == list(range(20_000))
     assert [str(field.transform) for field in table.spec().fields] == ["day"]
 

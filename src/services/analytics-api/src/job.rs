@@ -191,6 +191,9 @@ pub struct JobStatus {
     pub last_commit_ms: Option<i64>,
     /// The progress in each partition.
     pub partitions: Vec<PartitionProgress>,
+    /// The number of further partitions, which lagged least and did not fit in the stored status.
+    #[serde(default)]
+    pub omitted_partitions: usize,
 }
 
 impl JobStatus {

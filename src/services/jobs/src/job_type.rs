@@ -54,6 +54,11 @@ pub trait JobWriter: Send {
         0
     }
 
+    /// Returns a warning about settings that do not suit the records since the last call.
+    fn take_warning(&mut self) -> Option<String> {
+        None
+    }
+
     /// Adds records to the next commit, and returns those that it cannot process, in order. If
     /// [`JobContext::stops_at_rejection`], it must not add any record after the first of them.
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>, JobError>;

@@ -313,7 +313,9 @@ impl JobRequest {
             {
                 *message = format!("hidden, because you may not read topic {}", job.spec.topic);
             }
-        } else if let Ok(Ok(topics)) = timeout_at(deadline, snapshots).await {
+        } else if job.status.omitted_partitions == 0
+            && let Ok(Ok(topics)) = timeout_at(deadline, snapshots).await
+        {
             for topic in &topics {
                 let start = stored.definition.start_in(topic.id);
                 set_end_offsets(&mut job.status, &job.spec, topic, &start);
@@ -321,6 +323,13 @@ impl JobRequest {
             if job.status.warning.is_none() {
                 job.status.warning = topics::unmatched_warning(&job.spec, &job.status);
             }
+        }
+        if let omitted @ 1.. = job.status.omitted_partitions {
+            let note = format!(
+                "the lag is what the job last saw, without {omitted} partitions that lagged least"
+            );
+            let warnings = Vec::from_iter(job.status.warning.take().into_iter().chain([note]));
+            job.status.warning = Some(warnings.join("; "));
         }
         Ok(job)
     }

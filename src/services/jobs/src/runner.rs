@@ -1,5 +1,6 @@
 //! The task of one job, which opens sessions for each of its topics until the job fails or is stopped.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tailwater_analytics_api::{JobState, JobStatus};
 use tailwater_service::lock;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -22,6 +23,10 @@ const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// The time between searches for the topics that a pattern matches.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum open sessions of one job, each with its own connections and buffers. Further topics wait in FIFO order.
+const SESSIONS_MAX: usize = 100;
+/// Maximum size of the partitions in a stored status, which must fit in a record.
+const REPORTED_BYTES_MAX: usize = 900_000;
 /// Time allowed for the last commit of a job that is paused or changed.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -45,6 +50,7 @@ impl RunningJob {
             _ => JobStatus {
                 state: JobState::Starting,
                 error: None,
+                omitted_partitions: 0,
                 ..status
             },
         };
@@ -54,6 +60,8 @@ impl RunningJob {
             job,
             status: Mutex::new(status),
             states: Mutex::default(),
+            sessions: Semaphore::new(SESSIONS_MAX),
+            takes_turns: AtomicBool::new(false),
             committing: tokio::sync::Mutex::default(),
             is_stopping: watch::Sender::new(false),
             is_topic_deleted: AtomicBool::new(false),
@@ -70,9 +78,11 @@ impl RunningJob {
     }
 
     pub(crate) fn report(&self) -> Report {
+        let mut status = lock(&self.runner.status).clone();
+        limit_partitions(&mut status);
         Report {
             revision: self.job().revision,
-            status: lock(&self.runner.status).clone(),
+            status,
         }
     }
 
@@ -93,6 +103,19 @@ impl RunningJob {
     }
 }
 
+/// Omits the partitions that lag least, if not all fit.
+fn limit_partitions(status: &mut JobStatus) {
+    let sizes = status
+        .partitions
+        .iter()
+        .filter_map(|it| Some(serde_json::to_vec(it).ok()?.len() + 1));
+    let count_max = REPORTED_BYTES_MAX / sizes.max().unwrap_or(1);
+    if status.partitions.len() > count_max {
+        status.partitions.sort_by_key(|it| Reverse(it.lag()));
+        status.omitted_partitions += status.partitions.drain(count_max..).len();
+    }
+}
+
 /// The state that a job's task shares with the scheduler.
 pub(crate) struct Runner {
     pub(crate) runtime: Arc<JobRuntime>,
@@ -101,6 +124,9 @@ pub(crate) struct Runner {
     pub(crate) is_topic_deleted: AtomicBool,
     /// The state and the error of the work on each topic. The job's are those of the worst.
     states: Mutex<BTreeMap<String, (JobState, Option<String>)>>,
+    sessions: Semaphore,
+    /// Whether the job has more topics than sessions, so that each session must end after a while.
+    pub(crate) takes_turns: AtomicBool,
     /// Held during a commit, so that the writers of several topics do not conflict.
     pub(crate) committing: tokio::sync::Mutex<()>,
     is_stopping: watch::Sender<bool>,
@@ -170,57 +196,29 @@ impl Runner {
                 running.remove(&name);
             }
             match Box::pin(self.find_topics(&mut login)).await {
-                Ok(names) => {
-                    let within_limit = topics::check_count(spec, names.len());
-                    for name in self.topics_to_start(&names, &running) {
-                        running.insert(name.clone());
-                        self.set_state(&name, JobState::Starting, None);
+                Ok(mut names) => {
+                    // If a topic that the job has read is no longer selected, its session reports why.
+                    names.extend(
+                        topics::known(spec, &lock(&self.status))
+                            .into_iter()
+                            .map(str::to_owned),
+                    );
+                    for name in names.into_iter().filter(|it| running.insert(it.clone())) {
+                        lock(&self.states).insert(name.clone(), (JobState::Starting, None));
                         let runner = Arc::clone(self);
                         tasks.spawn(async move {
                             runner.run_sessions(&name).map(|()| name.clone()).await
                         });
                     }
-                    match within_limit {
-                        Ok(()) => self.set_state(&spec.topic, JobState::Running, None),
-                        Err(error) => {
-                            let unread =
-                                Vec::from_iter(names.difference(&running).map(String::as_str))
-                                    .join(", ");
-                            let error =
-                                shorten(&format!("{error}. These are not being read: {unread}"));
-                            self.set_state(&spec.topic, JobState::Retrying, Some(error));
-                        }
-                    }
+                    self.takes_turns
+                        .store(running.len() > SESSIONS_MAX, Ordering::Relaxed);
+                    self.set_state(&spec.topic, JobState::Running, None);
                 }
                 Err(error) => self.report_error(&spec.topic, &error),
             }
             let _ = timeout(DISCOVERY_INTERVAL, self.stop_requested()).await;
         }
         while tasks.join_next().await.is_some() {}
-    }
-
-    /// Returns the topics for which there is room beside the `running` ones. Those that the job has read before come first,
-    /// even if they are no longer `selected`: their sessions report why.
-    fn topics_to_start(
-        &self,
-        selected: &BTreeSet<String>,
-        running: &BTreeSet<String>,
-    ) -> Vec<String> {
-        let status = lock(&self.status);
-        let known = topics::known(&self.job.settings.spec, &status);
-        let new = selected
-            .iter()
-            .map(String::as_str)
-            .filter(|it| !known.contains(it));
-        let waiting = known
-            .iter()
-            .copied()
-            .chain(new)
-            .filter(|it| !running.contains(*it));
-        waiting
-            .take(topics::TOPICS_MAX - running.len())
-            .map(str::to_owned)
-            .collect()
     }
 
     /// Returns the job's current topics. `login` is kept for the next call unless this one fails.
@@ -265,6 +263,10 @@ impl Runner {
         let mut backoff = BACKOFF_MIN;
         let spec = &self.job.settings.spec;
         while !self.is_stopping() {
+            let permit = self.sessions.acquire().await;
+            if self.is_stopping() {
+                return;
+            }
             let started = Instant::now();
             let session = Box::pin(async { Session::open(self, topic).await?.run().await });
             let panicked = |_| {
@@ -273,8 +275,9 @@ impl Runner {
                 ))
             };
             let outcome = AssertUnwindSafe(session).catch_unwind().await;
+            drop(permit);
             match outcome.unwrap_or_else(panicked) {
-                Ok(()) => {}
+                Ok(()) => backoff = BACKOFF_MIN,
                 Err(JobError::NotFound(_)) if !topics::is_named(spec, topic) => {
                     return self.forget(topic);
                 }
@@ -289,5 +292,36 @@ impl Runner {
             let _ = timeout(backoff, self.stop_requested()).await;
             backoff = BACKOFF_MAX.min(backoff * 2);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tailwater_analytics_api::PartitionProgress;
+
+    use super::*;
+
+    #[test]
+    fn large_status_keeps_the_partitions_that_lag() {
+        let progress = |partition| PartitionProgress {
+            topic: Some("t".repeat(249)),
+            topic_id: None,
+            partition,
+            committed_offset: 0,
+            end_offset: (partition == 4999).into(),
+        };
+        let mut status = JobStatus {
+            partitions: (0..5000).map(progress).collect(),
+            ..JobStatus::default()
+        };
+        limit_partitions(&mut status);
+        assert!(serde_json::to_vec(&status).unwrap().len() < 1_000_000);
+        assert_eq!(
+            (
+                status.lag(),
+                status.partitions.len() + status.omitted_partitions
+            ),
+            (1, 5000)
+        );
     }
 }

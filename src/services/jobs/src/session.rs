@@ -18,6 +18,8 @@ use crate::{JobContext, JobError, JobWriter, Rejection, now_ms, shorten};
 const POLL_WAIT: Duration = Duration::from_millis(200);
 /// The time between requests for the topic's partitions and offsets.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// The duration of a session while other topics of its job wait for one.
+const TURN: Duration = Duration::from_secs(10);
 
 /// A job's open reader and writer.
 ///
@@ -101,7 +103,7 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Processes records until the job is stopped or needs a new token.
+    /// Processes records until the job is stopped, needs a new token, or must read another topic.
     pub(crate) async fn run(mut self) -> Result<(), JobError> {
         // The backlog is committed as soon as it has been read, without waiting for the commit interval.
         let mut backlog = Some(self.context.topic.end_offsets());
@@ -110,7 +112,10 @@ impl<'a> Session<'a> {
         if self.runner.state_of(&name) == JobState::Starting {
             self.runner.set_state(&name, JobState::Running, None);
         }
-        while !self.runner.is_stopping() && now_ms() < self.login_due_ms {
+        let began = Instant::now();
+        let is_turn_over =
+            || self.runner.takes_turns.load(Ordering::Relaxed) && began.elapsed() >= TURN;
+        while !self.runner.is_stopping() && now_ms() < self.login_due_ms && !is_turn_over() {
             if Instant::now() >= self.refresh_due {
                 match self.reader.refresh().await {
                     Ok(topic) => self.follow(&topic).await?,
@@ -262,6 +267,12 @@ impl<'a> Session<'a> {
             status.records_written += std::mem::take(&mut self.records_written);
             status.records_rejected += std::mem::take(&mut self.records_rejected);
             status.records_overflowed += self.writer.take_overflowed();
+            // A warning about lost records matters more.
+            status.warning = status.warning.take().or(self
+                .writer
+                .take_warning()
+                .as_deref()
+                .map(shorten));
             status.last_commit_ms = Some(now_ms());
         }
         self.report_committed();

@@ -8,9 +8,6 @@ use tailwater_security::Operation;
 
 use crate::JobError;
 
-/// Maximum topics of one job. Each has its own connections and buffers.
-pub(crate) const TOPICS_MAX: usize = 100;
-
 /// Returns the names and patterns in a job's `topic`.
 pub(crate) fn selectors(spec: &JobSpec) -> impl Iterator<Item = &str> {
     spec.topic.split(',').map(str::trim)
@@ -42,17 +39,6 @@ pub(crate) async fn resolve(
         }
     }
     Ok(topics)
-}
-
-/// Checks that a job can read `count` topics. The error is a message for the user.
-pub(crate) fn check_count(spec: &JobSpec, count: usize) -> Result<(), String> {
-    match count {
-        ..=TOPICS_MAX => Ok(()),
-        _ => Err(format!(
-            "{} selects {count} topics, and a sink reads at most {TOPICS_MAX}; divide them among several sinks",
-            spec.topic
-        )),
-    }
 }
 
 /// Returns whether a job names a topic, and does not only match it with a pattern.

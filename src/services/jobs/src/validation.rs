@@ -97,7 +97,6 @@ pub(crate) async fn snapshots(
 ) -> Result<Vec<TopicSnapshot>, JobError> {
     let (mut client, mut snapshots) = (caller.client().await?, Vec::new());
     let names = topics::resolve(&mut client, spec).await?;
-    topics::check_count(spec, names.len()).map_err(JobError::Invalid)?;
     for name in names {
         snapshots.push(TopicSnapshot::load(&mut client, &name).await?);
     }

@@ -63,6 +63,8 @@ pub(crate) struct RowDecoder {
     /// Records from all over the topic, for the first schema.
     sample: Vec<Record>,
     table: Option<(TableSchema, BatchBuilder)>,
+    /// The first sign that a setting does not suit the records.
+    pub warning: Option<String>,
 }
 
 impl RowDecoder {
@@ -71,6 +73,7 @@ impl RowDecoder {
             options,
             sample,
             table: None,
+            warning: None,
         }
     }
 
@@ -128,6 +131,10 @@ impl RowDecoder {
                     .filter(|it| overflow.is_valid(**it as usize))
                     .count() as u64;
             }
+            self.warning = self
+                .warning
+                .take()
+                .or_else(|| self.options.missing_time_warning(&rows.batch));
             decoded.rows = Some(rows);
         }
         decoded.rejections.sort_by_key(|rejection| rejection.index);
@@ -156,6 +163,16 @@ impl RowDecoder {
     ) -> Result<Outcome> {
         let following = &chunk.records[index..chunk.records.len().min(index + LOOKAHEAD_RECORDS)];
         let Some((schema, builder)) = &mut self.table else {
+            let (options, records) = (&self.options, following.iter().chain(&self.sample));
+            let unmatched = options
+                .rules
+                .unmatched_paths(options.registry.clone(), records);
+            self.warning = (!unmatched.is_empty()).then(|| {
+                format!(
+                    "these fields of --exclude or --type were not in the first records: {}",
+                    unmatched.join(", ")
+                )
+            });
             return self.first_schema(following);
         };
         let (options, record) = (&self.options, &following[0]);
@@ -253,6 +270,7 @@ impl RowOptions {
         for hint in &spec.types {
             rules.add_hint(hint).map_err(JobError::Invalid)?;
         }
+        rules.check_paths().map_err(JobError::Invalid)?;
         Ok(Self {
             topic: topic.to_owned(),
             registry: None,
@@ -278,6 +296,17 @@ impl RowOptions {
         iceberg::arrow::arrow_schema_to_schema_auto_assign_ids(columns)
             .map_err(|error| error.message().to_owned())?;
         Ok(schema.arrow().clone())
+    }
+
+    fn missing_time_warning(&self, batch: &RecordBatch) -> Option<String> {
+        let field = self
+            .partitioning
+            .iter()
+            .find(|it| it.is_derived() && it.source(batch).null_count() > 0)?;
+        Some(format!(
+            "some records are in the null partition, because their {} is not an ISO 8601 or Unix time",
+            field.column
+        ))
     }
 
     /// Groups rows by partition. `indices` has each row's position in the chunk.

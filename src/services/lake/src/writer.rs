@@ -141,6 +141,10 @@ impl JobWriter for SinkWriter {
         self.is_full
     }
 
+    fn take_warning(&mut self) -> Option<String> {
+        lock(&self.decoder).warning.take()
+    }
+
     fn take_overflowed(&mut self) -> u64 {
         std::mem::take(&mut self.overflowed)
     }

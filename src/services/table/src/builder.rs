@@ -7,9 +7,10 @@ use arrow::array::{RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
 use jiter::{Jiter, Peek};
 use serde::de::IgnoredAny;
-use tailwater_schema::SchemaType;
+use tailwater_schema::{SchemaType, ValueType};
 use tailwater_source::{DecodedValue, Record, RegistryClient, SourceError, ValueDecoder};
 
+use crate::TopicTypes;
 use crate::column::{Column, ROW_BYTES_MAX, RowContext};
 use crate::error::RowResult;
 use crate::metadata::MetadataColumn;
@@ -118,6 +119,11 @@ impl BatchBuilder {
     /// Sets whether top-level fields without a column are skipped, and returns the previous setting.
     pub fn skip_unknown_fields(&mut self, skips: bool) -> bool {
         std::mem::replace(&mut self.skips_unknown_fields, skips)
+    }
+
+    /// Reads the fields of values even if no column needs them, unless the topic's values have none.
+    pub fn check_fields(&mut self, types: &TopicTypes) {
+        self.reads_fields |= !types.is_unstructured && types.inferred != ValueType::Null;
     }
 
     /// Appends a row. The value columns of a tombstone are null.

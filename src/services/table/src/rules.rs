@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use jiter::{Jiter, JiterError, Peek};
+use serde::de::{Deserializer as _, MapAccess, Visitor};
+use serde_json::value::RawValue;
 use tailwater_schema::ValueType;
 use tailwater_source::{DecodedValue, Record, RegistryClient, SourceError, ValueDecoder};
 
@@ -49,6 +50,46 @@ impl SinkRules {
         Ok(())
     }
 
+    fn paths(&self) -> impl Iterator<Item = &str> {
+        self.excluded
+            .iter()
+            .chain(self.hints.keys())
+            .map(String::as_str)
+    }
+
+    /// Checks that no path is a JSON Pointer or a JSONPath, which would match nothing.
+    ///
+    /// # Errors
+    /// The error is a message for the user.
+    pub fn check_paths(&self) -> Result<(), String> {
+        match self.paths().find(|it| {
+            it.starts_with(['/', '.']) || it.starts_with("$.") || it.contains(['[', '*'])
+        }) {
+            Some(path) => Err(format!(
+                "invalid field {path:?}: expected names with dots and without list indexes, such as items.price"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the excluded and hinted paths that none of `records` has.
+    pub fn unmatched_paths<'a>(
+        &self,
+        registry: Option<RegistryClient>,
+        records: impl Iterator<Item = &'a Record>,
+    ) -> Vec<&str> {
+        let (mut paths, mut decoder) = (Vec::from_iter(self.paths()), ValueDecoder::new(registry));
+        for record in records {
+            if !paths.is_empty()
+                && let Ok(Some(value)) = decoder.value(record)
+                && let Ok(json) = serde_json::from_slice(&value.bytes)
+            {
+                paths.retain(|path| !has_path(json, path, 0));
+            }
+        }
+        paths
+    }
+
     pub(crate) fn excludes(&self, path: &str) -> bool {
         self.excluded.iter().any(|it| it.eq_ignore_ascii_case(path))
     }
@@ -59,56 +100,53 @@ impl SinkRules {
         starts.any(|start| start.eq_ignore_ascii_case(prefix))
     }
 
-    /// Copies the next JSON value to `out`, without the excluded fields below `prefix`.
-    fn copy_included(
-        &self,
-        json: &mut Jiter<'_>,
-        prefix: &str,
-        depth: usize,
-        out: &mut Vec<u8>,
-    ) -> Result<(), FilterError> {
-        let (peek, start) = (json.peek()?, json.current_index());
-        let separate = |out: &mut Vec<u8>| {
-            if !matches!(out.last(), Some(b'{' | b'[')) {
-                out.push(b',');
-            }
-        };
-        match (peek, self.excludes_below(prefix)) {
-            _ if depth > FILTER_DEPTH_MAX => return Err(FilterError),
-            (Peek::Object, true) => {
-                out.push(b'{');
-                let mut next = json.known_object()?;
-                while let Some(name) = next {
+    /// Returns a JSON value without the excluded fields below `prefix`. Everything else keeps its text, even a string with an
+    /// unpaired surrogate.
+    fn included<'a>(&self, json: &'a RawValue, prefix: &str, depth: usize) -> Option<Cow<'a, str>> {
+        let (text, mut parts) = (json.get(), Vec::<Cow<str>>::new());
+        match text.bytes().next().filter(|_| self.excludes_below(prefix)) {
+            _ if depth > FILTER_DEPTH_MAX => None,
+            Some(b'{') => {
+                for (key, value) in serde_json::Deserializer::from_str(text)
+                    .deserialize_map(RawMembers)
+                    .ok()?
+                {
+                    let name = serde_json::from_str(key.get()).unwrap_or_else(|_| key.to_string());
                     let path = format!("{prefix}{name}");
-                    if self.excludes(&path) {
-                        json.next_skip()?;
-                    } else {
-                        separate(out);
-                        serde_json::to_writer(&mut *out, name).map_err(|_| FilterError)?;
-                        out.push(b':');
-                        self.copy_included(json, &(path + "."), depth + 1, out)?;
+                    if !self.excludes(&path) {
+                        parts.push(
+                            format!("{key}:{}", self.included(value, &(path + "."), depth + 1)?)
+                                .into(),
+                        );
                     }
-                    next = json.next_key()?;
                 }
-                out.push(b'}');
+                Some(format!("{{{}}}", parts.join(",")).into())
             }
-            (Peek::Array, true) => {
-                out.push(b'[');
-                let mut next = json.known_array()?;
-                while next.is_some() {
-                    separate(out);
-                    self.copy_included(json, prefix, depth + 1, out)?;
-                    next = json.array_step()?;
+            Some(b'[') => {
+                for item in serde_json::from_str::<Vec<_>>(text).ok()? {
+                    parts.push(self.included(item, prefix, depth + 1)?);
                 }
-                out.push(b']');
+                Some(format!("[{}]", parts.join(",")).into())
             }
-            _ => {
-                json.known_skip(peek)?;
-                out.extend_from_slice(json.slice_to_current(start));
-            }
+            _ => Some(text.into()),
         }
-        Ok(())
     }
+}
+
+fn has_path(json: &RawValue, path: &str, depth: usize) -> bool {
+    if let Ok(items) = serde_json::from_str::<Vec<_>>(json.get()) {
+        return depth < FILTER_DEPTH_MAX
+            && items.into_iter().any(|it| has_path(it, path, depth + 1));
+    }
+    let members: BTreeMap<String, _> = serde_json::from_str(json.get()).unwrap_or_default();
+    members
+        .into_iter()
+        .any(|(name, value)| match path.split_at_checked(name.len()) {
+            Some((head, rest)) if head.eq_ignore_ascii_case(&name) => rest
+                .strip_prefix('.')
+                .map_or(rest.is_empty(), |rest| has_path(value, rest, depth + 1)),
+            _ => false,
+        })
 }
 
 fn parse_type(name: &str) -> Option<ValueType> {
@@ -134,12 +172,18 @@ fn parse_type(name: &str) -> Option<ValueType> {
     })
 }
 
-/// A value that cannot be searched for excluded fields.
-struct FilterError;
+/// A visitor that returns the texts of an object's names and values, in order.
+struct RawMembers;
 
-impl From<JiterError> for FilterError {
-    fn from(_: JiterError) -> Self {
-        Self
+impl<'de> Visitor<'de> for RawMembers {
+    type Value = Vec<(&'de RawValue, &'de RawValue)>;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
+        std::iter::from_fn(|| members.next_entry().transpose()).collect()
     }
 }
 
@@ -170,13 +214,12 @@ impl FilteringDecoder {
     ) -> Result<Option<DecodedValue<'a>>, SourceError> {
         let mut value = self.decoder.value(record)?;
         if let (Some(rules), Some(value)) = (&self.rules, &mut value) {
-            let (mut json, mut included) = (Jiter::new(&value.bytes), Vec::new());
-            let copied = rules.copy_included(&mut json, "", 0, &mut included);
-            copied.and_then(|()| Ok(json.finish()?)).map_err(|_| {
-                let reason = "the value is not JSON with valid Unicode, so no fields can be excluded from it";
-                SourceError::Undecodable(reason.to_owned())
-            })?;
-            value.bytes = Cow::Owned(included);
+            let json = serde_json::from_slice(&value.bytes).ok();
+            let reason = "cannot exclude fields: the value is not JSON, or is nested too deeply";
+            let included = json
+                .and_then(|it| rules.included(it, "", 0))
+                .ok_or_else(|| SourceError::Undecodable(reason.to_owned()))?;
+            value.bytes = Cow::Owned(included.into_owned().into_bytes());
         }
         Ok(value)
     }
