@@ -30,7 +30,7 @@ WORDS = {
     "pattern": ["YYYY-MM-DD", "HH24:MI:SS.MS", "Dy, DD Mon YY", "FMMonth FMDD", "HH12:MI AM", 'IYYY"W"IW', "Q DDD D", "Day"],
     "digits": ["FM9999990.00", "9,999,999.99", "FM999.99", "000", "999%"],
     "like": ["a%", "%\\%", "_", "%_y_", "", "Z_ë%", "%,,%"],
-    "regex": ["^a", "[0-9]+", "p+l", "\\w", "(a|b),", "^$", "\\s"],
+    "regex": ["^a", "[0-9]+", "p+l", "\\w", "(a|b),", "^$", "\\s", "a|ap+", "(p|pp)(.*)", "a.*?p.*"],
 }
 
 

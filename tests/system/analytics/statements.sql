@@ -51,3 +51,22 @@ SELECT unnest(tags) FROM o ORDER BY id DESC, 1
 WITH RECURSIVE r AS (SELECT id, name FROM c WHERE id = 1 UNION ALL SELECT c.id, c.name FROM c JOIN r ON c.id = r.id + 1) SELECT name FROM r ORDER BY 1
 SELECT id FROM o WHERE 3 IN (CASE WHEN id = 1 THEN 7 ELSE qty END, 7)
 SELECT array_append(tags[2:], 'z'), degrees(-0.1::float8)::text FROM o ORDER BY id
+SELECT i = interval '1 day', count(*), sum(n) FROM (VALUES (interval '1 day', 1), (interval '24 hours', 2), (interval '45 days', 3), (NULL, 4)) v(i, n) GROUP BY i ORDER BY i
+SELECT count(*), max(date '2024-01-01' + i) FROM (SELECT interval '1 day' i UNION SELECT interval '24 hours' UNION SELECT interval '2 mons') s
+SELECT count(*) OVER (PARTITION BY i) FROM (VALUES (interval '1 mon'), (interval '30 days')) v(i)
+SELECT interval '1 day' INTERSECT SELECT interval '24 hours'
+SELECT qty * interval '1 day', count(*) FROM o GROUP BY 1 ORDER BY 1
+SELECT substring('https' FROM 'http|https'), regexp_match('https://a', '(http|https)(.*)'), regexp_replace('a ab', 'a|ab', 'x', 'g'), regexp_count('abb', 'a|ab|b')
+SELECT regexp_match('a-b-c', '(.*?)-(.*)'), regexp_match('a-b-c', '^(.*?)-(.*)$'), substring('ab' FROM 'a?(?:ab)?'), regexp_match('abcd', '(a|ab)(c|bcd)(d*)')
+SELECT regexp_split_to_array('1ab2a3', 'a|ab'), regexp_instr('äab', 'ab|b'), regexp_match('bb', '(b)|(bb)'), regexp_replace('<a><b>', '<.*?>', '', 'g')
+SELECT id, z = '1', z = 'null', z::text = '"1"' FROM (SELECT id, _value->'mixed' z FROM o) s ORDER BY id
+SELECT z[0], z[1] FROM (SELECT id, _value->'tags' z FROM o) s JOIN c USING (id) ORDER BY id
+SELECT e = '1', e = 'null' FROM jsonb_array_elements('[1, "1", null]') e
+SELECT (SELECT id FROM (SELECT * FROM o ORDER BY id DESC) s WHERE cid = c.id LIMIT 1) FROM c ORDER BY id
+SELECT * FROM (SELECT DISTINCT ON (cid) cid, id FROM (SELECT * FROM o ORDER BY cid, id DESC) s) d ORDER BY cid
+SELECT json_agg(tags ORDER BY id)->0->>1 FROM o
+SELECT regexp_match('ERROR 500 timeout', '^(.*?\d+)(.*)$'), regexp_match('a=1 b=2', '(?i)^(A+=.*?)( .*)?$'), regexp_match('ab', '(?:(a)|(b))*'), 'ab' ~ '^(a|b){0,3}$'
+SELECT j[1] FROM (SELECT (array_agg(_value->'tags' ORDER BY id))[1] j FROM o) t
+WITH RECURSIVE r(j, n) AS (SELECT '[[1], [3, 4]]'::jsonb, 0 UNION ALL SELECT j[1], n + 1 FROM r WHERE n < 2) SELECT j FROM r ORDER BY n
+SELECT cid, lower(item), count(*) FROM o GROUP BY ROLLUP (1, 2) ORDER BY 1, 2, 3
+SELECT json_agg(_value ORDER BY id)->0->>'item', max(to_jsonb(o._value)->>'id'), max(json_build_object('v', _value)#>>'{v,id}') FROM o

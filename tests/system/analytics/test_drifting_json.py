@@ -75,6 +75,9 @@ def holds(cell, value):
         return all(holds(cell.get(name), value.get(name)) for name in {*cell, *value})
     if isinstance(cell, list) and isinstance(value, list):
         return len(cell) == len(value) and all(map(holds, cell, value))
+    # A double holds 2**64 exactly, although its shortest digits differ.
+    if (type(cell), type(value)) == (float, int):
+        return cell == value
     # pyiceberg reads a null list of structs as an empty one.
     return canonical(cell) == canonical(value) or (cell, value) == ([], None)
 
@@ -123,6 +126,17 @@ def test_query_widens_a_type_that_the_sample_lacks(queries, topic_with):
 def test_query_keeps_rare_fields(queries, topic_with):
     topic = topic_with([{"user": {"id": 1, "role": "admin"}, "extra": 2.5}], {"user": {"id": 0}})
     assert queries.rows(f"SELECT * FROM {topic}")[100][:2] == [{"id": 1, "role": "admin"}, 2.5]
+
+
+@pytest.mark.parametrize("condition", ["WHERE id IN (SELECT id FROM {})", "WHERE EXISTS (SELECT 1 FROM {} WHERE id = v.id)", "NATURAL JOIN {}"])
+def test_rare_field_is_not_mistaken_for_a_column_of_another_table(queries, topic_with, condition):
+    topic = topic_with([{"id": 2}], {"n": 0})
+    assert queries.column(f"SELECT v.id FROM (VALUES (1), (2)) v(id) {condition.format(topic)}") == [2]
+
+
+def test_skipped_records_do_not_depend_on_the_selected_columns(queries, topic_with):
+    topic = topic_with(["not JSON"], {"n": 0})
+    assert [queries.column(f"SELECT count({it}) FROM {topic}", skip_invalid=True) for it in "*n"] == [[200], [200]]
 
 
 def test_numbers_and_strings_are_not_compared_as_text(queries, topic_with):
@@ -251,3 +265,39 @@ def test_sink_of_several_topics_reports_those_that_vanish(broker, service, lake)
     warns(tables[1], "renewed was recreated")
     service.wait_for_state("sinks", tables[2].name, "failed", "create a new one")
     warns(tables[3], "no topic matches")
+
+
+def test_sink_excludes_fields_beside_an_unpaired_surrogate(broker, lake):
+    topic = broker.topic()
+    broker.produce(topic, [{"n": 1}, r'{"cut":"\ud83d","\ud83d":1,"users":[{"p\u0069n":"secret"}]}'])
+    rows = lake.caught_up(lake.create(topic, [Parquet(lake)], exclude=["users.pin"]))[0].rows()
+    assert len(rows) == 2 and "ud83d" in str(rows) and "secret" not in str(rows)
+
+
+def test_many_matching_topics_do_not_keep_another_out_of_a_sink(broker, lake):
+    for number in range(101):
+        broker.topic(name=f"tenant-a-{number}")
+    tables = lake.create("tenant-*", [Parquet(lake)])
+    broker.produce(broker.topic(name="tenant-b"), [{"n": 1}])
+    assert lake.caught_up(tables)[0].column("_topic") == ["tenant-b"]
+
+
+def test_fields_and_lists_of_a_mixed_column_are_not_silently_null(queries, topic_with):
+    topic = topic_with([{"o": {"userId": 1}, "k": ["a", "b"]}], {"o": "x", "k": "c"})
+    queries.query(f"SELECT count(o.userId) FROM {topic}").rejected(42210, "double quotes")
+    assert queries.column(f"SELECT item FROM {topic}, unnest(TRY_CAST(k AS text[])) item") == ["a", "b"]
+
+
+@pytest.mark.parametrize(("usual", "columns"), [({}, "*"), ({"n": 0}, "* EXCLUDE (n)")])
+def test_wildcard_finds_a_field_where_it_selects_no_other(queries, topic_with, usual, columns):
+    assert queries.rows(f"SELECT {columns} FROM {topic_with([{'id': 7}], usual)}")[100][0] == 7
+
+
+def test_sink_reports_settings_that_match_nothing(broker, service, lake):
+    topic = broker.topic()
+    broker.produce(topic, [{"at": "Sunday", "users": [{"pin": 1}]}])
+    for settings, says in [({"exclude": ["users.pin", "pasword"]}, "records: pasword"), ({"partition_by": "day(at)"}, "null partition")]:
+        [table] = lake.caught_up(lake.create(topic, [Parquet(lake)], **settings))
+        assert says in service.request("GET", f"/v1/sinks/{table.name}").ok()["status"]["warning"]
+    with pytest.raises(AssertionError, match="without list indexes"):
+        lake.create(topic, [Parquet(lake)], exclude=["users[].pin"])

@@ -123,6 +123,19 @@ def test_order(ours, oracle):
     assert not compare(ours, oracle, [f"c_{name} {direction}" for name in expressions.ORDERED for direction in ("ASC", "DESC")], 0, "SELECT id FROM {1} ORDER BY {0}, id")
 
 
+def test_groups_of_regular_expressions(ours, oracle):
+    generator = random.Random(SEED)
+
+    def pattern(depth):
+        atoms = generator.choices(["a", "b", ".", *["({})", "({}|{})", "(?:{})"] * depth], k=generator.randint(1, 3))
+        quantifiers = ["", "", "", "*", "+", "?", "*?", "+?", "??", "{2}", "{1,2}"]
+        return "".join(atom.format(*(pattern(depth - 1) for _ in range(atom.count("{")))) + generator.choice(quantifiers) for atom in atoms)
+
+    for _ in range(100 * ROUNDS):
+        sql = f"SELECT regexp_match(t, '{pattern(generator.randint(1, 2))}') FROM unnest(ARRAY['', 'a', 'abab', 'aabéb', 'bbaab']) t"
+        assert evaluate(ours, sql) == evaluate(oracle, sql), sql
+
+
 TABLES = {
     "o": ("id bigint, cid bigint, item text, qty bigint, price float8, zip text, tags text[], address jsonb, mixed jsonb", [
         (1, 1, "apple", 3, 1e17, "01234", ["a", "b"], {"city": "Oslo", "floor": 1}, 1),
@@ -160,6 +173,9 @@ def test_statement(ours, oracle, tables, sql):
     ("SELECT sum(id) OVER (ORDER BY id RANGE BETWEEN 1 PRECEDING AND 1 PRECEDING) FROM o", "RANGE frame"),
     ("SELECT (SELECT count(*) FROM o JOIN c d ON d.id = cid AND d.id = c.id) FROM c", "JOIN ... ON"),
     ("SELECT s.* FROM c, LATERAL (SELECT row_number() OVER (ORDER BY id) FROM o WHERE cid = c.id) s", "window function"),
+    ("SELECT unnest(ARRAY[[1, 2], [3, 4]])", "multidimensional"),
+    ("SELECT unnest(array_agg(tags)) FROM o", "multidimensional"),
+    ("SELECT DISTINCT ARRAY[id * interval '1 day'] FROM o", "array of intervals"),
     ("VALUES (1e-20::float8), (2.5)", "one type"),
     ("WITH r AS (SELECT random()) SELECT * FROM r a, r b", "random values"),
     ("WITH RECURSIVE r AS (SELECT 1.0 v UNION ALL SELECT v * 1.55 FROM r WHERE v < 4) SELECT v FROM r", "decimal places"),

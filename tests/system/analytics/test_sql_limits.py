@@ -103,7 +103,7 @@ def test_allocations_outside_the_memory_pool_fail_only_their_query(service, quer
     queries.assert_rejected(
         MEMORY_LIMIT,
         "SELECT length(repeat('x', 2000000000))",
-        "SELECT unnest(a), unnest(unnest(a)) FROM (SELECT ARRAY[range(100000 + _offset)] a FROM orders)",
+        "SELECT unnest(a), unnest(unnest(a)) FROM (SELECT array_repeat(range(100000 + _offset), 1) a FROM orders)",
         f"SELECT CASE WHEN _offset = 0 THEN array_repeat(NULL, 2000000 + _offset) ELSE ARRAY[({listed('{}', 100)})] END FROM orders",
         "SELECT repeat(item, 10000000) FROM orders",
     )

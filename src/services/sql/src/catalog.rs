@@ -159,6 +159,15 @@ impl TopicCatalog {
         widened.err().unwrap_or(error)
     }
 
+    /// Widens the types of these tables for all their records. Returns whether any columns changed.
+    pub(crate) async fn examine_completely(&self, tables: Vec<TopicTable>) -> QueryResult<bool> {
+        let mut is_wider = false;
+        for table in BTreeMap::from_iter(tables.iter().map(|it| (&it.topic.name, it))).values() {
+            is_wider |= self.widen(table, None, usize::MAX).await?;
+        }
+        Ok(is_wider)
+    }
+
     /// Widens a table's types for `misfit` and for about `bytes` of further records. Returns whether its columns changed.
     async fn widen(
         &self,

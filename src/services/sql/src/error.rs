@@ -170,6 +170,10 @@ impl From<DataFusionError> for QueryError {
                 return ErrorKind::Unsupported.error("not supported: this use of a subquery or of an outer query's column; use a join");
             }
             DataFusionError::NotImplemented(_) => return ErrorKind::Unsupported.error(root),
+            // A type error, which wider types may cure.
+            DataFusionError::Execution(text) if text.starts_with("Cannot access field") => {
+                ErrorKind::InvalidQuery
+            }
             DataFusionError::ArrowError(..) | DataFusionError::Execution(_) => {
                 ErrorKind::InvalidValue
             }
@@ -191,6 +195,9 @@ fn reword(kind: ErrorKind, message: &str) -> String {
     }
     if message.starts_with("table '") && message.ends_with("' not found") {
         return format!("{message}: put a topic name with dots in double quotes");
+    }
+    if message.starts_with("unnest() can only") {
+        return "unnest needs an array; for a json column x, use jsonb_array_elements(x) or unnest(TRY_CAST(x AS text[]))".to_owned();
     }
     if message.ends_with("not found in struct") {
         return format!("{message}: put a name with capitals in double quotes");

@@ -34,6 +34,7 @@ mod position;
 mod postgres;
 mod query;
 mod result;
+mod shadowing;
 mod size;
 mod slots;
 mod tables;

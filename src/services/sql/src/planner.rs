@@ -42,6 +42,7 @@ use crate::error::{ErrorKind, QueryResult};
 use crate::pg_catalog::{self, INFORMATION_SCHEMA, PG_CATALOG, PgCatalog, TableListing};
 use crate::postgres::SERVER_VERSION;
 use crate::query::{BATCH_ROWS, QueryContext};
+use crate::shadowing::ImplicitReferences;
 use crate::tables::{LatestFunction, SearchFunction};
 use crate::worker::WorkerMessage;
 use crate::{corrections, dialect, formats, parser, position};
@@ -101,6 +102,24 @@ pub(crate) struct QueryPlanner {
 impl QueryPlanner {
     /// Parses `sql` and loads its tables. `parameters` are the values of `$1`, `$2` and so on, as far as they are known.
     pub(crate) async fn new(
+        catalog: &Arc<TopicCatalog>,
+        sql: &str,
+        parameters: &[ScalarValue],
+    ) -> QueryResult<Self> {
+        let planner = Self::with_known_columns(catalog, sql, parameters).await?;
+        // The caller reports a statement that cannot be planned.
+        if let Some(references) = ImplicitReferences::of(&planner.statement)
+            && let Ok(plan) = Box::pin(planner.plan(parameters)).await
+            && catalog
+                .examine_completely(references.affected_tables(&plan)?)
+                .await?
+        {
+            return Self::with_known_columns(catalog, sql, parameters).await;
+        }
+        Ok(planner)
+    }
+
+    async fn with_known_columns(
         catalog: &Arc<TopicCatalog>,
         sql: &str,
         parameters: &[ScalarValue],

@@ -32,6 +32,14 @@ pub(crate) fn cast(value: Value, to: &DataType) -> Result<Value> {
             let items = items.iter().map(|it| cast(it.clone(), item.data_type()));
             return Ok(Value::Array(items.collect::<Result<_>>()?));
         }
+        (Value::Json(Json(text)), Type::Array, DataType::List(item))
+            if json::items(&text).is_some() =>
+        {
+            let content =
+                |it: &str| convert(Value::Json(Json(it.into())), Type::of(item.data_type()));
+            let items = json::items(&text).into_iter().flatten().map(content);
+            return cast(Value::Array(items.collect::<Result<_>>()?), to);
+        }
         (Value::Text(text), Type::Array, _) => {
             let items = parse_array(&text).ok_or_else(|| invalid(&Value::Text(text), to))?;
             return cast(Value::Array(items), to);

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::tree_node::{Transformed, TreeNode as _};
-use datafusion::common::{DFSchema, Result, ScalarValue, plan_err};
-use datafusion::logical_expr::expr::{ScalarFunction, Sort, WindowFunction};
+use datafusion::common::{DFSchema, Result, ScalarValue, not_impl_err, plan_err};
+use datafusion::logical_expr::expr::{AggregateFunction, ScalarFunction, Sort, WindowFunction};
 use datafusion::logical_expr::expr_rewriter::NamePreserver;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{
@@ -17,9 +17,10 @@ use datafusion::logical_expr::{
 use tailwater_table::JSON;
 
 use super::conversions::{CAST, COERCE, TRY_CAST, common_type, holds_json, unordered_json};
+use super::explicit_json::{correct_subscript, is_explicit_json, mark_operand};
 use super::function::{find, invoke};
-use super::sliding;
 use super::value::Type;
+use super::{interval_keys, sliding};
 
 /// DataFusion's functions whose arguments are alternatives, and whether it compares them.
 const CHOICES: [(&str, bool); 6] = [
@@ -42,9 +43,11 @@ pub(super) fn coerce(plan: LogicalPlan) -> Result<LogicalPlan> {
             NamePreserver::new(&node),
         );
         let mut node = node
+            .clone()
             .map_expressions(|expr| {
                 let name = names.save(&expr);
-                let coerced = expr.transform_up(|mut expr| {
+                let coerced = expr.transform_up(|expr| {
+                    let mut expr = scope.mark_explicit_json(expr, &node)?;
                     scope.coerce(&mut expr).map(|()| Transformed::yes(expr))
                 })?;
                 Ok(coerced.update_data(|expr| name.restore(expr)))
@@ -82,7 +85,7 @@ pub(super) fn coerce(plan: LogicalPlan) -> Result<LogicalPlan> {
             LogicalPlan::Union(union) => return coerce_union(union).map(Transformed::yes),
             _ => {}
         }
-        node.recompute_schema().map(Transformed::yes)
+        interval_keys::group_by_length(node.recompute_schema()?).map(Transformed::yes)
     })?;
     Ok(coerced.data)
 }
@@ -147,17 +150,6 @@ fn check_recursive_term(term: &LogicalPlan) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns whether a query has asked for JSON. Other JSON may be a field whose type has varied, and stands for its content.
-pub(super) fn is_explicit_json(expr: &Expr) -> bool {
-    let Expr::ScalarFunction(call) = expr else {
-        return false;
-    };
-    match call.name() {
-        "coalesce" => call.args.iter().any(is_explicit_json),
-        name => matches!(name, "->" | "#>" | "#present" | CAST) || name.contains("json"),
-    }
 }
 
 fn coerce_union(union: &Union) -> Result<LogicalPlan> {
@@ -251,11 +243,28 @@ impl Scope {
         Ok(target.or_else(|| types.into_iter().find(|it| !it.is_null())))
     }
 
-    /// Gives equal JSON values the same text.
-    fn normalize(&self, expr: &mut Expr) {
-        if self.type_of(expr) == JSON {
-            *expr = invoke("#normalized", vec![std::mem::take(expr)]);
+    /// Treats the JSON that a subquery of `node` has asked for as if `expr` had.
+    fn mark_explicit_json(&self, expr: Expr, node: &LogicalPlan) -> Result<Expr> {
+        if matches!(expr, Expr::Alias(_)) {
+            return Ok(expr);
         }
+        let mark = |it: Expr| match self.type_of(&it) == JSON {
+            true => mark_operand(it, &node.inputs()).map(Transformed::yes),
+            false => Ok(Transformed::no(it)),
+        };
+        let mut expr = expr.map_children(mark)?.data;
+        correct_subscript(&mut expr);
+        Ok(expr)
+    }
+
+    /// Gives equal JSON values, and equal intervals, the same representation.
+    fn normalize(&self, expr: &mut Expr) {
+        let name = match self.type_of(expr) {
+            JSON => "#normalized",
+            DataType::Interval(_) => "#span",
+            _ => return,
+        };
+        *expr = invoke(name, vec![std::mem::take(expr)]);
     }
 
     /// Normalizes a key of a group, and keeps its name.
@@ -357,19 +366,7 @@ impl Scope {
                 Ok(())
             }
             Expr::ScalarFunction(call) => self.coerce_arguments(call),
-            Expr::AggregateFunction(it) => {
-                if it.func.name() == "count" && it.params.distinct {
-                    it.params.args.iter_mut().for_each(|it| self.normalize(it));
-                    let intervals = it.params.args.iter_mut();
-                    self.compare(
-                        intervals.filter(|it| Type::of(&self.type_of(it)) == Type::Interval),
-                    )?;
-                }
-                if it.func.name() == "string_agg" {
-                    self.use_content(&mut it.params.args)?;
-                }
-                self.order(&mut it.params.order_by)
-            }
+            Expr::AggregateFunction(it) => self.coerce_aggregate(it),
             Expr::GroupingSet(sets)
                 if sets
                     .distinct_expr()
@@ -378,9 +375,48 @@ impl Scope {
             {
                 unordered_json()
             }
+            Expr::GroupingSet(sets)
+                if sets
+                    .distinct_expr()
+                    .into_iter()
+                    .any(|it| self.is_interval(it)) =>
+            {
+                not_impl_err!("intervals in grouping sets")
+            }
             Expr::WindowFunction(it) => self.coerce_window(it),
             _ => Ok(()),
         }
+    }
+
+    fn coerce_aggregate(&self, call: &mut AggregateFunction) -> Result<()> {
+        if call.func.name() == "count" && call.params.distinct {
+            call.params
+                .args
+                .iter_mut()
+                .for_each(|it| self.normalize(it));
+        } else if call.params.distinct && call.params.args.iter().any(|it| self.is_interval(it)) {
+            return not_impl_err!(
+                "{}(DISTINCT) of intervals; use a subquery",
+                call.func.name()
+            );
+        }
+        if call.func.name() == "array_agg"
+            && call
+                .params
+                .args
+                .iter()
+                .any(|it| Type::of(&self.type_of(it)) == Type::Array)
+        {
+            return not_impl_err!("multidimensional arrays; use json_agg");
+        }
+        if call.func.name() == "string_agg" {
+            self.use_content(&mut call.params.args)?;
+        }
+        self.order(&mut call.params.order_by)
+    }
+
+    fn is_interval(&self, expr: &Expr) -> bool {
+        matches!(self.type_of(expr), DataType::Interval(_))
     }
 
     fn coerce_window(&self, call: &mut WindowFunction) -> Result<()> {
@@ -439,6 +475,14 @@ impl Scope {
         if SORTING.contains(&name) && call.args.iter().any(|it| holds_json(&self.type_of(it))) {
             return unordered_json();
         }
+        if name == "make_array"
+            && call
+                .args
+                .iter()
+                .any(|it| Type::of(&self.type_of(it)) == Type::Array)
+        {
+            return not_impl_err!("multidimensional arrays; use json_build_array");
+        }
         let makes_text = match (name, &call.args[..]) {
             (CAST | TRY_CAST, [_, to]) => Type::of(&self.type_of(to)) == Type::Text,
             _ => matches!(name, "concat" | "concat_ws" | "format"),
@@ -457,7 +501,7 @@ impl Scope {
         match self.unify(&mut Vec::from_iter(&mut call.args))? {
             Some(JSON) if *compares => unordered_json(),
             Some(DataType::Interval(_)) if *compares => {
-                datafusion::common::not_impl_err!("{name} of intervals; use CASE")
+                not_impl_err!("{name} of intervals; use CASE")
             }
             _ => Ok(()),
         }

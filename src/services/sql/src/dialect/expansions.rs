@@ -8,7 +8,7 @@ use datafusion::sql::sqlparser::ast::{
     TypedString, UnaryOperator, visit_expressions_mut,
 };
 
-use super::syntax::{call, function_name, operands, template};
+use super::syntax::{call, function_name, normalized, operands, template};
 
 /// The name of DataFusion's function that returns a series as an array.
 pub(super) const SERIES: &str = "#series";
@@ -182,14 +182,36 @@ pub(super) fn returns_set(items: &[SelectItem]) -> bool {
     found.is_break()
 }
 
+fn is_whole_value(expr: &Expr) -> bool {
+    let name = match expr {
+        Expr::Identifier(name) => Some(name),
+        Expr::CompoundIdentifier(names) => names.last(),
+        _ => None,
+    };
+    name.is_some_and(|it| normalized(it) == "_value")
+}
+
 fn expand_call(function: &mut Function) -> Option<Expr> {
     let name = function_name(function)?;
     let FunctionArguments::List(list) = &mut function.args else {
         return (name == "localtimestamp").then(|| template("now()::timestamp", []));
     };
-    let operands = operands(&mut list.args);
+    let mut operands = operands(&mut list.args);
     if let Some(array) = rows_as_array(&name, &operands) {
         return Some(call("unnest", [array]));
+    }
+    // `_value` is text only because it need not be JSON. As a string, it would have no members.
+    if [
+        "to_json",
+        "json_agg",
+        "json_build_array",
+        "json_build_object",
+    ]
+    .contains(&&*name.replace("jsonb", "json"))
+    {
+        for operand in operands.iter_mut().filter(|it| is_whole_value(it)) {
+            **operand = template("$1::json", [&**operand]);
+        }
     }
     // PostgreSQL finds distinct values by sorting them, and queries rely on that order.
     if name.ends_with("_agg")
@@ -203,6 +225,12 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
         };
         list.clauses
             .push(FunctionArgumentClause::OrderBy(vec![key]));
+    }
+    // An aggregate of arrays would have two dimensions.
+    if let ("json_agg" | "jsonb_agg", [operand], None) =
+        (name.as_str(), &mut operands[..], list.duplicate_treatment)
+    {
+        **operand = call("to_json", [operand.clone()]);
     }
     if let ("age", [time]) = (name.as_str(), &operands[..]) {
         return Some(template("age(current_date, $1)", [&**time]));

@@ -67,7 +67,23 @@ fn member<'a>(json: &'a str, name: &str) -> Option<&'a str> {
     found
 }
 
-fn items(json: &str) -> Option<Vec<&str>> {
+/// Implements `x.name`. As with a struct, it is an error if the name has lost its capitals for lack of quotes.
+fn field(json: Json, name: Text) -> Result<Option<Json>> {
+    let found = member(&json.0, &name);
+    if found.is_none()
+        && let Some((other, _)) = members(&json.0)
+            .iter()
+            .flatten()
+            .find(|it| it.0.to_lowercase() == *name)
+    {
+        return exec_err!(
+            "a value has the field \"{other}\" but not {name}: put a name with capitals in double quotes, or use ->'{name}'"
+        );
+    }
+    Ok(as_json(found))
+}
+
+pub(super) fn items(json: &str) -> Option<Vec<&str>> {
     let (mut parser, mut items) = (Jiter::new(json.as_bytes()), Vec::new());
     let mut next = parser.next_array().ok()?;
     while next.is_some() {
@@ -133,10 +149,11 @@ fn type_name(json: Json) -> Option<String> {
 
 pub(super) fn define(functions: &mut Functions) {
     functions.add("#from_one", |index: i64| (index > 0).then(|| index - 1));
+    functions.add("->", |json: Json, name: Text| {
+        as_json(member(&json.0, &name))
+    });
+    functions.add("#field", field);
     for name in ["->", "#field"] {
-        functions.add(name, |json: Json, name: Text| {
-            as_json(member(&json.0, &name))
-        });
         functions.add(name, |json: Json, index: i64| as_json(item(&json.0, index)));
     }
     functions.add("->>", |json: Json, name: Text| {

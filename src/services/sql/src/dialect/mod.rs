@@ -14,14 +14,17 @@ mod clauses;
 mod coercion;
 mod conversions;
 mod expansions;
+mod explicit_json;
 mod function;
 mod interval;
+mod interval_keys;
 mod json;
 mod lateral;
 mod names;
 mod numbers;
 mod operators;
 mod parameters;
+mod pattern;
 mod sliding;
 mod strings;
 mod subqueries;
@@ -45,7 +48,7 @@ pub(crate) use self::interval::Interval;
 pub(crate) use self::json::{from_value as to_json, is_valid as is_valid_json};
 pub(crate) use self::names::output_name;
 pub(crate) use self::parameters::infer_parameter_types;
-pub(crate) use self::syntax::call;
+pub(crate) use self::syntax::{call, normalized};
 pub(crate) use self::value::{Json, NUMERIC, Text, Type, Value};
 
 /// Returns `state` with this dialect's functions, operators and types.

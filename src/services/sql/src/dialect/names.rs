@@ -8,8 +8,8 @@ use std::ops::ControlFlow;
 
 use datafusion::common::{Result, not_impl_err, plan_err};
 use datafusion::sql::sqlparser::ast::{
-    AccessExpr, Distinct, Expr, Ident, OrderByExpr, OrderByKind, Query, Select, SelectItem,
-    SetExpr, TableFactor, Visit, WindowSpec, WindowType, visit_expressions,
+    AccessExpr, Distinct, Expr, GroupByExpr, Ident, OrderByExpr, OrderByKind, Query, Select,
+    SelectItem, SetExpr, TableFactor, Visit, WindowSpec, WindowType, visit_expressions,
 };
 
 use super::expansions::returns_set;
@@ -133,6 +133,7 @@ fn resolve_select(
 ) -> Result<Option<Vec<SelectItem>>> {
     let columns = OutputColumns::new(select);
     replace_distinct_on(select, keys, &columns)?;
+    resolve_grouping_sets(select, &columns);
     let mut targets = Vec::from_iter(keys.iter().map(|key| Some(columns.find(&key.expr)?.0)));
     let other_keys = keys.iter().zip(&targets).filter(|it| it.1.is_none());
     let inputs = BTreeSet::from_iter(other_keys.flat_map(|(key, _)| mentioned(key)));
@@ -194,6 +195,23 @@ fn resolve_select(
         }
     }
     Ok(needs_restoring.then_some(restored))
+}
+
+/// Replaces the positions in `ROLLUP`, `CUBE` and `GROUPING SETS`, which DataFusion takes for constants.
+fn resolve_grouping_sets(select: &mut Select, columns: &OutputColumns) {
+    let GroupByExpr::Expressions(items, _) = &mut select.group_by else {
+        return;
+    };
+    for item in items {
+        let (Expr::Rollup(sets) | Expr::Cube(sets) | Expr::GroupingSets(sets)) = item else {
+            continue;
+        };
+        for key in sets.iter_mut().flatten() {
+            if let (Expr::Value(_), Some((_, expr))) = (&*key, columns.find(key)) {
+                key.clone_from(expr);
+            }
+        }
+    }
 }
 
 /// Replaces `DISTINCT ON` with a filter on each row's number within its group.

@@ -16,7 +16,7 @@ use datafusion::sql::sqlparser::ast::{
 use datafusion_pg_catalog::pg_catalog::oid_type_planner::PgOidTypePlanner;
 use tailwater_table::JSON;
 
-use super::coercion::is_explicit_json;
+use super::explicit_json::is_explicit_json;
 use super::function::{find, invoke};
 use super::value::{NUMERIC, Type};
 

@@ -1,14 +1,15 @@
 //! The string functions and pattern matching in which DataFusion differs from PostgreSQL.
 
 use std::cell::RefCell;
+use std::ops::Range;
 use std::rc::Rc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use datafusion::common::{Result, exec_datafusion_err, exec_err};
-use regex::{Captures, Regex, RegexBuilder};
 
 use super::cast::convert;
 use super::function::Functions;
+use super::pattern::Pattern;
 use super::value::{Text, Type, Value};
 
 /// The number of compiled patterns that a thread keeps.
@@ -16,11 +17,11 @@ const CACHED_PATTERNS_MAX: usize = 16;
 
 thread_local! {
     /// Each pattern and its flags, compiled.
-    static PATTERNS: RefCell<Vec<(String, String, Rc<Regex>)>> = RefCell::default();
+    static PATTERNS: RefCell<Vec<(String, String, Rc<Pattern>)>> = RefCell::default();
 }
 
 /// Compiles one of PostgreSQL's regular expressions. The flags are `i` to ignore case, and `g`, which is the caller's.
-fn regex(pattern: &str, flags: &str) -> Result<Rc<Regex>> {
+fn regex(pattern: &str, flags: &str) -> Result<Rc<Pattern>> {
     PATTERNS.with_borrow_mut(|cached| {
         if let Some((.., regex)) = cached.iter().find(|it| it.0 == pattern && it.1 == flags) {
             return Ok(Rc::clone(regex));
@@ -28,11 +29,7 @@ fn regex(pattern: &str, flags: &str) -> Result<Rc<Regex>> {
         if let Some(flag) = flags.chars().find(|flag| !"gi".contains(*flag)) {
             return exec_err!("the regular expression flag {flag} is not supported");
         }
-        let mut builder = RegexBuilder::new(&translate(pattern)?);
-        let regex = builder
-            .dot_matches_new_line(true)
-            .case_insensitive(flags.contains('i'))
-            .build();
+        let regex = Pattern::new(&translate(pattern)?, flags.contains('i'));
         let regex = Rc::new(
             regex.map_err(|error| exec_datafusion_err!("invalid regular expression: {error}"))?,
         );
@@ -128,18 +125,28 @@ fn encode(bytes: Vec<u8>, format: &str) -> Result<String> {
 
 /// Returns the groups of the first match, or the whole match if there are none.
 fn first_match(text: &str, pattern: &str, flags: &str) -> Result<Option<Rc<[Value]>>> {
-    let groups = |found: Captures<'_>| {
-        let groups = found.iter().skip(usize::from(found.len() > 1));
-        groups
-            .map(|it| it.map_or(Value::Null, |group| Value::Text(group.as_str().into())))
-            .collect()
+    let regex = regex(pattern, flags)?;
+    let Some(found) = regex.matches(text).next() else {
+        return Ok(None);
     };
-    Ok(regex(pattern, flags)?.captures(text).map(groups))
+    let groups = regex.groups(text, found)?;
+    let wanted = groups.iter().skip(usize::from(groups.len() > 1)).cloned();
+    Ok(Some(
+        wanted
+            .map(|it| it.map_or(Value::Null, |range| Value::Text(text[range].into())))
+            .collect(),
+    ))
 }
 
 fn replace(text: &str, pattern: &str, replacement: &str, flags: &str) -> Result<String> {
-    let expand = |found: &Captures<'_>| {
-        let group = |index| found.get(index).map_or("", |it| it.as_str());
+    let expand = |groups: &[Option<Range<usize>>]| {
+        let group = |index: usize| {
+            groups
+                .get(index)
+                .cloned()
+                .flatten()
+                .map_or("", |range| &text[range])
+        };
         let (mut expanded, mut characters) = (String::new(), replacement.chars());
         while let Some(character) = characters.next() {
             match (
@@ -154,22 +161,17 @@ fn replace(text: &str, pattern: &str, replacement: &str, flags: &str) -> Result<
         }
         expanded
     };
-    let (regex, mut replaced, mut copied, mut start) =
-        (regex(pattern, flags)?, String::new(), 0, 0);
-    // Unlike the crate's own loop, PostgreSQL's finds an empty match right after another match.
-    while let Some(found) = (start <= text.len())
-        .then(|| regex.captures_at(text, start))
-        .flatten()
+    let (regex, mut replaced, mut copied) = (regex(pattern, flags)?, String::new(), 0);
+    for found in regex
+        .matches(text)
+        .take(if flags.contains('g') { usize::MAX } else { 1 })
     {
-        let range = found.get_match().range();
-        replaced += &text[copied..range.start];
-        replaced += &expand(&found);
-        copied = range.end;
-        start = match range.is_empty() {
-            _ if !flags.contains('g') => break,
-            true => copied + text[copied..].chars().next().map_or(1, char::len_utf8),
-            false => copied,
-        };
+        replaced += &text[copied..found.start];
+        match replacement.contains('\\') {
+            true => replaced += &expand(&regex.groups(text, found.clone())?),
+            false => replaced += replacement,
+        }
+        copied = found.end;
     }
     Ok(replaced + &text[copied..])
 }
@@ -177,10 +179,10 @@ fn replace(text: &str, pattern: &str, replacement: &str, flags: &str) -> Result<
 /// Implements `regexp_split_to_array`, which ignores empty matches at either end.
 fn split(text: Text, pattern: Text) -> Result<Rc<[Value]>> {
     let (mut parts, mut start) = (Vec::new(), 0);
-    for found in regex(&pattern, "")?.find_iter(&text) {
-        if found.start() < text.len() && found.end() > start {
-            parts.push(&text[start..found.start()]);
-            start = found.end();
+    for found in regex(&pattern, "")?.matches(&text) {
+        if found.start < text.len() && found.end > start {
+            parts.push(&text[start..found.start]);
+            start = found.end;
         }
     }
     parts.push(&text[start..]);
@@ -325,6 +327,13 @@ fn define_patterns(functions: &mut Functions) {
         regex(&pattern, &flags).map(|it| it.is_match(&a))
     });
     functions.add("regexp_split_to_array", split);
+    functions.add("regexp_count", |a: Text, pattern: Text| {
+        regex(&pattern, "").map(|it| it.matches(&a).count() as i64)
+    });
+    functions.add("regexp_instr", |a: Text, pattern: Text| {
+        let position = |found: Range<usize>| a[..found.start].chars().count() as i64 + 1;
+        regex(&pattern, "").map(|it| it.matches(&a).next().map_or(0, position))
+    });
     functions.add("#similar_to", |a: Text, pattern: Text, escape: Text| {
         regex(&similar_to(&pattern, &escape), "").map(|it| it.is_match(&a))
     });

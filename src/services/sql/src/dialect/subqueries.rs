@@ -25,6 +25,7 @@ pub(super) fn aggregate(plan: LogicalPlan) -> Result<LogicalPlan> {
         );
         let input = match &node {
             LogicalPlan::Aggregate(it) => Some(Arc::clone(&it.input)),
+            LogicalPlan::Window(it) => Some(Arc::clone(&it.input)),
             _ => None,
         };
         node.map_expressions(|expr| {
@@ -41,6 +42,15 @@ pub(super) fn aggregate(plan: LogicalPlan) -> Result<LogicalPlan> {
                 {
                     it.params.order_by = input.as_deref().map_or(Ok(Vec::new()), sort_keys)?;
                     Ok(Transformed::yes(Expr::AggregateFunction(it)))
+                }
+                // `DISTINCT ON` numbers the rows of each group, and keeps the first.
+                Expr::WindowFunction(mut it)
+                    if it.fun.name() == "row_number"
+                        && !it.params.partition_by.is_empty()
+                        && it.params.order_by.is_empty() =>
+                {
+                    it.params.order_by = input.as_deref().map_or(Ok(Vec::new()), sort_keys)?;
+                    Ok(Transformed::yes(Expr::WindowFunction(it)))
                 }
                 other => Ok(Transformed::no(other)),
             })?;
@@ -72,9 +82,7 @@ fn sort_keys(plan: &LogicalPlan) -> Result<Vec<Sort>> {
     };
     let rename = |key: Sort| match outputs.iter().position(|it| *it == key.expr) {
         Some(index) => Ok(key.with_expr(plan.schema().qualified_field(index).into())),
-        None => not_impl_err!(
-            "an aggregate in the order of a subquery that does not select its sort keys"
-        ),
+        None => not_impl_err!("using the order of a subquery that does not select its sort keys"),
     };
     sort_keys(input)?.into_iter().map(rename).collect()
 }
@@ -138,6 +146,16 @@ fn only_value(subquery: Subquery) -> Result<Expr> {
     }
     if let LogicalPlan::Sort(sort) = rows {
         (values, rows) = (values.order_by(sort.expr.clone()).build()?, &sort.input);
+    } else if let (Some(_), LogicalPlan::Projection(it)) = (limited, rows)
+        && let keys = sort_keys(&it.input)?
+        && !keys.is_empty()
+    {
+        (values, rows) = (
+            array_agg(it.expr[0].clone().unalias())
+                .order_by(keys)
+                .build()?,
+            &it.input,
+        );
     }
     let plan =
         LogicalPlanBuilder::from(rows.clone()).aggregate(None::<Expr>, [values.alias(VALUES)])?;

@@ -129,7 +129,7 @@ fn is_catalog_type(data_type: &DataType) -> bool {
     }
 }
 
-pub(super) fn normalized(name: &Ident) -> String {
+pub(crate) fn normalized(name: &Ident) -> String {
     name.quote_style
         .map_or_else(|| name.value.to_lowercase(), |_| name.value.clone())
 }

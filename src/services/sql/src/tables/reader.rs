@@ -242,12 +242,18 @@ impl<'a> RowWriter<'a> {
             ..
         } = &spec.table;
         let is_score = |index: &usize| *index == columns.arrow().fields().len();
-        let projection: Vec<_> = spec
+        let mut projection: Vec<_> = spec
             .projection
             .iter()
             .copied()
             .filter(|index| !is_score(index))
             .collect();
+        // Which records are skipped must not depend on the columns that a query happens to use.
+        if query.skips_invalid {
+            projection.extend(
+                (0..columns.arrow().fields().len()).filter(|it| !spec.projection.contains(it)),
+            );
+        }
         let mut builder = BatchBuilder::new(
             columns,
             Some(&projection),
@@ -255,6 +261,9 @@ impl<'a> RowWriter<'a> {
             query.registry.clone(),
         );
         builder.skip_unknown_fields(!spec.table.needs_all_fields);
+        if spec.table.needs_all_fields {
+            builder.check_fields(&spec.table.types);
+        }
         Self {
             spec,
             builder,
@@ -332,6 +341,7 @@ impl<'a> RowWriter<'a> {
         if let Some(index) = self.score_index {
             columns.insert(index, Arc::new(Float32Array::from(scores)));
         }
+        columns.truncate(self.spec.projection.len());
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         let batch =
             RecordBatch::try_new_with_options(Arc::clone(&self.spec.schema), columns, &options)?;

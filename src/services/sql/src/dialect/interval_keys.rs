@@ -1,0 +1,53 @@
+//! `GROUP BY` and `DISTINCT` on intervals, which DataFusion would compare field by field.
+
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::DataType;
+use datafusion::common::{Result, not_impl_err};
+use datafusion::functions_aggregate::expr_fn::first_value;
+use datafusion::logical_expr::{
+    Aggregate, Distinct, Expr, ExprSchemable as _, LogicalPlan, LogicalPlanBuilder, ident,
+};
+
+use super::function::invoke;
+
+/// Makes a node group by the lengths of its interval keys. Each group shows one of its intervals as it was written.
+pub(super) fn group_by_length(node: LogicalPlan) -> Result<LogicalPlan> {
+    let (input, mut keys, mut aggregates) = match &node {
+        LogicalPlan::Aggregate(it) => (&it.input, it.group_expr.clone(), it.aggr_expr.clone()),
+        LogicalPlan::Distinct(Distinct::All(input)) => (
+            input,
+            input
+                .schema()
+                .columns()
+                .into_iter()
+                .map(Expr::Column)
+                .collect(),
+            Vec::new(),
+        ),
+        _ => return Ok(node),
+    };
+    let columns = node.schema().columns();
+    let (mut outputs, count) = (
+        Vec::from_iter(columns.iter().cloned().map(Expr::Column)),
+        aggregates.len(),
+    );
+    for (index, (key, column)) in keys.iter_mut().zip(columns).enumerate() {
+        let data_type = key.get_type(input.schema());
+        if matches!(&data_type, Ok(DataType::List(it)) if matches!(it.data_type(), DataType::Interval(_)))
+        {
+            return not_impl_err!("grouping by an array of intervals");
+        }
+        if let Ok(DataType::Interval(_)) = data_type {
+            let (interval, name) = (key.clone().unalias(), format!("#interval{index}"));
+            aggregates.push(first_value(interval.clone(), Vec::new()).alias(&name));
+            outputs[index] = ident(name).alias_qualified(column.relation, column.name);
+            *key = invoke("#span", vec![interval]).alias(format!("#length{index}"));
+        }
+    }
+    if aggregates.len() == count {
+        return Ok(node);
+    }
+    let grouped = LogicalPlan::Aggregate(Aggregate::try_new(Arc::clone(input), keys, aggregates)?);
+    LogicalPlanBuilder::from(grouped).project(outputs)?.build()
+}
