@@ -134,6 +134,33 @@ def test_rare_field_is_not_mistaken_for_a_column_of_another_table(queries, topic
     assert queries.column(f"SELECT v.id FROM (VALUES (1), (2)) v(id) {condition.format(topic)}") == [2]
 
 
+@pytest.mark.parametrize("sql", [
+    "SELECT n / 2 FROM {} LIMIT 1",
+    "SELECT max(s.m / 2) FROM {} WHERE _offset < 5",
+    "SELECT max(n / 2) FROM {}",
+    "SELECT total / 2 FROM (SELECT sum(n) AS total FROM (SELECT n FROM {} LIMIT 1) a) b",
+])
+def test_fraction_in_an_unread_record_stops_division_from_rounding(broker, queries, topic_with, sql):
+    whole = {"n": 1, "s": {"m": 1}}
+    topic = topic_with([], whole)
+    assert queries.column(sql.format(topic)) == [0]
+    broker.produce(topic, [{"n": 0.5, "s": {"m": 0.5}}] + [whole] * 100)
+    assert queries.column(sql.format(topic)) == [0.5]
+
+
+def test_other_divisions_do_not_examine_the_topic(queries, topic_with):
+    topic = topic_with([{"n": 0.5}], {"n": 1})
+    queries.rows(f"SELECT n::bigint / 2, n / 2.0, div(n, 2), _offset / 2 FROM {topic} LIMIT 1")
+    assert queries.rows(f"DESCRIBE {topic}")[0][:2] == ["n", "bigint"]
+
+
+def test_bare_name_can_mean_a_rare_field(queries, topic_with):
+    grouped, joined = (topic_with([{"id": 2, "n": 0}], {"n": 0}) for _ in range(2))
+    assert queries.rows(f"SELECT n AS id, count(*) FROM {grouped} GROUP BY id, n ORDER BY 2") == [[0, 1], [0, 200]]
+    queries.query(f"SELECT count(id) FROM (VALUES (1)) v(id), {joined}").rejected(40010, "mbiguous")
+    assert queries.rows(f"SELECT _partition AS p, count(*) FROM {topic_with(['not JSON'], {'n': 0})} GROUP BY p") == [[0, 201]]
+
+
 def test_skipped_records_do_not_depend_on_the_selected_columns(queries, topic_with):
     topic = topic_with(["not JSON"], {"n": 0})
     assert [queries.column(f"SELECT count({it}) FROM {topic}", skip_invalid=True) for it in "*n"] == [[200], [200]]

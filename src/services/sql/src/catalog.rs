@@ -1,7 +1,7 @@
 //! The topics that a caller may query.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use datafusion::execution::memory_pool::MemoryReservation;
@@ -9,17 +9,20 @@ use serde_bytes::ByteBuf;
 use tailwater_schema::ValueType;
 use tailwater_security::Operation;
 use tailwater_service::{Caller, ServiceError, lock};
-use tailwater_source::{Record, TopicReader, TopicSnapshot};
+use tailwater_source::{Offsets, Record, TopicReader, TopicSnapshot};
 use tailwater_table::{TableSchema, TopicTypes};
 
 use crate::error::{ErrorKind, QueryError, QueryResult};
 use crate::query::QueryContext;
+use crate::sample_dependence::FieldReferences;
 use crate::tables::{RecordSelection, TopicTable};
 use crate::type_cache::EncodedTypes;
 use crate::worker::WorkerMessage;
 
 /// The amount of a topic that is examined before a query's first new start. It quadruples with each further one.
 const EXAMINED_BYTES: usize = 64 << 20;
+/// The amount of a topic that is examined for a query that depends on all of it, or after one that has sent rows.
+const EXAMINED_BYTES_MAX: usize = 1 << 30;
 /// The least that a record counts as.
 const RECORD_BYTES_MIN: usize = 512;
 const STARTS_MAX: u32 = 20;
@@ -60,8 +63,8 @@ pub(crate) struct TopicCatalog {
     pub(crate) query: Arc<QueryContext>,
     tables: Mutex<BTreeMap<String, TopicTable>>,
     memory: MemoryReservation,
-    /// Whether the statement has a `*`, so that a field without a column would be missing from its result.
-    pub(crate) has_wildcard: AtomicBool,
+    /// Those of the statement, which are set before any table is loaded.
+    pub(crate) references: Mutex<Arc<FieldReferences>>,
 }
 
 impl TopicCatalog {
@@ -70,7 +73,27 @@ impl TopicCatalog {
             memory: query.reservation("catalog"),
             query,
             tables: Mutex::default(),
-            has_wildcard: AtomicBool::new(false),
+            references: Mutex::default(),
+        }
+    }
+
+    /// Returns a copy for planning, in which the inferred integer columns of `table` are doubles.
+    pub(crate) fn with_fractions(&self, table: &TopicTable) -> Self {
+        let (mut tables, columns) = (
+            lock(&self.tables).clone(),
+            TableSchema::for_query(&table.types.with_fractions()),
+        );
+        tables.insert(
+            table.topic.name.to_string(),
+            TopicTable {
+                columns,
+                selection: RecordSelection::All,
+                ..table.clone()
+            },
+        );
+        Self {
+            tables: Mutex::new(tables),
+            ..Self::new(Arc::clone(&self.query))
         }
     }
 
@@ -94,22 +117,30 @@ impl TopicCatalog {
         let topic = TopicSnapshot::load(&mut client, name).await?;
         let sample = TopicReader::new(client, &topic).sample().await?;
         let mut types = TopicTypes::discover(name, self.query.registry.as_ref(), &sample, None)?;
+        let mut examined = Offsets::new();
         // A sample proves that the caller may read the topic.
         if !sample.is_empty() {
             let known: EncodedTypes = self
                 .query
                 .service
                 .request(&WorkerMessage::LoadTypes(cache_key(&topic)))?;
-            let decode =
-                |bytes: ByteBuf| ciborium::from_reader(&bytes[..]).unwrap_or(ValueType::Null);
-            types.merge(decode(known.declared), decode(known.inferred));
+            let decode = |bytes: ByteBuf| -> (ValueType, Offsets) {
+                ciborium::from_reader(&bytes[..]).unwrap_or_default()
+            };
+            let (declared, inferred) = (decode(known.declared), decode(known.inferred));
+            types.merge(declared.0, inferred.0);
+            let in_both = |(partition, end): (i32, i64)| {
+                Some((partition, end.min(*inferred.1.get(&partition)?)))
+            };
+            examined.extend(declared.1.into_iter().filter_map(in_both));
         }
         Ok(TopicTable {
             query: Arc::clone(&self.query),
             topic: Arc::new(topic),
             columns: TableSchema::for_query(&types),
             types: Arc::new(types),
-            needs_all_fields: self.has_wildcard.load(Ordering::Relaxed),
+            examined,
+            references: Arc::clone(&lock(&self.references)),
             selection: RecordSelection::All,
         })
     }
@@ -154,16 +185,26 @@ impl TopicCatalog {
             return error;
         };
         let widened = self
-            .widen(&misfit.table, Some(&misfit), 16 * EXAMINED_BYTES)
+            .widen(&misfit.table, Some(&misfit), EXAMINED_BYTES_MAX)
             .await;
         widened.err().unwrap_or(error)
     }
 
-    /// Widens the types of these tables for all their records. Returns whether any columns changed.
-    pub(crate) async fn examine_completely(&self, tables: Vec<TopicTable>) -> QueryResult<bool> {
+    /// Widens the types of these tables for all their records. Returns whether any columns changed. If a topic is too large, the
+    /// error suggests `remedy`.
+    pub(crate) async fn examine_completely(
+        &self,
+        tables: Vec<TopicTable>,
+        remedy: &str,
+    ) -> QueryResult<bool> {
         let mut is_wider = false;
         for table in BTreeMap::from_iter(tables.iter().map(|it| (&it.topic.name, it))).values() {
-            is_wider |= self.widen(table, None, usize::MAX).await?;
+            is_wider |= self.widen(table, None, EXAMINED_BYTES_MAX).await?;
+            let name = &*table.topic.name;
+            if !unexamined_ranges(&lock(&self.tables)[name]).is_empty() {
+                return Err(ErrorKind::TooComplex.error(format!("the meaning of this query depends on all records in topic {name}, and not all could be examined. Run it again \
+                     to examine more, or {remedy}")));
+            }
         }
         Ok(is_wider)
     }
@@ -177,14 +218,16 @@ impl TopicCatalog {
     ) -> QueryResult<bool> {
         let name = table.topic.name.to_string();
         let mut table = lock(&self.tables)[&name].clone();
-        let types = Box::pin(self.examine(&table, misfit, bytes)).await?;
-        let columns = TableSchema::for_query(&types);
-        if columns.arrow() == table.columns.arrow() {
+        if misfit.is_none() && unexamined_ranges(&table).is_empty() {
             return Ok(false);
         }
+        let types = Box::pin(self.examine(&mut table, misfit, bytes)).await?;
+        let columns = TableSchema::for_query(&types);
+        let is_wider = columns.arrow() != table.columns.arrow();
         let encode = |value: &ValueType| {
             let mut bytes = Vec::new();
-            ciborium::into_writer(value, &mut bytes).expect("types are plain data");
+            ciborium::into_writer(&(value, &table.examined), &mut bytes)
+                .expect("types are plain data");
             ByteBuf::from(bytes)
         };
         let found = EncodedTypes {
@@ -196,12 +239,12 @@ impl TopicCatalog {
             .send::<()>(&WorkerMessage::StoreTypes(cache_key(&table.topic), found))?;
         (table.types, table.columns) = (Arc::new(types), columns);
         lock(&self.tables).insert(name, table);
-        Ok(true)
+        Ok(is_wider)
     }
 
     async fn examine(
         &self,
-        table: &TopicTable,
+        table: &mut TopicTable,
         misfit: Option<&Misfit>,
         mut bytes: usize,
     ) -> QueryResult<TopicTypes> {
@@ -209,7 +252,12 @@ impl TopicCatalog {
             TopicTypes::clone(&table.types),
             self.query.registry.as_ref(),
         );
-        let mut ranges = Vec::from_iter(table.topic.partitions.clone());
+        let mut ranges = unexamined_ranges(table);
+        let starts = Offsets::from_iter(
+            ranges
+                .iter()
+                .map(|(partition, range)| (*partition, range.start)),
+        );
         if let Some(Misfit {
             partition, record, ..
         }) = misfit
@@ -226,6 +274,10 @@ impl TopicCatalog {
         }
         let mut reader = TopicReader::new(self.query.connect().await?, &table.topic);
         for (partition, range) in ranges {
+            let (is_contiguous, end) = (range.start == starts[&partition], range.end);
+            if range.is_empty() {
+                continue;
+            }
             reader.assign(partition, range);
             loop {
                 // If the query needs records that cannot be read, it reports that itself.
@@ -235,15 +287,32 @@ impl TopicCatalog {
                     _ => return Ok(types),
                 };
                 types.observe(registry, &chunk.records)?;
+                table
+                    .examined
+                    .extend(is_contiguous.then_some((partition, chunk.next_offset.min(end))));
                 let sizes = chunk
                     .records
                     .iter()
                     .map(|it| it.value.as_ref().map_or(0, |value| value.len()));
                 bytes = bytes.saturating_sub(sizes.map(|size| size.max(RECORD_BYTES_MIN)).sum());
             }
+            table
+                .examined
+                .extend(is_contiguous.then_some((partition, end)));
         }
         Ok(types)
     }
+}
+
+fn unexamined_ranges(table: &TopicTable) -> Vec<(i32, Range<i64>)> {
+    let rest = |(partition, range): (&i32, &Range<i64>)| {
+        let start = table
+            .examined
+            .get(partition)
+            .map_or(range.start, |it| range.start.max(*it));
+        (start < range.end).then_some((*partition, start..range.end))
+    };
+    table.topic.partitions.iter().filter_map(rest).collect()
 }
 
 /// Returns a topic's key in the service's cache of types. Older brokers have no topic IDs.

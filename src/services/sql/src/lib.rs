@@ -34,7 +34,7 @@ mod position;
 mod postgres;
 mod query;
 mod result;
-mod shadowing;
+mod sample_dependence;
 mod size;
 mod slots;
 mod tables;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
 
 use datafusion::arrow::array::AsArray;
@@ -25,8 +24,7 @@ use datafusion::prelude::{SQLOptions, SessionConfig, SessionContext};
 use datafusion::sql::parser::Statement as DataFusionStatement;
 use datafusion::sql::planner::object_name_to_table_reference;
 use datafusion::sql::sqlparser::ast::{
-    Expr, ObjectName, Select, SelectItem, Spanned, Statement, TableFactor, Value, Visit, Visitor,
-    visit_expressions_mut,
+    Expr, ObjectName, Spanned, Statement, TableFactor, Value, Visit, Visitor, visit_expressions_mut,
 };
 use datafusion::sql::sqlparser::tokenizer::Location;
 use datafusion_pg_catalog::pg_catalog::context::EmptyContextProvider;
@@ -36,13 +34,14 @@ use datafusion_pg_catalog::sql::rules::{
     FixVersionColumnName, SqlStatementRewriteRule, StripCallableQualifier,
 };
 use futures_util::TryStreamExt as _;
+use tailwater_service::lock;
 
 use crate::catalog::{DATABASE, SCHEMA, TopicCatalog};
 use crate::error::{ErrorKind, QueryResult};
 use crate::pg_catalog::{self, INFORMATION_SCHEMA, PG_CATALOG, PgCatalog, TableListing};
 use crate::postgres::SERVER_VERSION;
 use crate::query::{BATCH_ROWS, QueryContext};
-use crate::shadowing::ImplicitReferences;
+use crate::sample_dependence::{self, FieldReferences};
 use crate::tables::{LatestFunction, SearchFunction};
 use crate::worker::WorkerMessage;
 use crate::{corrections, dialect, formats, parser, position};
@@ -107,16 +106,50 @@ impl QueryPlanner {
         parameters: &[ScalarValue],
     ) -> QueryResult<Self> {
         let planner = Self::with_known_columns(catalog, sql, parameters).await?;
-        // The caller reports a statement that cannot be planned.
-        if let Some(references) = ImplicitReferences::of(&planner.statement)
-            && let Ok(plan) = Box::pin(planner.plan(parameters)).await
-            && catalog
-                .examine_completely(references.affected_tables(&plan)?)
-                .await?
-        {
-            return Self::with_known_columns(catalog, sql, parameters).await;
+        match Box::pin(planner.examine_tables(sql, parameters)).await? {
+            true => Self::with_known_columns(catalog, sql, parameters).await,
+            false => Ok(planner),
         }
-        Ok(planner)
+    }
+
+    /// Examines the tables in which a record that the statement does not read could change its meaning. Returns whether
+    /// any columns changed.
+    async fn examine_tables(&self, sql: &str, parameters: &[ScalarValue]) -> QueryResult<bool> {
+        let (catalog, references) = (&self.catalog, Arc::clone(&lock(&self.catalog.references)));
+        if !references.may_depend_on_unread_records() {
+            return Ok(false);
+        }
+        // The caller reports a statement that cannot be planned.
+        let Ok(plan) = self.plan(parameters).await else {
+            return Ok(false);
+        };
+        let remedy =
+            "name the table of each outer column in a subquery, and use USING in place of NATURAL";
+        let mut is_wider = catalog
+            .examine_completely(references.shadowing_tables(&plan)?, remedy)
+            .await?;
+        let divisions = sample_dependence::count_integer_divisions(&plan)?;
+        if divisions == 0 {
+            return Ok(is_wider);
+        }
+        let optimized = self.context.state().optimize(&plan).ok();
+        for table in sample_dependence::partly_read_tables(&plan, optimized.as_ref())? {
+            let other = Self::with_known_columns(
+                &Arc::new(catalog.with_fractions(&table)),
+                sql,
+                parameters,
+            )
+            .await?;
+            let remaining = other
+                .plan(parameters)
+                .await
+                .and_then(|it| Ok(sample_dependence::count_integer_divisions(&it)?));
+            if remaining.ok() != Some(divisions) {
+                let remedy = "say whether a division rounds, as in div(n, 2) or n / 2.0";
+                is_wider |= catalog.examine_completely(vec![table], remedy).await?;
+            }
+        }
+        Ok(is_wider)
     }
 
     async fn with_known_columns(
@@ -274,9 +307,7 @@ impl QueryPlanner {
         let references = self.context.state().resolve_table_references(&statement)?;
         let mut locations = TableLocations::default();
         let _ = self.statement.visit(&mut locations);
-        self.catalog
-            .has_wildcard
-            .store(locations.has_wildcard, Ordering::Relaxed);
+        *lock(&self.catalog.references) = Arc::new(FieldReferences::of(&self.statement));
         for reference in references
             .iter()
             .filter(|reference| reference.schema().is_none_or(|schema| schema == SCHEMA))
@@ -423,22 +454,10 @@ fn new_session(query: &Arc<QueryContext>, topics: &Arc<TopicCatalog>) -> Result<
 struct TableLocations {
     tables: BTreeMap<TableReference, Location>,
     is_in_call: bool,
-    has_wildcard: bool,
 }
 
 impl Visitor for TableLocations {
     type Break = ();
-
-    fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<()> {
-        let mut items = select.projection.iter();
-        self.has_wildcard |= items.any(|it| {
-            matches!(
-                it,
-                SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..)
-            )
-        });
-        ControlFlow::Continue(())
-    }
 
     fn pre_visit_table_factor(&mut self, table: &TableFactor) -> ControlFlow<()> {
         self.is_in_call = matches!(table, TableFactor::Table { args: Some(_), .. });

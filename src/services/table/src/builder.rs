@@ -126,6 +126,13 @@ impl BatchBuilder {
         self.reads_fields |= !types.is_unstructured && types.inferred != ValueType::Null;
     }
 
+    /// Makes top-level fields with these names an [`AppendError::UnknownField`], even if others without a column are skipped.
+    pub fn watch_fields(&mut self, types: &TopicTypes, names: impl Iterator<Item = String>) {
+        self.table
+            .watched
+            .extend(names.filter(|_| !types.is_unstructured));
+    }
+
     /// Appends a row. The value columns of a tombstone are null.
     ///
     /// # Errors
@@ -240,8 +247,15 @@ impl BatchBuilder {
                 Some(value) => self.write_fields(value, context)?,
                 None => self.table.check_required(row)?,
             }
-        } else if self.reads_whole_value {
+        } else if self.reads_whole_value || !self.table.watched.is_empty() {
             value = or_undecoded(self.values.value(record), record.value.as_deref())?;
+            // No column needs the value's fields, so it may be invalid.
+            if let Some(value) = value.as_ref().filter(|_| !self.table.watched.is_empty())
+                && let Err(error) = self.write_fields(value, context)
+                && matches!(*error, AppendError::UnknownField(_))
+            {
+                return Err(error);
+            }
         }
         for &(position, kind) in &self.metadata {
             let column = &mut self.table.columns[position];

@@ -82,6 +82,22 @@ impl TopicTypes {
         widen(&mut self.inferred, inferred);
     }
 
+    /// Returns the types that there would be if every inferred integer field had a fraction in some record.
+    #[must_use]
+    pub fn with_fractions(&self) -> Self {
+        fn replace(value: &mut ValueType) {
+            match value {
+                ValueType::Int32 | ValueType::Int64 => *value = ValueType::Float64,
+                ValueType::List(item) => replace(item),
+                ValueType::Struct(fields) => fields.iter_mut().for_each(|it| replace(&mut it.1)),
+                _ => {}
+            }
+        }
+        let mut types = self.clone();
+        replace(&mut types.inferred);
+        types
+    }
+
     /// Widens the types, and returns the last Protobuf payload.
     pub(crate) fn observe_for(
         &mut self,

@@ -1,6 +1,6 @@
 //! Dispatch of a JSON object's members to columns.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use arrow::datatypes::Fields;
 use jiter::{Jiter, Peek};
@@ -24,6 +24,8 @@ struct KnownField {
 pub(crate) struct StructColumns {
     /// The columns in the schema's order. Those that are not projected stay empty.
     pub(crate) columns: Vec<Column>,
+    /// The fields without a column that are never skipped.
+    pub(crate) watched: BTreeSet<String>,
     fields: Vec<KnownField>,
     /// Indexes into `fields`.
     by_name: BTreeMap<String, usize>,
@@ -62,6 +64,7 @@ impl StructColumns {
                 .iter()
                 .map(|field| Column::new(field, &prefix))
                 .collect::<Result<_, _>>()?,
+            watched: BTreeSet::new(),
             successors: vec![0; positions.len() + 1],
             required: positions.values().copied().filter(is_required).collect(),
             fields: positions.into_iter().map(known).collect(),
@@ -103,7 +106,9 @@ impl StructColumns {
                     self.columns[field.position].read(row, json, context)?;
                     context.nest_overflow(overflowed, || field.name.clone())?;
                 }
-                None if !(context.skips_unknown_fields && self.prefix.is_empty()) => {
+                None if !(context.skips_unknown_fields && self.prefix.is_empty())
+                    || self.watched.contains(name) =>
+                {
                     self.read_unknown(name.to_owned(), row, json, context)?;
                 }
                 _ => json.next_skip()?,

@@ -14,12 +14,13 @@ use datafusion::common::{Result, project_schema};
 use datafusion::logical_expr::{Expr, TableProviderFilterPushDown, TableType};
 use datafusion::physical_plan::ExecutionPlan;
 use tailwater_analytics_api::SearchRequest;
-use tailwater_source::TopicSnapshot;
+use tailwater_source::{Offsets, TopicSnapshot};
 use tailwater_table::{TableSchema, TopicTypes};
 
 pub(crate) use self::functions::{LatestFunction, SearchFunction};
 use self::scan::{ScanSpec, TopicScanExec};
 use crate::query::QueryContext;
+use crate::sample_dependence::FieldReferences;
 
 const SCORE: &str = "_score";
 
@@ -39,8 +40,9 @@ pub(crate) struct TopicTable {
     pub(crate) topic: Arc<TopicSnapshot>,
     pub(crate) types: Arc<TopicTypes>,
     pub(crate) columns: TableSchema,
-    /// Whether a top-level field without a column calls for a new one.
-    pub(crate) needs_all_fields: bool,
+    /// The offsets below which `types` hold all records.
+    pub(crate) examined: Offsets,
+    pub(crate) references: Arc<FieldReferences>,
     pub(crate) selection: RecordSelection,
 }
 

@@ -239,6 +239,8 @@ impl<'a> RowWriter<'a> {
             columns,
             query,
             topic,
+            types,
+            references,
             ..
         } = &spec.table;
         let is_score = |index: &usize| *index == columns.arrow().fields().len();
@@ -260,10 +262,11 @@ impl<'a> RowWriter<'a> {
             &topic.name,
             query.registry.clone(),
         );
-        builder.skip_unknown_fields(!spec.table.needs_all_fields);
-        if spec.table.needs_all_fields {
-            builder.check_fields(&spec.table.types);
+        builder.skip_unknown_fields(!references.has_wildcard);
+        if references.has_wildcard {
+            builder.check_fields(types);
         }
+        builder.watch_fields(types, references.names_missing_from(&spec.table));
         Self {
             spec,
             builder,

@@ -1,0 +1,231 @@
+//! The ways in which a record outside a topic's sample can change what a valid statement means.
+//!
+//! - A new field adds a column to `*`, makes a bare name in a join ambiguous, and takes precedence over an alias in `GROUP BY`.
+//!   That changes values only if the query reads the record, so scans look for such fields.
+//! - A new field hides an outer column of its name in a subquery, and adds a condition to a natural join. A fraction makes `/`
+//!   stop rounding. These affect all rows, so the whole topic is examined first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
+
+use datafusion::catalog::TableProvider as _;
+use datafusion::common::Result;
+use datafusion::common::tree_node::{TreeNode as _, TreeNodeRecursion};
+use datafusion::datasource::source_as_provider;
+use datafusion::logical_expr::utils::merge_schema;
+use datafusion::logical_expr::{self, ExprSchemable as _, LogicalPlan, Operator};
+use datafusion::sql::sqlparser::ast::{
+    BinaryOperator, Expr, OrderByKind, Query, Select, SelectItem, Statement, Visit as _, Visitor,
+};
+
+use crate::dialect::normalized;
+use crate::tables::{RecordSelection, TopicTable};
+
+/// The parts of a statement whose meaning depends on the fields that its tables have.
+#[derive(Debug, Default)]
+pub(crate) struct FieldReferences {
+    pub(crate) has_wildcard: bool,
+    /// How often each name occurs without a table, where it could mean a field.
+    bare_names: BTreeMap<String, usize>,
+    names_in_subqueries: BTreeSet<String>,
+    has_natural_join: bool,
+    has_division: bool,
+    depth: usize,
+}
+
+impl Visitor for FieldReferences {
+    type Break = ();
+
+    fn pre_visit_query(&mut self, _: &Query) -> ControlFlow<()> {
+        self.depth += 1;
+        ControlFlow::Continue(())
+    }
+
+    fn post_visit_query(&mut self, query: &Query) -> ControlFlow<()> {
+        self.depth -= 1;
+        // As a whole item of ORDER BY, an alias takes precedence.
+        if let Some(select) = query.body.as_select()
+            && let Some(OrderByKind::Expressions(keys)) = query.order_by.as_ref().map(|it| &it.kind)
+        {
+            for key in keys {
+                if let Expr::Identifier(name) = &key.expr
+                    && select.projection.iter().any(
+                        |it| matches!(it, SelectItem::ExprWithAlias { alias, .. } if alias == name),
+                    )
+                {
+                    self.bare_names
+                        .entry(normalized(name))
+                        .and_modify(|count| *count -= 1);
+                }
+            }
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_select(&mut self, select: &Select) -> ControlFlow<()> {
+        let mut items = select.projection.iter();
+        self.has_wildcard |= items.any(|it| {
+            matches!(
+                it,
+                SelectItem::Wildcard(_) | SelectItem::QualifiedWildcard(..)
+            )
+        });
+        ControlFlow::Continue(())
+    }
+
+    fn pre_visit_expr(&mut self, expr: &Expr) -> ControlFlow<()> {
+        match expr {
+            Expr::Identifier(name) => {
+                *self.bare_names.entry(normalized(name)).or_default() += 1;
+                self.names_in_subqueries
+                    .extend((self.depth > 1).then(|| normalized(name)));
+            }
+            Expr::BinaryOp { op, .. } => self.has_division |= *op == BinaryOperator::Divide,
+            _ => {}
+        }
+        ControlFlow::Continue(())
+    }
+}
+
+impl FieldReferences {
+    pub(crate) fn of(statement: &Statement) -> Self {
+        // The same word in a literal only costs time.
+        let mut found = Self {
+            has_natural_join: statement.to_string().contains(" NATURAL "),
+            ..Self::default()
+        };
+        let _ = statement.visit(&mut found);
+        found.bare_names.retain(|_, count| *count > 0);
+        found
+    }
+
+    pub(crate) fn may_depend_on_unread_records(&self) -> bool {
+        self.has_natural_join || self.has_division || !self.names_in_subqueries.is_empty()
+    }
+
+    /// Returns the bare names that are not columns of `table`.
+    pub(crate) fn names_missing_from(&self, table: &TopicTable) -> impl Iterator<Item = String> {
+        let schema = table.schema();
+        self.bare_names
+            .keys()
+            .filter(move |name| schema.column_with_name(name).is_none())
+            .cloned()
+    }
+
+    /// Returns the tables of the statement's plan whose fields must all be known.
+    pub(crate) fn shadowing_tables(&self, plan: &LogicalPlan) -> Result<Vec<TopicTable>> {
+        if self.has_natural_join {
+            return tables_of(plan);
+        }
+        let mut affected = Vec::new();
+        plan.apply_with_subqueries(|node| {
+            let LogicalPlan::Subquery(subquery) = node else {
+                return Ok(TreeNodeRecursion::Continue);
+            };
+            for reference in &subquery.outer_ref_columns {
+                if let logical_expr::Expr::OuterReferenceColumn(_, column) = reference
+                    && self.names_in_subqueries.contains(&column.name)
+                {
+                    let lacks_column = |table: &TopicTable| {
+                        table
+                            .columns
+                            .arrow()
+                            .column_with_name(&column.name)
+                            .is_none()
+                    };
+                    affected.extend(tables_of(node)?.into_iter().filter(lacks_column));
+                }
+            }
+            Ok(TreeNodeRecursion::Continue)
+        })?;
+        Ok(affected)
+    }
+}
+
+/// Returns the number of divisions in a plan that round, or whose type is unknown.
+pub(crate) fn count_integer_divisions(plan: &LogicalPlan) -> Result<usize> {
+    let mut count = 0;
+    plan.apply_with_subqueries(|node| {
+        node.apply_expressions(|root| {
+            root.apply(|expr| {
+                let is_division = match expr {
+                    logical_expr::Expr::ScalarFunction(call) => call.name() == "/",
+                    logical_expr::Expr::BinaryExpr(binary) => binary.op == Operator::Divide,
+                    _ => false,
+                };
+                count += usize::from(
+                    is_division
+                        && expr
+                            .get_type(&merge_schema(&node.inputs()))
+                            .ok()
+                            .is_none_or(|it| it.is_integer()),
+                );
+                Ok(TreeNodeRecursion::Continue)
+            })
+        })
+    })?;
+    Ok(count)
+}
+
+/// Returns the tables of which a plan may return a row before it has read all records.
+pub(crate) fn partly_read_tables(
+    plan: &LogicalPlan,
+    optimized: Option<&LogicalPlan>,
+) -> Result<Vec<TopicTable>> {
+    let mut drained = Vec::new();
+    optimized
+        .map(|it| find_drained_scans(it, false, &mut drained))
+        .transpose()?;
+    let mut tables = tables_of(plan)?;
+    for scan in drained {
+        if let Some(index) = tables
+            .iter()
+            .position(|it| it.topic.name == scan.topic.name)
+        {
+            tables.remove(index);
+        }
+    }
+    tables.sort_by(|a, b| a.topic.name.cmp(&b.topic.name));
+    tables.dedup_by(|a, b| a.topic.name == b.topic.name);
+    Ok(tables)
+}
+
+/// Finds the scans of whole topics below a sort or an aggregate, which consume all their input.
+fn find_drained_scans(
+    node: &LogicalPlan,
+    is_drained: bool,
+    found: &mut Vec<TopicTable>,
+) -> Result<()> {
+    let is_drained = match node {
+        LogicalPlan::TableScan(scan) if is_drained && scan.filters.is_empty() => {
+            found.extend(
+                tables_of(node)?
+                    .into_iter()
+                    .filter(|it| matches!(it.selection, RecordSelection::All)),
+            );
+            return Ok(());
+        }
+        LogicalPlan::Sort(_) => true,
+        LogicalPlan::Aggregate(aggregate) => is_drained || !aggregate.aggr_expr.is_empty(),
+        LogicalPlan::Limit(_) => false,
+        _ => is_drained,
+    };
+    node.inputs()
+        .into_iter()
+        .try_for_each(|input| find_drained_scans(input, is_drained, found))
+}
+
+fn tables_of(plan: &LogicalPlan) -> Result<Vec<TopicTable>> {
+    let mut tables = Vec::new();
+    plan.apply_with_subqueries(|node| {
+        if let LogicalPlan::TableScan(scan) = node {
+            tables.extend(
+                source_as_provider(&scan.source)?
+                    .downcast_ref::<TopicTable>()
+                    .cloned(),
+            );
+        }
+        Ok(TreeNodeRecursion::Continue)
+    })?;
+    Ok(tables)
+}
