@@ -35,7 +35,8 @@ def test_rows_documents_and_dead_letters_are_written_once(broker, service, jobs)
             assert producer.flush(120) == 0
             if order["id"] == count - 50:
                 node.kill()
-        service.wait_for_job("sinks", sink, has_committed_all)
+        status = service.wait_for_job("sinks", sink, has_committed_all)["status"]
+        assert (status["records_written"], status["records_rejected"]) == (count, count)
         service.wait_for_job("indexes", index, has_committed_all)
         assert jobs.ids(sink) == list(range(count))
         assert service.request("POST", "/v1/search", {"topic": topic, "query": ""}).ok()["total"] == count

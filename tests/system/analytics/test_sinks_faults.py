@@ -78,6 +78,7 @@ class ProxiedSinks(Lake):
         self.append()
         for table in self.caught_up(self.tables):
             assert sorted(table.column("n")) == list(range(self.count)), table.location
+            assert self.service.wait_until_caught_up("sinks", table.name)["status"]["records_written"] == self.count, table.location
 
     def kill_during_commits(self, kills):
         steps = [("add-snapshot",), ("PUT ", "_delta_log"), ("PUT ", "/commits/"), ("x-amz-copy-source",), ("PUT ", "/snap-"), ("PUT ", "/staging/"), ("PUT ", ".parquet")]

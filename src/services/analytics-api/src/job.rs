@@ -171,7 +171,7 @@ pub struct Job {
     pub status: JobStatus,
 }
 
-/// The progress of a job. After a crash, the record counts can miss the last commits; the offsets are exact.
+/// The progress of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStatus {
     /// The state.

@@ -16,6 +16,7 @@
 //! ```
 
 mod access;
+mod counts;
 mod dead_letters;
 mod directory;
 mod error;

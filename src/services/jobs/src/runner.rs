@@ -14,6 +14,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::counts::{CommitId, PendingCommits, RecordCounts};
 use crate::login::OwnerLogin;
 use crate::session::{Session, forget_topic};
 use crate::state::{Report, StoredJob};
@@ -39,7 +40,12 @@ pub(crate) struct RunningJob {
 
 impl RunningJob {
     /// Starts a job unless it is paused or has failed. Its counters continue from `status`.
-    pub(crate) fn start(runtime: &Arc<JobRuntime>, job: StoredJob, status: JobStatus) -> Self {
+    pub(crate) fn start(
+        runtime: &Arc<JobRuntime>,
+        job: StoredJob,
+        status: JobStatus,
+        pending: PendingCommits,
+    ) -> Self {
         let status = match job.status().state {
             JobState::Failed => job.status(),
             JobState::Paused => JobStatus {
@@ -59,6 +65,7 @@ impl RunningJob {
             runtime: Arc::clone(runtime),
             job,
             status: Mutex::new(status),
+            pending: Mutex::new(pending),
             states: Mutex::default(),
             sessions: Semaphore::new(SESSIONS_MAX),
             takes_turns: AtomicBool::new(false),
@@ -78,11 +85,13 @@ impl RunningJob {
     }
 
     pub(crate) fn report(&self) -> Report {
+        let pending = lock(&self.runner.pending);
         let mut status = lock(&self.runner.status).clone();
         limit_partitions(&mut status);
         Report {
             revision: self.job().revision,
             status,
+            pending: pending.clone(),
         }
     }
 
@@ -121,6 +130,8 @@ pub(crate) struct Runner {
     pub(crate) runtime: Arc<JobRuntime>,
     pub(crate) job: StoredJob,
     pub(crate) status: Mutex<JobStatus>,
+    /// Locked before `status`.
+    pending: Mutex<PendingCommits>,
     pub(crate) is_topic_deleted: AtomicBool,
     /// The state and the error of the work on each topic. The job's are those of the worst.
     states: Mutex<BTreeMap<String, (JobState, Option<String>)>>,
@@ -144,6 +155,29 @@ impl Runner {
             .subscribe()
             .wait_for(|is_stopping| *is_stopping)
             .await;
+    }
+
+    /// Waits until the counts of a commit are stored. If the job has moved, this waits until the scheduler cancels it.
+    pub(crate) async fn prepare_commit(&self, id: CommitId, counts: RecordCounts) {
+        loop {
+            let reported = self.runtime.reported.notified();
+            lock(&self.pending).insert(id, counts);
+            let stored = self
+                .runtime
+                .state()
+                .local_report(self.job.id)
+                .and_then(|it| it.pending.get(id));
+            if stored == Some(counts) {
+                return;
+            }
+            self.runtime.changed.notify_one();
+            reported.await;
+        }
+    }
+
+    /// Adds the counts of a commit that is in the output to the status.
+    pub(crate) fn complete_commit(&self, id: CommitId) {
+        lock(&self.pending).complete(id, &mut lock(&self.status));
     }
 
     pub(crate) fn state_of(&self, topic: &str) -> JobState {

@@ -50,6 +50,8 @@ pub struct JobRuntime {
     pub(crate) metrics: JobMetrics,
     /// Makes the scheduler run before its next tick.
     pub(crate) changed: Notify,
+    /// Notified after each round of the scheduler, which stores the jobs' reports.
+    pub(crate) reported: Notify,
     /// Held while a request checks the state and writes a change that depends on it.
     pub(crate) changing: Mutex<()>,
     kafka: Config,
@@ -70,6 +72,7 @@ impl JobRuntime {
             log: JobLog::new(own, known_brokers.clone(), config.jobs.clone()),
             metrics: JobMetrics::new(context),
             changed: Notify::new(),
+            reported: Notify::new(),
             changing: Mutex::default(),
             instance: OnceCell::new(),
             config,

@@ -44,6 +44,7 @@ impl Scheduler {
         let mut logged = None;
         loop {
             let error = self.round().await.err().map(|error| error.to_string());
+            self.runtime.reported.notify_waiters();
             // Short failures are normal while the broker starts or a leader changes.
             if self.last_sync.elapsed() >= SESSION_TIMEOUT && error.is_some() {
                 // Other instances may have taken the jobs, or a user may have paused them.
@@ -139,13 +140,20 @@ impl Scheduler {
 
     /// Starts a job, or restarts it if its settings have changed. Returns its status if that is not stored yet.
     fn supervise(&mut self, job: &StoredJob) -> Option<Record> {
-        let start = |status| RunningJob::start(&self.runtime, job.clone(), status);
-        let running = self
-            .running
-            .entry(job.id)
-            .or_insert_with(|| start(job.status()));
+        let start =
+            |status, pending| RunningJob::start(&self.runtime, job.clone(), status, pending);
+        let running = self.running.entry(job.id).or_insert_with(|| {
+            start(
+                job.status(),
+                job.report
+                    .as_ref()
+                    .map(|it| it.pending.clone())
+                    .unwrap_or_default(),
+            )
+        });
         if running.job().revision != job.revision && running.stop() {
-            *running = start(running.report().status);
+            let last = running.report();
+            *running = start(last.status, last.pending);
         }
         let report = running.report();
         self.runtime

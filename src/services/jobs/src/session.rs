@@ -9,6 +9,7 @@ use tailwater_service::lock;
 use tailwater_source::{Offsets, RecordChunk, SourceError, TopicReader, TopicSnapshot};
 use tokio::time::Instant;
 
+use crate::counts::{CommitId, RecordCounts};
 use crate::dead_letters::DeadLetters;
 use crate::login::OwnerLogin;
 use crate::runner::Runner;
@@ -35,8 +36,7 @@ pub(crate) struct Session<'a> {
     committed: Offsets,
     positions: Offsets,
     /// The counts since the last commit.
-    records_written: u64,
-    records_rejected: u64,
+    counts: RecordCounts,
     commit_due: Instant,
     refresh_due: Instant,
     login_due_ms: i64,
@@ -81,6 +81,7 @@ impl<'a> Session<'a> {
         };
         let writer = job_type.open(context.clone()).await?;
         let committed = writer.committed();
+        runner.complete_commit(CommitId::new(context.topic.id, &committed));
         if committed.is_empty() && !is_one_of_several {
             let mut status = lock(&runner.status);
             (status.records_written, status.records_rejected) = (0, 0);
@@ -94,8 +95,7 @@ impl<'a> Session<'a> {
             dead_letters: None,
             committed,
             positions: Offsets::new(),
-            records_written: 0,
-            records_rejected: 0,
+            counts: RecordCounts::default(),
             commit_due: Instant::now() + writer.commit_interval(),
             refresh_due: Instant::now(),
             login_due_ms: login.renew_at_ms,
@@ -210,7 +210,7 @@ impl<'a> Session<'a> {
         {
             self.positions
                 .insert(chunk.partition, chunk.records[first.index].offset);
-            self.records_written += first.index as u64;
+            self.counts.written += first.index as u64;
             let rejection = self.describe(&chunk, first);
             let error = JobError::Fatal(format!(
                 "{rejection}; to get past it, set --on-error to skip or dead-letter"
@@ -230,8 +230,8 @@ impl<'a> Session<'a> {
             lock(&self.runner.status).warning = Some(shorten(&self.describe(&chunk, last)));
         }
         self.positions.insert(chunk.partition, chunk.next_offset);
-        self.records_written += (chunk.records.len() - rejections.len()) as u64;
-        self.records_rejected += rejections.len() as u64;
+        self.counts.written += (chunk.records.len() - rejections.len()) as u64;
+        self.counts.rejected += rejections.len() as u64;
         Ok(())
     }
 
@@ -257,23 +257,25 @@ impl<'a> Session<'a> {
         if offsets == self.committed {
             return Ok(());
         }
+        let id = CommitId::new(self.context.topic.id, &offsets);
+        self.counts.overflowed = self.writer.take_overflowed();
+        self.runner
+            .prepare_commit(id, std::mem::take(&mut self.counts))
+            .await;
         let turn = self.runner.committing.lock().await;
         self.writer.commit(&offsets).await?;
         drop(turn);
+        self.runner.complete_commit(id);
         self.committed = offsets;
         self.commit_due = Instant::now() + self.writer.commit_interval();
         {
             let mut status = lock(&self.runner.status);
-            status.records_written += std::mem::take(&mut self.records_written);
-            status.records_rejected += std::mem::take(&mut self.records_rejected);
-            status.records_overflowed += self.writer.take_overflowed();
             // A warning about lost records matters more.
             status.warning = status.warning.take().or(self
                 .writer
                 .take_warning()
                 .as_deref()
                 .map(shorten));
-            status.last_commit_ms = Some(now_ms());
         }
         self.report_committed();
         self.runner.runtime.changed.notify_one();

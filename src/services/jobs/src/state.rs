@@ -13,6 +13,8 @@ use tailwater_source::Offsets;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use crate::counts::PendingCommits;
+
 /// A value in the jobs topic.
 pub(crate) trait Entry: Serialize + DeserializeOwned {
     /// The first part of the key.
@@ -87,6 +89,8 @@ pub(crate) struct Claim {
 pub(crate) struct Report {
     pub(crate) revision: i64,
     pub(crate) status: JobStatus,
+    #[serde(default)]
+    pub(crate) pending: PendingCommits,
 }
 
 /// A live instance. Another instance deletes the entry when it is no longer rewritten.
@@ -251,6 +255,12 @@ impl ClusterState {
 
     pub(crate) fn is_local(&self, job: &StoredJob) -> bool {
         job.instance.is_some() && job.instance == self.local_instance
+    }
+
+    /// Returns the stored report of a job that this instance has. An instance that claims the job later will read it.
+    pub(crate) fn local_report(&self, id: Uuid) -> Option<&Report> {
+        let is_local = Some(self.claims.get(&id)?.1.instance) == self.local_instance;
+        is_local.then_some(&*self.reports.get(&id)?.1)
     }
 
     pub(crate) fn describe(&self, job: &StoredJob) -> Job {

@@ -1,0 +1,93 @@
+//! The record counts of commits whose outcome is not known yet.
+//!
+//! A job's output and its status cannot change atomically. So the counts of a commit are stored with the status before it
+//! starts, and are added to the totals by whichever instance finds its offsets in the output.
+
+use serde::{Deserialize, Serialize};
+use tailwater_analytics_api::JobStatus;
+use tailwater_source::Offsets;
+use uuid::Uuid;
+
+/// Maximum pending commits of one topic and of one job. A commit that has failed may still take effect. At a limit the oldest
+/// is forgotten.
+const PENDING_PER_TOPIC_MAX: usize = 4;
+const PENDING_MAX: usize = 512;
+
+/// What one commit adds to the counts of a [`JobStatus`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RecordCounts {
+    pub(crate) written: u64,
+    pub(crate) rejected: u64,
+    pub(crate) overflowed: u64,
+}
+
+/// The identity of a commit: its topic's ID, and the sum of its offsets, which grows with each commit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CommitId(Uuid, i64);
+
+impl CommitId {
+    pub(crate) fn new(topic_id: Uuid, offsets: &Offsets) -> Self {
+        Self(
+            topic_id,
+            offsets.values().copied().fold(0, i64::wrapping_add),
+        )
+    }
+}
+
+/// The commits that have been announced, but not seen in the output, oldest first.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PendingCommits(Vec<(CommitId, RecordCounts)>);
+
+impl PendingCommits {
+    pub(crate) fn insert(&mut self, id: CommitId, counts: RecordCounts) {
+        self.0.retain(|(other, _)| *other != id);
+        let of_topic = Vec::from_iter((0..self.0.len()).filter(|&index| self.0[index].0.0 == id.0));
+        if of_topic.len() >= PENDING_PER_TOPIC_MAX {
+            self.0.remove(of_topic[0]);
+        } else if self.0.len() >= PENDING_MAX {
+            self.0.remove(0);
+        }
+        self.0.push((id, counts));
+    }
+
+    pub(crate) fn get(&self, id: CommitId) -> Option<RecordCounts> {
+        self.0.iter().find(|it| it.0 == id).map(|it| it.1)
+    }
+
+    /// Counts a commit that is in the output, unless that has been done. The topic's other commits can no longer succeed.
+    pub(crate) fn complete(&mut self, id: CommitId, status: &mut JobStatus) {
+        if let Some(counts) = self.get(id) {
+            self.0.retain(|(other, _)| other.0 != id.0);
+            status.records_written += counts.written;
+            status.records_rejected += counts.rejected;
+            status.records_overflowed += counts.overflowed;
+            status.last_commit_ms = Some(crate::now_ms());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_the_attempt_that_took_effect_once_and_stays_bounded() {
+        let (mut pending, mut status) = (PendingCommits::default(), JobStatus::default());
+        for (topic, written) in (0..200).flat_map(|topic| (1..=9).map(move |it| (topic, it))) {
+            let id = CommitId(Uuid::from_u128(topic), written as i64);
+            pending.insert(
+                id,
+                RecordCounts {
+                    written,
+                    ..RecordCounts::default()
+                },
+            );
+        }
+        assert_eq!(pending.0.len(), PENDING_MAX);
+        for (offset, expected) in [(0, 0), (7, 7), (7, 7), (9, 7)] {
+            pending.complete(CommitId(Uuid::from_u128(199), offset), &mut status);
+            assert_eq!(status.records_written, expected);
+        }
+        assert_eq!(pending.0.len(), PENDING_MAX - PENDING_PER_TOPIC_MAX);
+    }
+}
