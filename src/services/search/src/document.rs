@@ -8,7 +8,8 @@ use tantivy::TantivyDocument;
 
 use crate::decoder::display;
 use crate::schema::{
-    FIELDS, HEADERS, KEY, ValueKind, encode_date, encode_number, is_selected, key_term, value_term,
+    FIELDS, HEADERS, KEY, ValueKind, encode_date, encode_number, is_selected, key_term,
+    signed_word_terms, value_term,
 };
 use crate::tokenizer::PATH_END;
 
@@ -209,6 +210,7 @@ impl Builder<'_> {
         self.buffer.push_str(text);
         document.add_text(FIELDS.text, &self.buffer[path.len()..]);
         document.add_text(FIELDS.stems, &self.buffer[path.len()..]);
+        signed_word_terms(text).for_each(|term| document.add_bytes(FIELDS.values, &term));
         if !has_path {
             return;
         }

@@ -7,10 +7,12 @@ pub(crate) fn has_syntax(text: &str) -> bool {
     !is_balanced || text.contains('"') || text.split_whitespace().any(is_syntax)
 }
 
-/// Returns whether a query requires or excludes a term with `+` or `-`.
-pub(crate) fn has_unary_operator(text: &str) -> bool {
+/// Returns the tokens that a query requires or excludes with `+` or `-`. In a record, they are usually a command's options.
+pub(crate) fn signed_tokens(text: &str) -> impl Iterator<Item = &str> {
     let tokens = text.split_whitespace();
-    tokens.map(|it| it.trim_start_matches('(')).any(is_unary)
+    tokens
+        .map(|it| it.trim_start_matches('('))
+        .filter(|it| is_unary(it))
 }
 
 /// A sign before a digit belongs to a number.

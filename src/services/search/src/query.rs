@@ -13,10 +13,10 @@ use tantivy::query_grammar::{
 use tantivy::schema::{Field, IndexRecordOption};
 
 use crate::error::{Result, invalid};
-use crate::plain_text::{has_syntax, has_unary_operator};
+use crate::plain_text::has_syntax;
 use crate::schema::{
     FIELDS, HEADERS, KEY, OFFSET, PARTITION, TIMESTAMP, ValueKind, encode_date, encode_number,
-    is_selected, is_within, key_term, parse_date, value_term,
+    is_selected, is_within, key_term, parse_date, signed_word_terms, value_term,
 };
 use crate::tokenizer::{PATH_END, stems, tokenize};
 
@@ -55,14 +55,16 @@ pub(crate) fn compile_or_quote(
     has_matches: impl Fn(&dyn Query) -> Result<bool>,
 ) -> Result<BoxQuery> {
     let (query, words) = (compile(text, indexed_fields), tokenize("", text));
-    if !has_syntax(text) || has_unary_operator(text) || !(2..=TERMS_MAX).contains(&words.len()) {
+    if !has_syntax(text) || !(2..=TERMS_MAX).contains(&words.len()) {
         return query;
     }
-    let quoted = phrase_query(FIELDS.text, &words, 0);
+    let signs =
+        Vec::from_iter(signed_word_terms(text).map(|term| term_query(FIELDS.values, &term)));
+    let quoted = filtered(phrase_query(FIELDS.text, &words, 0), &signs);
     match query {
         _ if !has_matches(&*quoted)? => query,
-        // As syntax, `404 NOT FOUND` excludes the very record that it is from.
-        Ok(query) if text.contains("NOT ") => Ok(any_of(vec![query, quoted])),
+        // As syntax, `404 NOT FOUND` and `java -jar` exclude the very records that they are from.
+        Ok(query) if text.contains("NOT ") || !signs.is_empty() => Ok(any_of(vec![query, quoted])),
         Ok(query) if has_matches(&*query)? => Ok(query),
         _ => Ok(quoted),
     }

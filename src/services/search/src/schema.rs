@@ -9,10 +9,11 @@ use tantivy::schema::{
     BytesOptions, FAST, Field, IndexRecordOption, STORED, Schema, TextFieldIndexing, TextOptions,
 };
 
-use crate::tokenizer::PATH_END;
+use crate::plain_text::signed_tokens;
+use crate::tokenizer::{PATH_END, tokenize};
 
 /// The version of the schema, the tokenizer and the term encoding. An index of another version is rebuilt.
-pub(crate) const FORMAT_VERSION: u32 = 2;
+pub(crate) const FORMAT_VERSION: u32 = 3;
 pub(crate) const TOKENIZER: &str = "path";
 pub(crate) const STEM_TOKENIZER: &str = "stem";
 
@@ -76,10 +77,18 @@ pub(crate) enum ValueKind {
     QuotedNumber,
     Date,
     Key,
+    /// A word after `+` or `-`, without a path.
+    SignedWord,
 }
 
 pub(crate) fn value_term(path: &str, kind: ValueKind, value: &[u8]) -> Vec<u8> {
     [path.as_bytes(), &[PATH_END as u8, kind as u8], value].concat()
+}
+
+/// Returns the terms that tell a record with `java -jar` from one with `java jar`.
+pub(crate) fn signed_word_terms(text: &str) -> impl Iterator<Item = Vec<u8>> {
+    let words = signed_tokens(text).filter_map(|token| tokenize("", token).into_iter().next());
+    words.map(|word| value_term("", ValueKind::SignedWord, word.as_bytes()))
 }
 
 pub(crate) fn key_term(key: &[u8]) -> Vec<u8> {

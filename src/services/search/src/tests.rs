@@ -138,6 +138,8 @@ fn finds_a_record_by_its_own_text() {
         "it is -5 outside",
         "404 NOT FOUND",
         r#"{"level":"warn","at":"2024-03-01T10:00:00Z"}"#,
+        "java -jar app.jar",
+        "chmod +x -R dir:1",
     ];
     let mut index = Fixture::new(json!({}), false);
     index.write(
@@ -147,6 +149,8 @@ fn finds_a_record_by_its_own_text() {
     for (offset, text) in (0..).zip(texts) {
         index.assert_matches(text, &[offset]);
     }
+    index.assert_matches("java -jar", &[9]);
+    index.assert_matches("disk -full", &[]);
     index.assert_matches("note: johnson", &[0]);
     index.assert_matches("johnson AND NOT &", &[0]);
     index.assert_matches("error:none Johnson & Johnson", &[0]);
