@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 
 use axum::http::HeaderMap;
 use ipnet::IpNet;
@@ -84,6 +84,10 @@ impl TrustedProxies {
             .rev()
             .flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
         let mut client = peer;
+        if self.0.is_empty() && hops.next().is_some() {
+            static WARNING: Once = Once::new();
+            WARNING.call_once(|| tracing::warn!(%peer, "request came through a proxy, whose clients share its sign-in and connection limits; set --services-trusted-proxies"));
+        }
         while self.contains(client)
             && let Some(previous) = hops.next().and_then(parse_hop)
         {
