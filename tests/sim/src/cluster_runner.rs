@@ -73,6 +73,11 @@ fn run_all(arguments: &Arguments, mutant: Option<Mutant>) -> bool {
             if !is_due(seed) {
                 return;
             }
+            // A history can take minutes, and one that hangs must be found by its seed.
+            println!(
+                "cluster seed {seed} started at {} s",
+                began.elapsed().as_secs()
+            );
             let result = run_history(seed, arguments.features(seed), mutant);
             let mut sums = lock();
             match result {
