@@ -11,6 +11,8 @@ use crate::Stream;
 
 /// The receive buffer size, which fits the largest TLS record with its header.
 const STEP_BYTES: usize = 17 << 10;
+/// The unread plaintext above which rustls refuses more input.
+const PLAINTEXT_BYTES_MAX: usize = 16 << 10;
 
 /// The plaintext or TLS stream of a connection.
 #[derive(Debug)]
@@ -27,6 +29,8 @@ pub(crate) struct Tls<S> {
     stream: S,
     connection: ClientConnection,
     received: Vec<u8>,
+    /// The part of `received` that waits until the plaintext before it has been read.
+    unread: std::ops::Range<usize>,
 }
 
 fn broken(error: rustls::Error) -> io::Error {
@@ -47,6 +51,7 @@ impl<S: Stream> Tls<S> {
             stream,
             connection: ClientConnection::new(config, name).map_err(broken)?,
             received: vec![0; STEP_BYTES],
+            unread: 0..0,
         };
         while tls.connection.is_handshaking() {
             tls.flush(at_most).await?;
@@ -58,7 +63,7 @@ impl<S: Stream> Tls<S> {
         Ok(tls)
     }
 
-    /// Returns the stream and the TLS state, which has already consumed all received bytes.
+    /// Returns the stream and the TLS state, which has consumed all received bytes once all responses are read.
     pub(crate) fn into_parts(self) -> (S, Option<ClientConnection>) {
         (self.stream, Some(self.connection))
     }
@@ -76,14 +81,25 @@ impl<S: Stream> Tls<S> {
 
     /// Reads from the stream into the TLS state. Returns the number of bytes read, or 0 at end of stream.
     async fn fill(&mut self, at_most: Duration) -> io::Result<usize> {
-        let count = self.stream.receive(&mut self.received, at_most).await?;
-        let mut rest = self.received.get(..count).unwrap_or_default();
-        while !rest.is_empty() {
-            self.connection.read_tls(&mut rest)?;
-            if let Err(error) = self.connection.process_new_packets() {
-                // Send the TLS alert on a best-effort basis.
-                let _alert = self.flush(at_most).await;
-                return Err(broken(error));
+        if self.unread.is_empty() {
+            self.unread = 0..self.stream.receive(&mut self.received, at_most).await?;
+        }
+        let count = self.unread.len();
+        while !self.unread.is_empty() {
+            let mut rest = self.received.get(self.unread.clone()).unwrap_or_default();
+            match self.connection.read_tls(&mut rest)? {
+                // These bytes follow `close_notify`.
+                0 => self.unread = 0..0,
+                taken => self.unread.start += taken,
+            }
+            match self.connection.process_new_packets() {
+                Ok(state) if state.plaintext_bytes_to_read() >= PLAINTEXT_BYTES_MAX => break,
+                Ok(_) => {}
+                Err(error) => {
+                    // Send the TLS alert on a best-effort basis.
+                    let _alert = self.flush(at_most).await;
+                    return Err(broken(error));
+                }
             }
         }
         Ok(count)
