@@ -129,9 +129,11 @@ impl Scheduler {
     }
 
     async fn cancel_all_but(&mut self, assigned: &[StoredJob]) {
-        let lost = self
-            .running
-            .extract_if(.., |id, _| assigned.iter().all(|job| job.id != *id));
+        let lost = self.running.extract_if(.., |id, running| {
+            assigned
+                .iter()
+                .all(|job| (job.id, job.claim_offset) != (*id, running.job().claim_offset))
+        });
         for (_, running) in lost.collect::<Vec<_>>() {
             self.runtime.metrics.remove(&running.job().settings.spec);
             running.cancel().await;

@@ -135,6 +135,8 @@ pub(crate) struct StoredJob {
     pub(crate) revision: i64,
     /// The live instance that has the job.
     pub(crate) instance: Option<Uuid>,
+    /// The offset of the claim. If it changes, another instance may have run the job meanwhile.
+    pub(crate) claim_offset: Option<i64>,
     pub(crate) report: Option<Arc<Report>>,
 }
 
@@ -241,6 +243,7 @@ impl ClusterState {
                 settings,
                 revision,
                 instance: claimant.filter(|instance| self.instances.contains_key(instance)),
+                claim_offset: self.claims.get(&id).map(|(offset, _)| *offset),
                 report: self.reports.get(&id).map(|(_, report)| Arc::clone(report)),
             });
         }
