@@ -138,7 +138,7 @@ def test_rare_field_is_not_mistaken_for_a_column_of_another_table(queries, topic
     "SELECT n / 2 FROM {} LIMIT 1",
     "SELECT max(s.m / 2) FROM {} WHERE _offset < 5",
     "SELECT max(n / 2) FROM {}",
-    "SELECT total / 2 FROM (SELECT sum(n) AS total FROM (SELECT n FROM {} LIMIT 1) a) b",
+    "SELECT total / 2 FROM (SELECT max(n) AS total FROM (SELECT n FROM {} LIMIT 1) a) b",
 ])
 def test_fraction_in_an_unread_record_stops_division_from_rounding(broker, queries, topic_with, sql):
     whole = {"n": 1, "s": {"m": 1}}
@@ -150,7 +150,7 @@ def test_fraction_in_an_unread_record_stops_division_from_rounding(broker, queri
 
 def test_other_divisions_do_not_examine_the_topic(queries, topic_with):
     topic = topic_with([{"n": 0.5}], {"n": 1})
-    queries.rows(f"SELECT n::bigint / 2, n / 2.0, div(n, 2), _offset / 2 FROM {topic} LIMIT 1")
+    queries.rows(f"SELECT n::bigint / 2, n / 2.0, trunc(n / 2.0), _offset / 2 FROM {topic} LIMIT 1")
     assert queries.rows(f"DESCRIBE {topic}")[0][:2] == ["n", "bigint"]
 
 

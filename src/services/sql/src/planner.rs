@@ -145,7 +145,7 @@ impl QueryPlanner {
                 .await
                 .and_then(|it| Ok(sample_dependence::count_integer_divisions(&it)?));
             if remaining.ok() != Some(divisions) {
-                let remedy = "say whether a division rounds, as in div(n, 2) or n / 2.0";
+                let remedy = "say whether a division rounds, as in trunc(n / 2.0) or n / 2.0";
                 is_wider |= catalog.examine_completely(vec![table], remedy).await?;
             }
         }
