@@ -217,6 +217,17 @@ tests:
         exp_samples:
           - {labels: '{alertname="TailwaterConsumerLagHigh"}', value: 1}
 
+  - name: a dead-letter topic is missing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="tailwater", instance="a"}', values: 1x120}
+      - {series: 'tailwater_share_pending_dead_letters{job="tailwater", instance="a", group="g", topic="t"}', values: 3x30}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="TailwaterDeadLettersPending"}', value: 1}
+
   - name: the bucket is down
     interval: 1m
     input_series:

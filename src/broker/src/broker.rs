@@ -14,6 +14,7 @@ use crate::replica_manager::ReplicaManager;
 use crate::response_memory::{ResponseMemory, ResponseReservation};
 use crate::routing::Routing;
 use crate::schema_ids::SchemaIds;
+use crate::share::Shares;
 use crate::transaction::TransactionChannel;
 use crate::{BrokerError, ControlPlane, fetch};
 use bytes::Bytes;
@@ -125,6 +126,7 @@ pub(crate) struct BrokerShard {
     pub(crate) storage: Storage,
     pub(crate) partitions: RefCell<PartitionTable>,
     pub(crate) fetches: Fetches,
+    pub(crate) shares: Box<Shares>,
     pub(crate) traffic: TopicTraffic,
     /// The group coordinators for the `__consumer_offsets` partitions that this shard owns.
     pub(crate) groups: Coordinators<GroupCoordinatorShard>,
@@ -191,6 +193,7 @@ impl Broker {
             partitions: RefCell::new(partitions),
             fetches,
             traffic: TopicTraffic::default(),
+            shares: Box::new(Shares::new()),
             groups: Coordinators::new(),
             transactions: Coordinators::new(),
             transaction_channel: OnceCell::new(),
@@ -240,6 +243,13 @@ impl Broker {
     /// Returns a handle that does not keep the broker alive.
     pub fn downgrade(&self) -> WeakBroker {
         WeakBroker(Rc::downgrade(&self.inner))
+    }
+
+    pub(crate) fn of(shard: &Rc<BrokerShard>) -> Self {
+        Self {
+            inner: Rc::clone(shard),
+            routing: Routing::AnyShard,
+        }
     }
 
     /// Returns the cluster ID.
@@ -348,6 +358,7 @@ impl Broker {
         self.inner.is_stopping.set(true);
         self.inner.stopping.notify_all();
         self.inner.schema_ids.wake();
+        self.inner.shares.stop();
         self.inner.replica_manager.stop();
         coordinator::stop::<GroupCoordinatorShard>(&self.inner);
         coordinator::stop::<TransactionCoordinatorShard>(&self.inner);
@@ -361,7 +372,9 @@ impl Broker {
         let inner = &self.inner;
         inner.image.borrow().check_invariants();
         inner.fetches.check_invariants();
-        let bytes = inner.groups.check_invariants() + inner.transactions.check_invariants();
+        let bytes = inner.groups.check_invariants()
+            + inner.transactions.check_invariants()
+            + inner.shares.bytes.get();
         assert_eq!(
             bytes,
             inner.coordinator_memory.bytes(),

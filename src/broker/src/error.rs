@@ -137,9 +137,17 @@ pub enum BrokerError {
     /// The principal is not authorized for the topic, whether or not it exists.
     #[error("Topic authorization failed.")]
     TopicDenied,
+    /// The principal may not make this topic a group's dead-letter topic.
+    #[error(
+        "Setting the dead-letter topic needs permission to write {0} and to read the group's topics."
+    )]
+    DeadLetterTopicDenied(String),
     /// The principal is not authorized for this cluster operation.
     #[error("Cluster authorization failed.")]
     ClusterDenied,
+    /// The principal is not authorized for the group.
+    #[error("Group authorization failed.")]
+    GroupDenied,
     /// The request's timeout elapsed.
     #[error("The request timed out.")]
     RequestTimedOut,
@@ -196,8 +204,9 @@ impl BrokerError {
         match self {
             Self::Metadata(error) => error.code(),
             Self::TopicGone(_) => code::UNKNOWN_TOPIC_OR_PARTITION,
-            Self::TopicDenied => code::TOPIC_AUTHORIZATION_FAILED,
+            Self::TopicDenied | Self::DeadLetterTopicDenied(_) => code::TOPIC_AUTHORIZATION_FAILED,
             Self::ClusterDenied => code::CLUSTER_AUTHORIZATION_FAILED,
+            Self::GroupDenied => code::GROUP_AUTHORIZATION_FAILED,
             Self::InconsistentTopicId => code::INCONSISTENT_TOPIC_ID,
             Self::DuplicatePartition => code::INVALID_REQUEST,
             Self::BehindBucket | Self::ResponseTooLarge => code::POLICY_VIOLATION,

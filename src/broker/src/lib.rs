@@ -32,6 +32,7 @@ mod routing;
 mod schema_ids;
 mod security;
 mod shadow;
+pub mod share;
 mod state_log;
 #[cfg(test)]
 mod tests;

@@ -146,6 +146,13 @@ impl Check {
                 if lag.is_empty() {
                     anyhow::bail!("group {group} has no committed offsets");
                 }
+                let shares = block_on(client.share_offsets(group)).unwrap_or_default();
+                if let Some(error) = shares
+                    .into_values()
+                    .find_map(|it| it.status?.dead_letter_error)
+                {
+                    anyhow::bail!("group {group} cannot write its dead letters: {error}");
+                }
                 let lag: i64 = lag.values().map(|lag| lag.offsets()).sum();
                 Ok((
                     bounds.exit_code(lag as f64),

@@ -81,6 +81,8 @@ pub(crate) struct ChangeOptions {
 enum EntityType {
     Brokers,
     Topics,
+    Groups,
+    ClientMetrics,
 }
 
 /// The flags that select a resource.
@@ -92,6 +94,12 @@ struct Scope {
     /// Topic name
     #[arg(long, conflicts_with = "entity_type", add = completions::topics())]
     topic: Option<String>,
+    /// Select a group
+    #[arg(long, conflicts_with_all = ["broker", "topic", "entity_type"], add = completions::groups())]
+    group: Option<String>,
+    /// Select a subscription to the metrics of clients
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["broker", "topic", "group", "entity_type"])]
+    client_metrics: Option<String>,
     /// Resource type, as in kafka-configs. For users and clients, see `tailwater users` and `tailwater quotas`
     #[arg(long, value_enum, value_name = "TYPE")]
     entity_type: Option<EntityType>,
@@ -140,9 +148,12 @@ pub(crate) fn alter(
     is_dry_run: bool,
 ) -> anyhow::Result<bool> {
     block_on(client.alter_resource_configs(resource, changes, is_dry_run))?;
-    let is_topic = matches!(resource, ConfigResource::Topic(_));
+    let is_broker = matches!(
+        resource,
+        ConfigResource::ClusterDefault | ConfigResource::Broker(_)
+    );
     let changes = changes.iter().map(|change| match change {
-        ConfigChange::Set(key, _) if !is_topic && is_secret(key) => format!("set {key}"),
+        ConfigChange::Set(key, _) if is_broker && is_secret(key) => format!("set {key}"),
         ConfigChange::Set(key, value) => format!("set {key}={value}"),
         ConfigChange::Reset(key) => format!("unset {key}"),
     });
@@ -174,6 +185,13 @@ impl Scope {
         match (self.entity_type, &self.entity_name) {
             (Some(EntityType::Topics), Some(name)) => Ok(ConfigResource::Topic(name.clone())),
             (Some(EntityType::Topics), None) => Err(invalid("select a topic with --entity-name")),
+            (Some(EntityType::Groups), Some(name)) => Ok(ConfigResource::Group(name.clone())),
+            (Some(EntityType::ClientMetrics), Some(name)) => {
+                Ok(ConfigResource::ClientMetrics(name.clone()))
+            }
+            (Some(EntityType::Groups | EntityType::ClientMetrics), None) => {
+                Err(invalid("select one with --entity-name"))
+            }
             (Some(EntityType::Brokers), Some(id)) => {
                 let id = id
                     .parse()
@@ -188,7 +206,15 @@ impl Scope {
             )),
             (None, _) => {
                 let topic = self.topic.clone().map(ConfigResource::Topic);
-                let named = self.broker.map(ConfigResource::Broker).or(topic);
+                let named = self
+                    .broker
+                    .map(ConfigResource::Broker)
+                    .or(topic)
+                    .or(self.group.clone().map(ConfigResource::Group))
+                    .or(self
+                        .client_metrics
+                        .clone()
+                        .map(ConfigResource::ClientMetrics));
                 Ok(named.unwrap_or(ConfigResource::ClusterDefault))
             }
         }
@@ -225,7 +251,7 @@ impl Describe {
                 resource = ConfigResource::Broker(running_broker(client, None)?);
                 notice!("showing the values of {resource}; select another with --broker");
             }
-            ConfigResource::ClusterDefault => {}
+            _ => {}
         }
         let mut entries = block_on(client.resource_configs(&resource))?;
         if let Some(key) = self.keys.iter().find(|key| !entries.contains_key(*key)) {
@@ -241,6 +267,8 @@ impl Describe {
         let rows = entries.into_iter().map(|(key, entry)| {
             let source = match entry.source {
                 ConfigSource::Topic => "topic",
+                ConfigSource::Resource if matches!(resource, ConfigResource::Group(_)) => "group",
+                ConfigSource::Resource => "subscription",
                 ConfigSource::Broker => "broker",
                 ConfigSource::ClusterDefault => "cluster-default",
                 ConfigSource::Static => "static",
@@ -261,10 +289,13 @@ impl Describe {
 impl ChangeOptions {
     fn run(&self, values: &[String], unset: &[String]) -> anyhow::Result<()> {
         let resource = self.scope.resource()?;
-        let is_topic = matches!(resource, ConfigResource::Topic(_));
+        let is_broker = matches!(
+            resource,
+            ConfigResource::ClusterDefault | ConfigResource::Broker(_)
+        );
         let mut changes = Vec::new();
         for (key, mut value) in pairs(values)? {
-            if !is_topic && is_secret(&key) {
+            if is_broker && is_secret(&key) {
                 if !credentials::is_reference(&value) {
                     credentials::warn_of_command_line_secret(&key);
                 }
@@ -277,7 +308,7 @@ impl ChangeOptions {
             let mut client = target.connect()?;
             let is_changed = alter(&mut client, &resource, &changes, self.dry_run)?;
             for change in &changes { let (ConfigChange::Set(key, _) | ConfigChange::Reset(key)) = change;
-                if !is_topic && !BrokerSettings::is_known_key(key) {
+                if is_broker && !BrokerSettings::is_known_key(key) {
                     notice!("warning: `{key}` is not a broker configuration of Kafka 4: check its spelling");
                 }
             }

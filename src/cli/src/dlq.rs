@@ -33,6 +33,8 @@ const ID_PREFIX: &str = "tailwater-replay";
 const SOURCES_MAX: usize = 256;
 /// The Java producer's default `batch.size`, so that batches fit a topic with a low `max.message.bytes`.
 const BATCH_BYTES_MAX: usize = 16 << 10;
+/// The prefix of the headers of a share group's dead letters (KIP-1191).
+const SHARE_PREFIX: &str = "__dlq.errors.";
 /// The first transaction in a cluster waits until the coordinator's topic is created.
 const TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
@@ -55,7 +57,7 @@ pub(crate) struct Replay {
     /// Existing topic to send the records to [default: the origin, whose consumers then get them again]
     #[arg(long, value_name = "TOPIC", add = completions::topics())]
     to: Option<String>,
-    /// Replay only the records that this sink or index rejected
+    /// Replay only the records that this sink, index or share group rejected
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
     /// Only count the records
@@ -68,7 +70,10 @@ pub(crate) struct Replay {
 }
 
 const COLUMNS: [Column; 3] = [
-    Column("job", "sink or index that rejected the records"),
+    Column(
+        "job",
+        "sink, index or share group that rejected the records",
+    ),
     Column("origin", "topic that they came from"),
     Column(
         "records",
@@ -93,14 +98,22 @@ impl Source {
         };
         let name = |key| header(record, key).filter(is_name).map(str::to_owned);
         Some(Self {
-            job: name(dead_letter::JOB)?,
+            job: header(record, dead_letter::JOB)
+                .filter(|it| (1..=1024).contains(&it.len()) && !it.contains(char::is_control))?
+                .to_owned(),
             origin: name(dead_letter::TOPIC)?,
         })
     }
 }
 
 fn header<'a>(record: &'a Record, key: &str) -> Option<&'a str> {
-    let header = record.headers.iter().rfind(|header| header.key == key)?;
+    let of_share_group = key
+        .replace(dead_letter::PREFIX, SHARE_PREFIX)
+        .replace("job", "group");
+    let header = record
+        .headers
+        .iter()
+        .rfind(|header| header.key == key || header.key == of_share_group)?;
     str::from_utf8(header.value.as_ref()?).ok()
 }
 
@@ -296,9 +309,11 @@ impl Replay {
                 header(&record, dead_letter::PARTITION).and_then(|text| text.parse().ok());
             let partition = original
                 .filter(|index| self.to.is_none() && destination.partition(*index).is_some());
-            record
-                .headers
-                .retain(|header| !header.key.starts_with(dead_letter::PREFIX.as_bytes()));
+            record.headers.retain(|header| {
+                ![dead_letter::PREFIX, SHARE_PREFIX]
+                    .iter()
+                    .any(|it| header.key.starts_with(it.as_bytes()))
+            });
             // With its original time, retention could delete the record at once.
             record.timestamp = jiff::Timestamp::now().as_millisecond();
             // The commit reports failed deliveries.

@@ -16,12 +16,12 @@ use tailwater_terminal::{Usage, counted, notice};
 use crate::dry_run::Execute;
 use crate::offsets::{OffsetSpec, Range};
 use crate::output::ClusterArgs;
-use crate::{completions, times};
+use crate::{completions, share_groups, times};
 
 /// The `groups` subcommands.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Groups {
-    /// List consumer groups
+    /// List consumer, share and streams groups
     #[command(alias = "ls")]
     List {
         /// Accepted as in kafka-consumer-groups; the state is always shown
@@ -130,7 +130,10 @@ pub(crate) struct Delete {
 const LIST: [Column; 3] = [
     Column("group", "group ID"),
     Column("state", "group state: Stable, Empty, ..."),
-    Column("protocol", "group protocol: classic or consumer"),
+    Column(
+        "protocol",
+        "group protocol: classic, consumer, share or streams",
+    ),
 ];
 
 const GROUP: Column = Column("group", "group ID");
@@ -304,6 +307,14 @@ fn member_rows(group: &Group) -> Vec<Row> {
 /// with only its state.
 fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<Vec<Row>> {
     let committed = block_on(client.committed(&group.group))?;
+    let mut share_lag = BTreeMap::new();
+    if group.is_share_group {
+        notice!(
+            "{} is a share group; describe it alone to see its deliveries and dead letters",
+            group.group
+        );
+        share_lag = block_on(client.lag(&group.group))?;
+    }
     let mut owners = BTreeMap::new();
     for member in &group.members {
         owners.extend(member.assigned.iter().map(|partition| (partition, member)));
@@ -313,6 +324,7 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
     let mut rows = Vec::new();
     for (partition, end) in offsets(client, &partitions, OffsetQuery::HighWatermark)? {
         let (committed, owner) = (committed.get(&partition).copied(), owners.get(&partition));
+        let finished = share_lag.get(&partition).map_or(0, |it| it.finished);
         rows.push(vec![
             json!(group.group),
             json!(group.state),
@@ -320,7 +332,14 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
             json!(partition.1),
             json!(committed),
             json!(end),
-            json!(committed.map(|committed| Lag { committed, end }.offsets())),
+            json!(committed.map(|committed| {
+                Lag {
+                    committed,
+                    finished,
+                    end,
+                }
+                .offsets()
+            })),
             json!(owner.map(|member| &member.client_id)),
             json!(owner.map(|member| member.host.trim_start_matches('/'))),
         ]);
@@ -334,6 +353,21 @@ fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<
 }
 
 impl Describe {
+    /// Returns the groups whose offsets are to be shown, if all of them are share groups.
+    fn share_groups(&self) -> anyhow::Result<Option<Vec<Group>>> {
+        if self.state || self.members || self.all_groups || self.cluster_args.output.is_help() {
+            return Ok(None);
+        }
+        let mut client = self.cluster_args.target.connect()?;
+        Ok(self
+            .groups
+            .iter()
+            .map(|name| {
+                block_on(client.describe_group(name)).map(|it| it.is_share_group.then_some(it))
+            })
+            .collect::<Result<_, _>>()?)
+    }
+
     fn rows(&self, client: &mut BlockingClient, name: &str) -> anyhow::Result<Vec<Row>> {
         let group = block_on(client.describe_group(name))?;
         if self.state {
@@ -354,6 +388,15 @@ impl Describe {
     }
 
     fn run(&self) -> anyhow::Result<()> {
+        if let Some(groups) = self.share_groups()? {
+            return self.cluster_args.show(&share_groups::COLUMNS, |client| {
+                Ok(groups
+                    .iter()
+                    .map(|it| share_groups::rows(client, it))
+                    .collect::<Result<Vec<_>, _>>()?
+                    .concat())
+            });
+        }
         let columns: &[Column] = if self.state {
             &STATE
         } else if self.members {

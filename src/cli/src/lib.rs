@@ -50,6 +50,7 @@ mod registry;
 mod schemas;
 mod service_url;
 mod shadow;
+mod share_groups;
 mod shell;
 mod spellings;
 mod times;
@@ -99,10 +100,10 @@ pub(crate) enum Command {
     /// List, describe, create, alter, delete, export and import topics
     #[command(subcommand, alias = "topic")]
     Topics(topics::Topics),
-    /// List, describe, reset and delete consumer groups
+    /// List, describe, reset and delete consumer, share and streams groups
     #[command(subcommand, aliases = ["group", "consumer-groups"])]
     Groups(groups::Groups),
-    /// Describe and change the configuration of brokers and topics
+    /// Describe and change the configuration of brokers, topics and groups
     #[command(subcommand)]
     Configs(configs::Configs),
     /// List, describe and abort transactions, and find hanging ones

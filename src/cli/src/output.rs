@@ -38,7 +38,7 @@ const CHANGED: [Column; 2] = [
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ClusterArgs {
     #[command(flatten)]
-    output: Output,
+    pub(crate) output: Output,
     #[command(flatten)]
     pub(crate) target: Target,
 }

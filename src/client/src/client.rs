@@ -203,6 +203,15 @@ impl<R: Runtime> Client<R> {
         connection.ok_or(Error::UnknownBroker(id))
     }
 
+    /// Returns a connection to a broker that the client no longer uses itself.
+    pub(crate) async fn take_connection(
+        &mut self,
+        id: i32,
+    ) -> Result<Connection<R::Stream>, Error> {
+        self.node(id).await?;
+        self.connections.remove(&id).ok_or(Error::UnknownBroker(id))
+    }
+
     /// Returns a broker's advertised address, from the cache.
     pub(crate) fn broker_address(&self, id: i32) -> Option<&Address> {
         self.cluster.brokers.get(&id).map(|broker| &broker.addr)

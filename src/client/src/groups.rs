@@ -17,7 +17,7 @@ use tailwater_codec::consumer_protocol::{Assignment, ElementBudget};
 use crate::client::{text, topic_name};
 use crate::replicas::indexes_by_topic;
 use crate::retry::retry;
-use crate::{Client, Error, OffsetQuery, Position, Runtime};
+use crate::{Client, Error, ErrorCode, OffsetQuery, Position, Runtime};
 
 /// The error code for a group that does not exist or uses the other group protocol.
 const GROUP_ID_NOT_FOUND: i16 = 69;
@@ -44,6 +44,8 @@ pub struct Group {
     pub assignor: String,
     /// The members.
     pub members: Vec<GroupMember>,
+    /// Whether its progress is in [`Client::share_offsets`].
+    pub is_share_group: bool,
 }
 
 /// A member of a group.
@@ -76,8 +78,10 @@ pub struct Commit {
 /// A group's committed offset in a partition, and the partition's end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lag {
-    /// The committed offset.
+    /// The committed offset, or a share group's start offset.
     pub committed: i64,
+    /// The number of later offsets that a share group has finished.
+    pub finished: i64,
     /// The partition's high watermark, as in `kafka-consumer-groups`.
     pub end: i64,
 }
@@ -86,7 +90,10 @@ impl Lag {
     /// Returns the lag in offsets, which approximates the number of unconsumed records.
     #[must_use]
     pub fn offsets(self) -> i64 {
-        self.end.saturating_sub(self.committed).max(0)
+        self.end
+            .saturating_sub(self.committed)
+            .saturating_sub(self.finished)
+            .max(0)
     }
 }
 
@@ -99,9 +106,20 @@ pub(crate) fn assigned(bytes: &Bytes) -> Vec<(Arc<str>, i32)> {
         .collect()
 }
 
-fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<(Arc<str>, i32)> {
+pub(crate) fn partitions_of(topic: &str, indexes: Vec<i32>) -> Vec<(Arc<str>, i32)> {
     let name: Arc<str> = Arc::from(topic);
     indexes.iter().map(|at| (Arc::clone(&name), *at)).collect()
+}
+
+/// Returns whether a request has failed because the group, if it exists, is not of the kind that the request is for.
+fn is_other_kind<T>(result: &Result<T, Error>) -> bool {
+    result.as_ref().is_err_and(|error| {
+        matches!(error, Error::Unsupported { .. })
+            || matches!(
+                error.error_code(),
+                Some(ErrorCode::GroupIdNotFound | ErrorCode::UnsupportedVersion)
+            )
+    })
 }
 
 impl<R: Runtime> Client<R> {
@@ -140,14 +158,24 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the group does not exist.
     pub async fn describe_group(&mut self, group: &str) -> Result<Group, Error> {
-        retry!(self, |client| match client.describe_newer(group).await {
-            Err(error) if error.code() == Some(GROUP_ID_NOT_FOUND) => {
-                client.describe_classic(group).await
-            }
-            Err(Error::Unsupported { .. }) => client.describe_classic(group).await,
-            done => done,
-        })
+        retry!(self, |client| Box::pin(client.describe_any_kind(group))
+            .await)
         .await
+    }
+
+    async fn describe_any_kind(&mut self, group: &str) -> Result<Group, Error> {
+        let mut found = self.describe_newer(group).await;
+        if is_other_kind(&found) {
+            found = self.describe_classic(group).await;
+        }
+        if !is_other_kind(&found) {
+            return found;
+        }
+        let mut other = self.describe_share_group(group).await;
+        if is_other_kind(&other) {
+            other = self.describe_streams_group(group).await;
+        }
+        if is_other_kind(&other) { found } else { other }
     }
 
     async fn describe_newer(&mut self, group: &str) -> Result<Group, Error> {
@@ -173,6 +201,7 @@ impl<R: Runtime> Client<R> {
             state: found.group_state.to_string(),
             assignor: found.assignor_name.to_string(),
             members: members.collect(),
+            is_share_group: false,
         })
     }
 
@@ -198,6 +227,7 @@ impl<R: Runtime> Client<R> {
             state: found.group_state.to_string(),
             assignor: found.protocol_data.to_string(),
             members: members.collect(),
+            is_share_group: false,
         })
     }
 
@@ -206,9 +236,31 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the coordinator is unreachable or returns an error.
     pub async fn committed(&mut self, group: &str) -> Result<Committed, Error> {
-        let commits = self.commits(group).await?.into_iter();
-        Ok(commits
-            .map(|(topic_partition, commit)| (topic_partition, commit.offset))
+        let progress = self.progress(group).await?.into_iter();
+        Ok(progress.map(|(at, offset, _)| (at, offset)).collect())
+    }
+
+    /// Returns a group's committed or start offsets, each with the number of finished offsets above it.
+    async fn progress(&mut self, group: &str) -> Result<Vec<(crate::Position, i64, i64)>, Error> {
+        let commits = self.commits(group).await;
+        if !is_other_kind(&commits) {
+            return Ok(commits?
+                .into_iter()
+                .map(|(at, commit)| (at, commit.offset, 0))
+                .collect());
+        }
+        let offsets = Box::pin(self.share_offsets(group))
+            .await?
+            .into_iter()
+            .filter(|it| it.1.start_offset >= 0);
+        Ok(offsets
+            .map(|(at, it)| {
+                (
+                    at,
+                    it.start_offset,
+                    it.status.map_or(0, |status| status.finished),
+                )
+            })
             .collect())
     }
 
@@ -282,15 +334,24 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the request to the coordinator or to a partition leader fails.
     pub async fn lag(&mut self, group: &str) -> Result<BTreeMap<(Arc<str>, i32), Lag>, Error> {
-        let committed = self.committed(group).await?;
-        let partitions = committed.keys();
-        let partitions: Vec<_> = partitions
-            .map(|(topic, index)| (Arc::clone(topic), *index, OffsetQuery::HighWatermark))
+        let committed = self.progress(group).await?;
+        let partitions: Vec<_> = committed
+            .iter()
+            .map(|((topic, index), ..)| (Arc::clone(topic), *index, OffsetQuery::HighWatermark))
             .collect();
         let ends = self.offsets_or_end(&partitions).await?;
         let lag = committed.into_iter().zip(ends);
         Ok(lag
-            .map(|((topic_partition, committed), end)| (topic_partition, Lag { committed, end }))
+            .map(|((at, committed, finished), end)| {
+                (
+                    at,
+                    Lag {
+                        committed,
+                        finished,
+                        end,
+                    },
+                )
+            })
             .collect())
     }
 
@@ -299,10 +360,16 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// Fails if the group has members or the user is not authorized.
     pub async fn commit(&mut self, group: &str, offsets: &Committed) -> Result<(), Error> {
-        retry!(self, |client| client
+        let result = retry!(self, |client| client
             .commit_as(group, "", -1, offsets)
             .await)
-        .await
+        .await;
+        // Before version 9, ILLEGAL_GENERATION stands for GROUP_ID_NOT_FOUND.
+        let code = result.as_ref().err().and_then(Error::error_code);
+        match is_other_kind(&result) || code == Some(ErrorCode::IllegalGeneration) {
+            true => Box::pin(self.reset_share_offsets(group, offsets)).await,
+            false => result,
+        }
     }
 
     /// Commits offsets as `member`, or as a non-member if `member` is empty and `generation` is -1.

@@ -76,8 +76,12 @@ mod resource_configs;
 mod retry;
 mod runtime;
 mod sasl;
+mod share_consumer;
+mod share_groups;
 mod thread;
 mod tls;
+#[cfg(test)]
+mod tls_tests;
 mod transaction_admin;
 mod users;
 
@@ -110,6 +114,8 @@ pub use replicas::Reassignment;
 pub use resource_configs::{ConfigResource, ConfigSource, DescribedConfig, DescribedConfigs};
 pub use runtime::{Runtime, Stream};
 pub use sasl::SaslCredentials;
+pub use share_consumer::{AcknowledgeType, ShareConsumer, ShareRecord};
+pub use share_groups::ShareOffsets;
 pub use tailwater_record::{Codec, Compression};
 pub use tailwater_security as security;
 pub use tailwater_wire::remote_status::RemoteStatus;

@@ -14,6 +14,8 @@ use crate::{Client, ConfigChange, Error, Runtime};
 
 /// The resource type of log levels.
 const BROKER_LOGGER: i8 = 8;
+const CLIENT_METRICS: i8 = 16;
+const GROUP: i8 = 32;
 
 /// The most topics in one request, which keeps the response well within a broker's limits.
 const REQUEST_TOPICS_MAX: usize = 200;
@@ -29,6 +31,10 @@ pub enum ConfigResource {
     BrokerLoggers(i32),
     /// One topic.
     Topic(String),
+    /// A group, which need not exist.
+    Group(String),
+    /// A client metrics subscription (KIP-714).
+    ClientMetrics(String),
 }
 
 /// The place where a configuration value is set.
@@ -36,6 +42,8 @@ pub enum ConfigResource {
 pub enum ConfigSource {
     /// The topic's configuration.
     Topic,
+    /// Set for the group or the subscription.
+    Resource,
     /// The dynamic configuration of one broker.
     Broker,
     /// The dynamic defaults of all brokers.
@@ -73,6 +81,8 @@ impl fmt::Display for ConfigResource {
             Self::Broker(id) => write!(f, "broker {id}"),
             Self::BrokerLoggers(id) => write!(f, "the loggers of broker {id}"),
             Self::Topic(name) => write!(f, "topic {name}"),
+            Self::Group(name) => write!(f, "group {name}"),
+            Self::ClientMetrics(name) => write!(f, "subscription {name}"),
         }
     }
 }
@@ -85,6 +95,8 @@ impl ConfigResource {
             Self::Broker(id) => (BROKER, id.to_string()),
             Self::BrokerLoggers(id) => (BROKER_LOGGER, id.to_string()),
             Self::Topic(name) => (TOPIC, name.clone()),
+            Self::Group(name) => (GROUP, name.clone()),
+            Self::ClientMetrics(name) => (CLIENT_METRICS, name.clone()),
         }
     }
 
@@ -93,6 +105,7 @@ impl ConfigResource {
             Self::ClusterDefault => ConfigSource::ClusterDefault,
             Self::Broker(_) | Self::BrokerLoggers(_) => ConfigSource::Broker,
             Self::Topic(_) => ConfigSource::Topic,
+            Self::Group(_) | Self::ClientMetrics(_) => ConfigSource::Resource,
         }
     }
 }
@@ -104,6 +117,7 @@ impl ConfigSource {
             2 => Self::Broker,
             3 => Self::ClusterDefault,
             4 => Self::Static,
+            7 | 8 => Self::Resource,
             _ => Self::Default,
         }
     }

@@ -33,7 +33,9 @@ mod quorum;
 mod replica_fetcher;
 mod resolver;
 mod rpc;
+mod rpc_client;
 mod schema_log_client;
+mod share_channel;
 mod storage_settings;
 mod transaction_channel;
 
@@ -45,5 +47,6 @@ pub use peer::{PeerConnection, PeerConnector, PeerError};
 pub use quorum::{Survivor, recover_quorum};
 pub use replica_fetcher::run_replica_fetchers;
 pub use schema_log_client::connect_schema_log_client;
+pub use share_channel::connect_share_channel;
 pub use storage_settings::StorageSettings;
 pub use transaction_channel::connect_transaction_channel;

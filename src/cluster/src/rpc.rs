@@ -51,6 +51,8 @@ pub(crate) enum RequestBody {
     ConsumerLag(LagRequest),
     /// Reads `_schemas`, which the node leads.
     SchemaLog(SchemaLogRead),
+    /// Calls of share partitions, in the attachment. Sent only with `share.version` 1.
+    Share,
 }
 
 /// The response to a [`PeerRequest`].
@@ -64,6 +66,7 @@ pub(crate) enum PeerResponse {
     ConsumerLag(Vec<EncodedLag>),
     /// `None` if the log no longer has the reader's position.
     SchemaLog(Option<SchemaLogChunk>),
+    Share,
     /// The request is malformed or comes from another cluster; the message says which.
     Rejected(String),
 }

@@ -40,5 +40,6 @@ mod cursor;
 pub mod disk;
 mod error;
 pub mod kafka;
+pub mod messages;
 
 pub use error::{DecodeError, MalformedReason};

@@ -19,4 +19,9 @@ pub trait Topics {
     fn name_of(&self, id: Uuid) -> Option<&str>;
     /// Returns a version that increases whenever a topic is created, deleted or expanded, and whenever ACLs change.
     fn version(&self) -> u64;
+
+    /// Returns a numeric configuration of a group, such as `share.session.timeout.ms`, or else the broker's default for it.
+    fn group_setting(&self, _group: &str, _key: &str) -> Option<i32> {
+        None
+    }
 }

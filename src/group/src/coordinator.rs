@@ -13,10 +13,13 @@ use tailwater_coordinator::{CoordinatorShard, Record, RecordError, ReplyTo, Step
 use crate::CoordinatorResult;
 use crate::config::GroupConfig;
 use crate::consumer::{AssignmentJob, ComputedAssignment};
+use crate::group::Group;
 use crate::groups::Groups;
+use crate::modern::GroupKind as _;
 use crate::offsets::TopicOffsets;
 use crate::reply::Reply;
 use crate::request::Request;
+use crate::share::ShareGroup;
 use crate::snapshot::SnapshotCursor;
 use crate::step::Step;
 use crate::timers::Timers;
@@ -215,6 +218,17 @@ impl GroupCoordinatorShard {
         topics: &dyn Topics,
     ) -> Option<TopicOffsets> {
         self.groups.offsets.next_topic(after, topics)
+    }
+
+    /// Returns the IDs of the share groups.
+    pub fn share_groups(&self) -> Vec<Arc<str>> {
+        let is_share = |group: &Group| matches!(group, Group::Modern(it) if it.base().kind == ShareGroup::NAME);
+        self.groups
+            .by_id
+            .iter()
+            .filter(|(_, group)| is_share(group))
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 
     fn step(

@@ -130,9 +130,38 @@ pub enum GroupError {
     /// The principal is not authorized for a topic, whether or not the topic exists.
     #[error("Topic authorization failed.")]
     TopicDenied,
+    /// The principal is not authorized for the cluster.
+    #[error("Cluster authorization failed.")]
+    ClusterDenied,
     /// The group's type does not match the request.
     #[error("{0}")]
     WrongProtocol(String),
+    /// The cluster has not finalized the feature with this name.
+    #[error(
+        "This needs {0}=1. Upgrade all nodes, then run `kafka-features upgrade --feature {0}=1`."
+    )]
+    FeatureDisabled(&'static str),
+    /// A later leader has used the share partition's state.
+    #[error("A later leader has used the share partition's state.")]
+    FencedLeaderEpoch,
+    /// The member does not hold an acknowledged record. Its lock may have expired.
+    #[error("The member does not hold an acknowledged record. Its lock may have expired.")]
+    InvalidRecordState,
+    /// This connection has no share session for the member.
+    #[error("This connection has no share session for the member.")]
+    ShareSessionNotFound,
+    /// The request does not have the share session's next epoch.
+    #[error("The request does not have the share session's next epoch.")]
+    InvalidShareSessionEpoch,
+    /// The share partition's offsets have been reset.
+    #[error("The share partition's offsets have been reset.")]
+    FencedStateEpoch,
+    /// The topology of a streams group is inconsistent or too large.
+    #[error("{0}")]
+    InvalidTopology(String),
+    /// The limit of share sessions or their memory has been reached.
+    #[error("The limit of share sessions or their memory has been reached.")]
+    ShareSessionLimitReached,
 }
 
 impl From<CoordinatorError> for GroupError {
@@ -192,8 +221,9 @@ impl GroupError {
             GroupError::InvalidSessionTimeout => 26,
             GroupError::TopicDenied => 29,
             GroupError::Denied => 30,
+            GroupError::ClusterDenied => 31,
             GroupError::RebalanceInProgress => 27,
-            GroupError::UnsupportedVersion => 35,
+            GroupError::UnsupportedVersion | GroupError::FeatureDisabled(_) => 35,
             // INVALID_COMMIT_OFFSET_SIZE, as for a commit too large for the log. Clients do not retry it.
             GroupError::CommitLimitReached(_) => 28,
             GroupError::InvalidRequest(_) => 42,
@@ -212,6 +242,13 @@ impl GroupError {
             GroupError::UnsupportedAssignor(_) => 112,
             GroupError::StaleMemberEpoch => 113,
             GroupError::InvalidRegularExpression(_) => 128,
+            GroupError::FencedLeaderEpoch => 74,
+            GroupError::InvalidRecordState => 121,
+            GroupError::ShareSessionNotFound => 122,
+            GroupError::InvalidShareSessionEpoch => 123,
+            GroupError::FencedStateEpoch => 124,
+            GroupError::InvalidTopology(_) => 130,
+            GroupError::ShareSessionLimitReached => 133,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Dispatch over the classic and consumer-protocol group types.
+//! Dispatch over the kinds of group.
 
 use std::sync::Arc;
 
@@ -8,18 +8,22 @@ use uuid::Uuid;
 use crate::classic::ClassicGroup;
 use crate::consumer::ConsumerGroup;
 use crate::error::GroupError;
+use crate::memory::group_bytes;
+use crate::modern::ModernGroup;
 use crate::reply::Listed;
 use crate::request::{CommitOffsets, FetchOffsets};
 use crate::snapshot::SnapshotPosition;
 use crate::step::Step;
 
-/// A group of either protocol.
+/// A group of any kind.
 #[derive(Debug)]
 pub(crate) enum Group {
     /// A classic-protocol group, or a simple group that only stores offsets.
     Classic(ClassicGroup),
     /// A consumer-protocol (KIP-848) group.
     Consumer(ConsumerGroup),
+    /// A share group or a streams group.
+    Modern(Box<dyn ModernGroup>),
 }
 
 impl Group {
@@ -28,6 +32,9 @@ impl Group {
         match self {
             Group::Classic(group) => group.bytes(),
             Group::Consumer(group) => group.bytes(),
+            Group::Modern(group) => {
+                group_bytes(&group.base().store.group) + group.base().store.bytes()
+            }
         }
     }
 
@@ -36,6 +43,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.bytes_excluding(member, instance),
             Group::Consumer(group) => group.bytes_excluding(member, instance),
+            Group::Modern(_) => 0,
         }
     }
 
@@ -44,6 +52,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.members(),
             Group::Consumer(group) => group.members(),
+            Group::Modern(group) => group.base().deadlines.len(),
         }
     }
 
@@ -52,9 +61,10 @@ impl Group {
         match self {
             Group::Classic(group) => group.loaded(step),
             Group::Consumer(group) => {
-                group.loaded(step.inputs, step.config);
+                group.loaded(step.inputs, step.config, step.topics);
                 group.rearm(step);
             }
+            Group::Modern(group) => group.loaded(step),
         }
     }
 
@@ -67,6 +77,7 @@ impl Group {
                     step.timers.cancel(timer);
                 }
             }
+            Group::Modern(group) => group.base_mut().cancel_timer(step),
         }
     }
 
@@ -74,7 +85,7 @@ impl Group {
     pub(crate) fn is_disposable(&self) -> bool {
         match self {
             Group::Classic(group) => group.is_disposable(),
-            Group::Consumer(_) => false,
+            Group::Consumer(_) | Group::Modern(_) => false,
         }
     }
 
@@ -83,6 +94,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.is_idle(),
             Group::Consumer(group) => group.is_empty(),
+            Group::Modern(group) => group.is_idle(),
         }
     }
 
@@ -90,7 +102,7 @@ impl Group {
     pub(crate) fn validate_commit(&self, commit: &CommitOffsets) -> Result<(), GroupError> {
         match self {
             Group::Classic(group) => group.validate_commit(commit),
-            Group::Consumer(_) => Ok(()),
+            Group::Consumer(_) | Group::Modern(_) => Ok(()),
         }
     }
 
@@ -104,6 +116,7 @@ impl Group {
         match self {
             Group::Classic(_) => Ok(()),
             Group::Consumer(group) => group.check_commit(commit, topic, partition),
+            Group::Modern(group) => group.check_commit(commit, topic, partition),
         }
     }
 
@@ -114,6 +127,9 @@ impl Group {
             Group::Consumer(group) => {
                 group.check_fetch(fetch.member.as_deref(), fetch.member_epoch)
             }
+            Group::Modern(group) => {
+                group.check_offset_access(fetch.member.as_deref(), fetch.member_epoch)
+            }
         }
     }
 
@@ -122,6 +138,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.validate_offset_delete(),
             Group::Consumer(_) => Ok(()),
+            Group::Modern(group) => group.check_offset_access(None, -1),
         }
     }
 
@@ -129,8 +146,8 @@ impl Group {
     pub(crate) fn validate_delete(&self) -> Result<(), GroupError> {
         match self {
             Group::Classic(group) => group.validate_delete(),
-            Group::Consumer(group) if group.is_empty() => Ok(()),
-            Group::Consumer(_) => Err(GroupError::NonEmptyGroup),
+            _ if self.members() == 0 => Ok(()),
+            _ => Err(GroupError::NonEmptyGroup),
         }
     }
 
@@ -139,6 +156,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.is_subscribed(topic),
             Group::Consumer(group) => group.is_subscribed_to(topic),
+            Group::Modern(group) => group.is_subscribed(topic),
         }
     }
 
@@ -147,7 +165,7 @@ impl Group {
     pub(crate) fn retention_start_ms(&self, commit_ms: i64) -> Option<i64> {
         match self {
             Group::Classic(group) => group.retention_start_ms(commit_ms),
-            Group::Consumer(_) => Some(commit_ms),
+            Group::Consumer(_) | Group::Modern(_) => Some(commit_ms),
         }
     }
 
@@ -156,6 +174,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.listed(),
             Group::Consumer(group) => group.listed(),
+            Group::Modern(group) => group.listed(),
         }
     }
 
@@ -164,6 +183,7 @@ impl Group {
         match self {
             Group::Classic(group) => group.tombstones(records),
             Group::Consumer(group) => group.tombstones(records),
+            Group::Modern(group) => group.base().store.tombstones(records),
         }
     }
 
@@ -172,18 +192,22 @@ impl Group {
         &self,
         after: &SnapshotPosition,
     ) -> impl Iterator<Item = (SnapshotPosition, Record)> {
-        let (classic, consumer) = match self {
-            Group::Classic(group) => (group.snapshot_record(after), None),
-            Group::Consumer(group) => (None, Some(group.snapshot_records(after))),
+        let (classic, consumer, modern) = match self {
+            Group::Classic(group) => (group.snapshot_record(after), None, None),
+            Group::Consumer(group) => (None, Some(group.snapshot_records(after)), None),
+            Group::Modern(group) => (None, None, Some(group.base().store.snapshot_records(after))),
         };
-        classic.into_iter().chain(consumer.into_iter().flatten())
+        classic
+            .into_iter()
+            .chain(consumer.into_iter().flatten())
+            .chain(modern.into_iter().flatten())
     }
 
     /// Returns the requests that are waiting for other members.
     pub(crate) fn waiting(&self) -> Vec<ReplyTo> {
         match self {
             Group::Classic(group) => group.waiting().collect(),
-            Group::Consumer(_) => Vec::new(),
+            Group::Consumer(_) | Group::Modern(_) => Vec::new(),
         }
     }
 
@@ -195,6 +219,10 @@ impl Group {
                 group.check_invariants();
                 assert_eq!(group.timer.map(TimerId::at), group.next_deadline());
                 group.timer.into_iter().collect()
+            }
+            Group::Modern(group) => {
+                group.check_invariants();
+                group.base().timer.into_iter().collect()
             }
         }
     }

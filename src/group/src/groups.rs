@@ -17,9 +17,11 @@ use crate::offsets::{DeletionScan, Offsets, Pending, ScanPosition, not_found, of
 use crate::records::{GroupValue, Key, OffsetValue};
 use crate::reply::{Description, Listed, Reply};
 use crate::request::{Heartbeat, JoinGroup, LeaveGroup, ListGroups, Request, SyncGroup};
+use crate::share::{OffsetsChange, ShareGroup, StateOperation};
 use crate::snapshot::{SnapshotCursor, SnapshotPosition};
 use crate::state_log;
 use crate::step::Step;
+use crate::streams::StreamsGroup;
 use crate::timers::Timer;
 
 /// The maximum number of protocols in a JoinGroup request, because they are compared pairwise.
@@ -86,7 +88,7 @@ impl Groups {
     ) -> Option<R> {
         self.change(group, |group| match group {
             Group::Classic(group) => Some(change(group)),
-            Group::Consumer(_) => None,
+            _ => None,
         })?
     }
 
@@ -144,7 +146,7 @@ impl Groups {
     /// Applies a record from the log.
     pub(crate) fn replay(&mut self, record: &Record) -> Result<(), RecordError> {
         let Some(key) = Key::decode(&record.key)? else {
-            return Ok(());
+            return self.replay_modern(record);
         };
         match (key, &record.value) {
             (
@@ -255,6 +257,42 @@ impl Groups {
             Request::ConsumerDescribe(group) => {
                 Reply::ConsumerDescribed(self.describe_consumer(step, group))
             }
+            Request::ShareHeartbeat(identity, request) => {
+                Reply::ShareHeartbeat(self.share_heartbeat(step, identity, request))
+            }
+            Request::ShareDescribe(id) => Reply::ShareDescribed(
+                self.find_modern(id)
+                    .map(|it: &ShareGroup| it.describe(step.topics)),
+            ),
+            Request::ShareOffsets(id) => Reply::ShareOffsets(
+                self.find_modern(id)
+                    .map(|it: &ShareGroup| it.offsets(step.topics)),
+            ),
+            Request::ChangeShareOffsets(id, change) => {
+                let may_create = matches!(change, OffsetsChange::Reset(_));
+                Reply::ShareOffsets(self.change_modern(
+                    step,
+                    id,
+                    may_create,
+                    |it: &mut ShareGroup, step| it.change_offsets(step, change),
+                ))
+            }
+            Request::ShareState(request) => {
+                let may_create = matches!(request.operation, StateOperation::Initialize(_));
+                Reply::ShareState(self.change_modern(
+                    step,
+                    &request.group,
+                    may_create,
+                    |it: &mut ShareGroup, step| it.access_state(step, request),
+                ))
+            }
+            Request::StreamsHeartbeat(identity, request) => Reply::StreamsHeartbeat(
+                self.streams_heartbeat(step, identity, request)
+                    .map(Box::new),
+            ),
+            Request::StreamsDescribe(id) => {
+                Reply::StreamsDescribed(self.find_modern(id).map(StreamsGroup::describe))
+            }
         };
         step.reply(to, reply);
     }
@@ -262,6 +300,25 @@ impl Groups {
     fn join(&mut self, step: &mut Step<'_>, to: ReplyTo, join: &JoinGroup) {
         if let Err(error) = self.validate_join(step, join) {
             return classic::reject_join(step, to, error, &join.member);
+        }
+        if let Some(Group::Modern(group)) = self.find(&join.group) {
+            // A stopped Kafka Streams application can return to the classic protocol.
+            if self.find_modern::<StreamsGroup>(&join.group).is_err()
+                || !group.is_idle()
+                || !join.member.is_empty()
+            {
+                return classic::reject_join(
+                    step,
+                    to,
+                    GroupError::InconsistentGroupProtocol,
+                    &join.member,
+                );
+            }
+            group.base().store.tombstones(&mut step.outcome.records);
+            self.remove_group(step, &join.group);
+            if self.has_offsets(&join.group) {
+                self.ensure(&join.group);
+            }
         }
         if self.join_consumer(step, to, join).is_some() {
             return;
@@ -350,7 +407,7 @@ impl Groups {
     fn describe(&self, id: &str) -> Result<Description, GroupError> {
         match self.find(id) {
             Some(Group::Classic(group)) => Ok(group.describe()),
-            Some(Group::Consumer(_)) => Err(GroupError::GroupIdNotFound(format!(
+            Some(_) => Err(GroupError::GroupIdNotFound(format!(
                 "Group {id} is not a classic group."
             ))),
             None => Err(not_found(id)),
@@ -423,6 +480,7 @@ impl Groups {
             Timer::Retention => self.expire(step),
             Timer::DeletedTopics => self.remove_deleted_topics(step),
             Timer::Consumer(group) => self.consumer_due(step, group),
+            Timer::Modern(group) => self.modern_due(step, group),
             Timer::Session(group, member) => {
                 self.change_classic(group, |group| group.session_due(step, member, id));
             }

@@ -1,5 +1,5 @@
-//! The group coordinator: a deterministic state machine for consumer groups of both protocols and their committed
-//! offsets.
+//! The group coordinator: a deterministic state machine for consumer groups of both protocols, share groups, streams
+//! groups and their offsets.
 //!
 //! It receives the current time and an event (a [`Request`], a timer or a topic change), and returns an [`CoordinatorResult`]:
 //! records for its partition of `__consumer_offsets`, and replies that may be sent once those records are durable. It
@@ -25,15 +25,18 @@ mod migration;
 mod memory;
 #[cfg(test)]
 mod model;
+mod modern;
 mod offsets;
 mod pattern;
 mod records;
 mod reply;
 mod request;
+mod share;
 mod size;
 mod snapshot;
 mod state_log;
 mod step;
+mod streams;
 #[cfg(test)]
 mod testing;
 mod timers;
@@ -55,7 +58,12 @@ pub use request::{
     Identity, JoinGroup, LeaveGroup, LeavingMember, ListGroups, OffsetSelection, OffsetToCommit,
     RegexMatches, Request, SyncGroup, TopicRef,
 };
+pub use share::{
+    Acquisition, DeadLetter, DeliveryRules, DeliveryWindow, HolderId, OffsetsChange, ShareOffset,
+    ShareState, StateOperation, StateRequest,
+};
 pub use snapshot::SnapshotCursor;
+pub use streams::{StreamsHeartbeatReply, topology_topics};
 
 /// The result of one step of the group coordinator.
 pub type CoordinatorResult = tailwater_coordinator::CoordinatorResult<Reply, AssignmentJob>;

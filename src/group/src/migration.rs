@@ -15,6 +15,7 @@ use crate::consumer::{
 use crate::error::GroupError;
 use crate::group::Group;
 use crate::groups::{Groups, STRING_BYTES_MAX};
+use crate::modern::wrong_kind;
 use crate::offsets::not_found;
 use crate::records::Key;
 use crate::reply::{ConsumerDescription, ConsumerHeartbeatReply, Reply};
@@ -58,10 +59,8 @@ impl Groups {
             Some(Group::Consumer(_)) => self.with_consumer(step, id, |group, context, out| {
                 group.heartbeat(context, request, out)
             }),
-            Some(Group::Classic(_)) if !joins => Err(GroupError::GroupIdNotFound(format!(
-                "Group {id} is not a consumer group."
-            ))),
-            Some(Group::Classic(_)) => self.upgrade(step, request),
+            Some(Group::Classic(_)) if joins => self.upgrade(step, request),
+            Some(_) => Err(wrong_kind(id, "consumer")),
             None if !joins => Err(GroupError::GroupIdNotFound(format!(
                 "Consumer group {id} not found."
             ))),
@@ -138,6 +137,7 @@ impl Groups {
     ) -> Result<R, GroupError> {
         let acted = self.change(id, |group| match group {
             Group::Classic(_) => None,
+            Group::Modern(_) => Some(Err(GroupError::UnknownMemberId)),
             Group::Consumer(group) => {
                 let context = context(step);
                 let result = handle(group, &context, &mut step.outcome.records);
@@ -284,9 +284,7 @@ impl Groups {
         }
         match self.find(id) {
             Some(Group::Consumer(group)) => Ok(group.describe(step.topics, step.config)),
-            Some(Group::Classic(_)) => Err(GroupError::GroupIdNotFound(format!(
-                "Group {id} is not a consumer group."
-            ))),
+            Some(_) => Err(wrong_kind(id, "consumer")),
             None => Err(not_found(id)),
         }
     }
@@ -306,7 +304,7 @@ impl Groups {
             self.insert(id.clone(), Group::Consumer(group));
         }
         let removed = self.change(id, |group| match group {
-            Group::Classic(_) => Ok(false),
+            Group::Classic(_) | Group::Modern(_) => Ok(false),
             Group::Consumer(group) => group.replay(key, value),
         });
         if removed.unwrap_or(Ok(false))? {

@@ -3,10 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tailwater_codec::kafka::flexible::Field as _;
+use tailwater_codec::messages::{
+    DescribedShareGroup, DescribedStreamsGroup, ShareGroupHeartbeatResponse,
+};
 use uuid::Uuid;
 
 use crate::error::GroupError;
 use crate::request::TopicRef;
+use crate::{ShareOffset, ShareState, StreamsHeartbeatReply};
 
 /// The reply to a [`Request`](crate::Request). Each request variant has a corresponding reply variant.
 #[derive(Debug, Clone, PartialEq)]
@@ -35,6 +40,18 @@ pub enum Reply {
     ConsumerHeartbeat(Result<ConsumerHeartbeatReply, GroupError>),
     /// The reply to `ConsumerDescribe`.
     ConsumerDescribed(Result<ConsumerDescription, GroupError>),
+    /// The reply to `ShareHeartbeat`.
+    ShareHeartbeat(Result<ShareGroupHeartbeatResponse, GroupError>),
+    /// The reply to `ShareDescribe`.
+    ShareDescribed(Result<DescribedShareGroup, GroupError>),
+    /// The reply to `ShareOffsets`, or to `ChangeShareOffsets` with the offsets from before the change.
+    ShareOffsets(Result<Vec<ShareOffset>, GroupError>),
+    /// The reply to `ShareState`.
+    ShareState(Result<ShareState, GroupError>),
+    /// The reply to `StreamsHeartbeat`.
+    StreamsHeartbeat(Result<Box<StreamsHeartbeatReply>, GroupError>),
+    /// The reply to `StreamsDescribe`.
+    StreamsDescribed(Result<DescribedStreamsGroup, GroupError>),
 }
 
 /// The estimated memory for one member, topic or offset, excluding its strings. It covers both the coordinator's reply
@@ -54,6 +71,13 @@ impl Reply {
             Reply::ConsumerDescribed(Ok(group)) => {
                 group.members.iter().map(ConsumerMember::bytes).sum()
             }
+            Reply::ShareDescribed(group) => group.iter().map(|it| 4 * it.encoded(0).len()).sum(),
+            Reply::StreamsDescribed(group) => group.iter().map(|it| 4 * it.encoded(0).len()).sum(),
+            Reply::ShareOffsets(offsets) => 2 * ENTRY_BYTES * offsets.iter().flatten().count(),
+            Reply::ShareState(state) => state
+                .iter()
+                .map(|it| 2 * size_of_val(&it.batches[..]))
+                .sum(),
             Reply::Fetched(Err(_))
             | Reply::Described(Err(_))
             | Reply::ConsumerDescribed(Err(_)) => 0,
@@ -67,7 +91,9 @@ impl Reply {
             | Reply::OffsetsDeleted(_)
             | Reply::Listed(_)
             | Reply::Deleted(_)
-            | Reply::ConsumerHeartbeat(_) => 0,
+            | Reply::ConsumerHeartbeat(_)
+            | Reply::ShareHeartbeat(_)
+            | Reply::StreamsHeartbeat(_) => 0,
         }
     }
 
@@ -76,7 +102,10 @@ impl Reply {
         match self {
             Reply::Joined(Err((error, _)))
             | Reply::Synced(Err(error))
-            | Reply::ConsumerHeartbeat(Err(error)) => error.is_limit(),
+            | Reply::ConsumerHeartbeat(Err(error))
+            | Reply::ShareHeartbeat(Err(error))
+            | Reply::ShareState(Err(error))
+            | Reply::StreamsHeartbeat(Err(error)) => error.is_limit(),
             Reply::Committed(results) => {
                 let mut errors = results.iter().filter_map(|result| result.as_ref().err());
                 errors.any(GroupError::is_limit)
@@ -183,8 +212,11 @@ impl Listed {
         "Reconciling",
         "Stable",
         "Dead",
+        "NotReady",
         "classic",
         "consumer",
+        "share",
+        "streams",
     ];
 }
 

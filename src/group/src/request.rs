@@ -4,7 +4,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tailwater_codec::messages::{ShareGroupHeartbeatRequest, StreamsGroupHeartbeatRequest};
 use uuid::Uuid;
+
+use crate::{OffsetsChange, StateRequest};
 
 /// A request to the coordinator of a group.
 #[derive(Debug, Clone, PartialEq)]
@@ -33,6 +36,20 @@ pub enum Request {
     ConsumerHeartbeat(ConsumerHeartbeat),
     /// ConsumerGroupDescribe for one group.
     ConsumerDescribe(Arc<str>),
+    /// ShareGroupHeartbeat.
+    ShareHeartbeat(Identity, ShareGroupHeartbeatRequest),
+    /// ShareGroupDescribe for one group.
+    ShareDescribe(Arc<str>),
+    /// DescribeShareGroupOffsets for one group.
+    ShareOffsets(Arc<str>),
+    /// AlterShareGroupOffsets or DeleteShareGroupOffsets.
+    ChangeShareOffsets(Arc<str>, OffsetsChange),
+    /// An operation on the state of a share partition, usually by its leader.
+    ShareState(StateRequest),
+    /// StreamsGroupHeartbeat.
+    StreamsHeartbeat(Identity, Box<StreamsGroupHeartbeatRequest>),
+    /// StreamsGroupDescribe for one group.
+    StreamsDescribe(Arc<str>),
 }
 
 impl Request {
@@ -45,13 +62,20 @@ impl Request {
             | Request::Leave(_)
             | Request::Commit(_)
             | Request::DeleteOffsets(_)
-            | Request::Delete(_) => true,
+            | Request::Delete(_)
+            | Request::ChangeShareOffsets(..)
+            | Request::ShareState(_) => true,
             Request::Heartbeat(_)
             | Request::Fetch(_)
             | Request::Describe(_)
             | Request::List(_)
             | Request::ConsumerHeartbeat(_)
-            | Request::ConsumerDescribe(_) => false,
+            | Request::ConsumerDescribe(_)
+            | Request::ShareHeartbeat(..)
+            | Request::ShareDescribe(_)
+            | Request::ShareOffsets(_)
+            | Request::StreamsHeartbeat(..)
+            | Request::StreamsDescribe(_) => false,
         }
     }
 }

@@ -24,6 +24,8 @@ pub(crate) enum SnapshotSection {
     Current,
     /// The record of a classic group.
     Classic,
+    /// The records of a share group or a streams group.
+    Modern,
     Offset,
 }
 

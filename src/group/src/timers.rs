@@ -15,6 +15,8 @@ pub(crate) enum Timer {
     Sync(Arc<str>),
     /// The earliest member deadline of a consumer-protocol group.
     Consumer(Arc<str>),
+    /// The same for a share group or a streams group.
+    Modern(Arc<str>),
     /// The next scan for expired offsets.
     Retention,
     /// The next step of removing the offsets of deleted topics.

@@ -28,6 +28,15 @@ pub(crate) const RECOVERY_LEVEL: i16 = 3;
 /// The level from which followers may pipeline their fetches.
 const PIPELINED_FETCH_LEVEL: i16 = 4;
 
+/// The level that introduces the configurations of groups and of client metrics.
+pub(crate) const RESOURCE_CONFIGS_LEVEL: i16 = 5;
+
+/// The feature that enables share groups. An older node does not know their records, so it cannot be disabled again.
+pub const SHARE_FEATURE: &str = "share.version";
+
+/// The same for streams groups.
+pub const STREAMS_FEATURE: &str = "streams.version";
+
 /// The distance by which a recovery raises leader epochs above any that another copy of the cluster may have used.
 pub const LEADER_EPOCH_GAP: i32 = 10_000;
 
@@ -39,7 +48,9 @@ pub const PRODUCER_ID_GAP: i64 = 10 * crate::PRODUCER_IDS_PER_GENERATION;
 pub fn supported_features() -> BTreeMap<String, (i16, i16)> {
     let features = [
         ("group.version", (1, 1)),
-        (METADATA_FORMAT_FEATURE, (1, PIPELINED_FETCH_LEVEL)),
+        (METADATA_FORMAT_FEATURE, (1, RESOURCE_CONFIGS_LEVEL)),
+        (SHARE_FEATURE, (1, 1)),
+        (STREAMS_FEATURE, (1, 1)),
         ("transaction.version", (2, 2)),
     ];
     features

@@ -14,6 +14,10 @@ impl Topics for MetadataImage {
         self.topic_by_id(id).map(|topic| &*topic.name)
     }
 
+    fn group_setting(&self, group: &str, key: &str) -> Option<i32> {
+        self.resource_value(crate::config::ResourceKind::GROUP, group, key)
+    }
+
     fn version(&self) -> u64 {
         MetadataImage::version(self)
     }

@@ -1,10 +1,10 @@
 //! An immutable version of the cluster metadata, shared by all shards.
 
-use super::limits::config_usage;
+use super::limits::{Usage, config_usage};
 use super::security::{Security, SecurityRecord};
 use super::{OFFSETS_TOPIC, Origin, Phase, TRANSACTIONS_TOPIC, TopicKey, TopicTarget};
 use crate::MetadataError;
-use crate::config::{BrokerSettings, TopicConfig};
+use crate::config::{BrokerSettings, ConfigResource, Overrides, TopicConfig};
 use crate::{ClusterImage, PartitionState};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync, VectorSync};
 use std::collections::BTreeMap;
@@ -114,6 +114,9 @@ pub struct MetadataImage {
     cluster: Option<Arc<ClusterImage>>,
     next_producer_id: i64,
     remote_deletions: RedBlackTreeSetSync<Uuid>,
+    /// The configurations of groups and client metrics subscriptions, and their total size.
+    resources: RedBlackTreeMapSync<ConfigResource, Overrides>,
+    pub(crate) resource_usage: Usage,
 }
 
 impl MetadataImage {
@@ -131,6 +134,8 @@ impl MetadataImage {
             cluster: None,
             next_producer_id: 0,
             remote_deletions: RedBlackTreeSetSync::new_sync(),
+            resources: RedBlackTreeMapSync::new_sync(),
+            resource_usage: Usage::default(),
         }
     }
 
@@ -193,6 +198,49 @@ impl MetadataImage {
 
     pub(crate) fn has_remote_deletion(&self, id: Uuid) -> bool {
         self.remote_deletions.contains(&id)
+    }
+
+    /// Returns whether a feature has reached `level`. A standalone broker has all features.
+    pub fn has_feature(&self, name: &str, level: i16) -> bool {
+        self.cluster()
+            .is_none_or(|it| it.features().get(name) >= Some(&level))
+    }
+
+    /// Returns the client metrics subscriptions, and then the groups that have configurations.
+    pub fn configured_resources(
+        &self,
+    ) -> impl ExactSizeIterator<Item = (&ConfigResource, &Overrides)> {
+        self.resources.iter()
+    }
+
+    pub(crate) fn resource_overrides(&self, resource: &ConfigResource) -> Option<&Overrides> {
+        self.resources.get(resource)
+    }
+
+    pub(crate) fn resource_usage_with(
+        &self,
+        resource: &ConfigResource,
+        values: &Overrides,
+    ) -> Usage {
+        let bytes = |values: &Overrides| {
+            (!values.is_empty()).then(|| resource.name.len() + config_usage(values).bytes)
+        };
+        self.resource_usage
+            .replacing(self.resources.get(resource).and_then(bytes), bytes(values))
+    }
+
+    pub(crate) fn set_resource(
+        &mut self,
+        resource: ConfigResource,
+        values: Overrides,
+    ) -> Result<(), MetadataError> {
+        crate::config::check_stored_resource(resource.kind, &values)?;
+        self.resource_usage = self.resource_usage_with(&resource, &values);
+        match values.is_empty() {
+            true => _ = self.resources.remove_mut(&resource),
+            false => self.resources.insert_mut(resource, values),
+        }
+        Ok(())
     }
 
     pub(crate) fn set_remote_deletion(&mut self, id: Uuid, is_pending: bool) {

@@ -68,7 +68,7 @@ mod topic_ref;
 
 pub use cluster::{
     BrokerIdentity, BrokerRegistration, ClusterImage, Endpoint, KAFKA_METADATA_VERSION,
-    METADATA_FORMAT_FEATURE, supported_features,
+    METADATA_FORMAT_FEATURE, SHARE_FEATURE, STREAMS_FEATURE, supported_features,
 };
 pub use cluster::{LEADER_EPOCH_GAP, PRODUCER_ID_GAP};
 pub use controller::{

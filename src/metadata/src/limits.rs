@@ -30,6 +30,9 @@ pub(crate) const TOKENS_PER_REQUESTER: Limit =
     Limit::new("delegation tokens per requester", 2_500, 4 << 20);
 /// The limit on dynamic broker configs. It applies separately to the cluster-wide defaults and to this broker's values.
 pub(crate) const BROKER_CONFIGS: Limit = Limit::new("dynamic broker configs", 1_000, 256 << 10);
+pub(crate) const RESOURCE_CONFIGS: Limit = Limit::new("configured groups", 100_000, 16 << 20);
+/// The most client metrics subscriptions. Each new client is matched against all.
+pub(crate) const SUBSCRIPTIONS_MAX: usize = 32;
 /// The most bytes of config names and values over all topics.
 pub(crate) const TOPIC_CONFIG_BYTES_MAX: usize = 64 << 20;
 

@@ -2,7 +2,7 @@
 
 use super::Origin;
 use super::security::SecurityRecord;
-use crate::config::BrokerScope;
+use crate::config::{BrokerScope, ConfigResource, Overrides};
 use crate::partition_state::STATE_BYTES_MIN;
 use crate::{BrokerRegistration, MetadataError, PartitionState};
 use bytes::Bytes;
@@ -119,6 +119,13 @@ pub enum MetadataRecord {
         /// Whether the bucket may still have objects of the topic.
         is_pending: bool,
     },
+    /// Replaces the configurations of a group or a client metrics subscription.
+    SetResourceConfigs {
+        /// The group or subscription.
+        resource: ConfigResource,
+        /// All its values. Without any, it is removed.
+        values: BTreeMap<String, String>,
+    },
 }
 
 impl MetadataRecord {
@@ -208,6 +215,10 @@ impl MetadataRecord {
                     state.encode(&mut out, with_reset);
                 }
             }
+            Self::SetResourceConfigs { resource, values } => {
+                out.u8(18);
+                encode_resource(resource, values, &mut out);
+            }
             Self::SetFeatureLevel { name, level } => {
                 out.u8(14);
                 out.str(name);
@@ -282,6 +293,8 @@ impl MetadataRecord {
                 name: from.str()?.to_owned(),
                 level: from.i16()?,
             },
+            18 => decode_resource(&mut from)
+                .map(|(resource, values)| Self::SetResourceConfigs { resource, values })?,
             kind @ (15 | 16) => Self::SetRemoteDeletion {
                 id: from.uuid()?,
                 is_pending: kind == 15,
@@ -295,6 +308,19 @@ impl MetadataRecord {
         from.finish()?;
         Ok(change)
     }
+}
+
+pub(crate) fn encode_resource(resource: &ConfigResource, values: &Overrides, out: &mut Writer) {
+    out.u8(resource.kind.number().cast_unsigned());
+    out.str(&resource.name);
+    out.string_map(values);
+}
+
+pub(crate) fn decode_resource(
+    from: &mut Reader<'_>,
+) -> Result<(ConfigResource, Overrides), MetadataError> {
+    let (kind, name) = (from.u8()?.cast_signed().into(), from.str()?.to_owned());
+    Ok((ConfigResource { kind, name }, from.string_map()?))
 }
 
 fn scope_number(scope: BrokerScope) -> u8 {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tailwater_admin::{MetricFamily, SampleValue};
 use tailwater_server::{
-    BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, RemoteTotals, TopicSeries,
-    error_name,
+    BrokerTotals, ConsumerLag, GroupLag, LogMetrics, MetricsReport, RemoteTotals, ShareProgress,
+    TopicSeries, error_name,
 };
 
 /// Converts a report for the admin API.
@@ -16,6 +16,12 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
         ("topic", totals.map(|totals| totals.topics_omitted)),
         ("partition", totals.map(|totals| totals.partitions_omitted)),
         ("group", lag.map(|lag| lag.omitted)),
+        (
+            "client_metric",
+            totals
+                .map(|totals| totals.clients.values().map(|it| it.omitted).sum())
+                .filter(|count| *count > 0),
+        ),
     ];
     let omitted = omitted.map(|(kind, count)| Some(([kind.to_owned()], count?)));
     let mut families = vec![
@@ -50,10 +56,12 @@ pub(crate) fn families(report: &MetricsReport) -> Vec<MetricFamily> {
     if let Some(totals) = totals {
         families.extend(broker(totals));
         families.extend(topics(totals));
+        families.push(clients(totals));
         families.extend(partitions(totals));
         families.extend(tiered_storage(totals));
     }
     families.extend(lag.into_iter().flat_map(consumer_lag));
+    families.extend(lag.into_iter().flat_map(share_groups));
     families
 }
 
@@ -207,4 +215,68 @@ fn consumer_lag(lag: &ConsumerLag) -> [MetricFamily; 3] {
         )
         .value(Some(lag.unknown)),
     ]
+}
+
+fn share_groups(lag: &ConsumerLag) -> [MetricFamily; 4] {
+    let by_group = |family: MetricFamily, value: fn(&ShareProgress) -> u64| {
+        family.samples(
+            ["group", "topic"],
+            lag.shares
+                .iter()
+                .map(|it| ([it.group.to_string(), it.topic.to_string()], value(it))),
+        )
+    };
+    let (counter, gauge) = (MetricFamily::counter, MetricFamily::gauge);
+    [
+        by_group(
+            gauge(
+                "tailwater_share_lag_records",
+                "Offsets that a share group has not finished.",
+            ),
+            |it| it.lag,
+        ),
+        by_group(
+            gauge(
+                "tailwater_share_in_flight_records",
+                "Records that the members of a share group hold.",
+            ),
+            |it| it.in_flight,
+        ),
+        by_group(
+            counter(
+                "tailwater_share_redeliveries",
+                "Deliveries of records after their first.",
+            ),
+            |it| it.redeliveries,
+        ),
+        by_group(
+            gauge(
+                "tailwater_share_pending_dead_letters",
+                "Records that wait for the dead-letter topic.",
+            ),
+            |it| it.pending_dead_letters,
+        ),
+    ]
+}
+
+fn clients(totals: &BrokerTotals) -> MetricFamily {
+    let samples = totals.clients.values().flat_map(|client| {
+        client
+            .series
+            .iter()
+            .map(move |((attributes, name), value)| {
+                (
+                    [&client.client_id, &client.instance, name, attributes].map(String::clone),
+                    *value,
+                )
+            })
+    });
+    MetricFamily::gauge(
+        "tailwater_client_metric",
+        "The latest value that a client has pushed (KIP-714).",
+    )
+    .samples(
+        ["client_id", "client_instance", "name", "attributes"],
+        samples,
+    )
 }

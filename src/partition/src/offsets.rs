@@ -22,6 +22,8 @@ pub enum OffsetSpec {
     EarliestLocal,
     /// The last offset in the bucket (KIP-1005).
     LatestTiered,
+    /// The first offset of a tiered partition that is not in the bucket yet (KIP-1023).
+    EarliestPendingUpload,
 }
 
 /// The result of [`Partition::list_offset`].
@@ -85,7 +87,10 @@ impl Partition {
             OffsetSpec::Latest => true,
             OffsetSpec::MaxTimestamp if is_survivor => true,
             OffsetSpec::MaxTimestamp | OffsetSpec::Timestamp(_) => found.offset < 0,
-            OffsetSpec::Earliest | OffsetSpec::EarliestLocal | OffsetSpec::LatestTiered => false,
+            OffsetSpec::Earliest
+            | OffsetSpec::EarliestLocal
+            | OffsetSpec::LatestTiered
+            | OffsetSpec::EarliestPendingUpload => false,
         };
         match may_be_stale && depends_on_end {
             true => Err(PartitionError::OffsetNotAvailable),
@@ -142,6 +147,20 @@ impl Partition {
                 .offset_for_timestamp(timestamp, visible_end)
                 .await?
                 .into(),
+            OffsetSpec::EarliestPendingUpload if !self.topic().config.remote_storage_enable => {
+                None.into()
+            }
+            OffsetSpec::EarliestPendingUpload => {
+                let offset = log
+                    .remote()
+                    .map_or(0, |it| it.end_offset)
+                    .max(self.log_start());
+                OffsetFound {
+                    timestamp: -1,
+                    offset,
+                    leader_epoch: log.epoch_at(offset).unwrap_or(-1),
+                }
+            }
             OffsetSpec::LatestTiered => match log.remote() {
                 Some(remote) if remote.segments > 0 => OffsetFound {
                     timestamp: -1,

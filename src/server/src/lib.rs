@@ -60,6 +60,7 @@ pub use lifecycle::server::{
 };
 pub use lifecycle::server_context::ServerContext;
 pub use memory::plan::MemoryPlan;
+pub use observability::client_metrics::{ClientReport, ClientSeries};
 pub use observability::cluster_gauges::{ClusterGauges, ControllerGauges, ReplicaGauges};
 pub use observability::consumer_lag::GroupLag;
 pub use observability::metrics_collector::{
@@ -70,6 +71,7 @@ pub use observability::request_stages::Stages;
 pub use observability::series_limits::{RemoteTotals, SeriesLimits, TopicSeries};
 pub use observability::shard_query::{ConnectionInfo, ShardQueries, ShardQuery};
 pub use observability::shard_report::DiskSpace;
+pub use observability::share_progress::ShareProgress;
 pub use tailwater_broker::metrics::{LogMetrics, Traffic};
 pub use tailwater_client::Address;
 pub use tailwater_cluster::{ClusterConfig, Survivor, Voter, recover_quorum};

@@ -27,6 +27,7 @@ use crate::net::connection_quotas::ConnectionPermit;
 use crate::net::connection_registry::ConnectionRegistry;
 use crate::net::slow_client_evictor::{self, SlowClientEvictor};
 use crate::net::tls::{HandshakeError, Tls};
+use crate::observability::client_metrics::ClientMetrics;
 use crate::observability::request_errors::RequestErrors;
 use crate::observability::shard_query::ShardQueries;
 use crate::request::Session;
@@ -61,6 +62,7 @@ pub(crate) struct Shard {
     pub(crate) regex_queue: Rc<RegexQueue>,
     pub(crate) registry: Rc<ConnectionRegistry>,
     pub(crate) errors: Rc<RequestErrors>,
+    pub(crate) client_metrics: Rc<ClientMetrics>,
     pub(crate) replies: ResponseMemory,
     pub(crate) large_responses: Rc<LargeResponses>,
     pub(crate) request_memory: RequestMemory,
@@ -110,6 +112,7 @@ impl Shard {
             auto_create_paused_until: Rc::default(),
             scratch: connection::scratch(),
             pauses: Rc::default(),
+            client_metrics: Rc::default(),
             limits,
         })
     }

@@ -1,16 +1,15 @@
 //! The API table: the APIs and versions that the broker advertises and supports, and which versions are flexible
 //! (compact lengths and tagged fields). [`Request`] and [`Response`] are generated from the table.
 //!
-//! A version is advertised if Tailwater implements it, the `kafka-protocol` crate can encode it, and Kafka 4.3.0
-//! advertises it by default. This module does not depend on the semantics of any API.
+//! The versions are those of Kafka 4.3.0. This module does not depend on the semantics of any API.
 
 use bytes::Bytes;
 
 #[cfg(any(test, feature = "fuzzing"))]
 use crate::prevalidate::response::by_key::ResponseCodec;
 use crate::{
-    Encoded, RequestHeader, WireError, cluster_rpc, markers, messages as m, offsets, request,
-    response,
+    Encoded, RequestHeader, WireError, cluster_rpc, flexible, markers, messages as m, newest,
+    offsets, request, response,
 };
 
 /// An inclusive range of API versions, `min..=max`.
@@ -110,7 +109,7 @@ macro_rules! api_table {
             #[cfg(any(test, feature = "fuzzing"))]
             pub fn response_codec(self) -> ResponseCodec {
                 match self {
-                    $(ApiKey::$name => ResponseCodec::of::<kafka_protocol::messages::$request>(),)*
+                    $(ApiKey::$name => ResponseCodec::of::<crate::client_messages::$request>(),)*
                     ApiKey::ClusterRpc => unreachable!("`kafka-protocol` has only Kafka's APIs"),
                 }
             }
@@ -199,7 +198,10 @@ api_table! {
         read by |header: &RequestHeader, body| m::FetchRequest::decode(header.version, &body),
         written by |message: m::FetchResponse, header| message.encode(header),
         measured by |response: &m::FetchResponse, header| Ok(response.clone().encode(header)?.total_bytes);
-    ListOffsets(ListOffsetsRequest, ListOffsetsResponse) = 2: 1-10, flexible from 6;
+    ListOffsets(ListOffsetsRequest, ListOffsetsResponse) = 2: 1-11, flexible from 6,
+        read by newest::decode,
+        written by newest::encode,
+        measured by newest::measure;
     Metadata(MetadataRequest, MetadataResponse) = 3: 0-13, flexible from 9;
     OffsetCommit(OffsetCommitRequest, OffsetCommitResponse) = 8: 2-10, flexible from 8,
         read by offsets::offset_commit;
@@ -223,7 +225,7 @@ api_table! {
     AddOffsetsToTxn(AddOffsetsToTxnRequest, AddOffsetsToTxnResponse) = 25: 0-4, flexible from 3;
     EndTxn(EndTxnRequest, EndTxnResponse) = 26: 0-5, flexible from 3;
     WriteTxnMarkers(WriteTxnMarkersRequest, WriteTxnMarkersResponse) = 27: 1-2, flexible from 1,
-        read by markers::write_txn_markers, written by markers::encode, measured by markers::measure, throttled never;
+        read by markers::write_txn_markers, written by newest::encode, measured by newest::measure, throttled never;
     TxnOffsetCommit(TxnOffsetCommitRequest, TxnOffsetCommitResponse) = 28: 0-5, flexible from 3;
     DescribeAcls(DescribeAclsRequest, DescribeAclsResponse) = 29: 1-3, flexible from 2;
     CreateAcls(CreateAclsRequest, CreateAclsResponse) = 30: 1-3, flexible from 2;
@@ -231,7 +233,10 @@ api_table! {
     DescribeConfigs(DescribeConfigsRequest, DescribeConfigsResponse) = 32: 1-4, flexible from 4;
     AlterConfigs(AlterConfigsRequest, AlterConfigsResponse) = 33: 0-2, flexible from 2;
     AlterReplicaLogDirs(AlterReplicaLogDirsRequest, AlterReplicaLogDirsResponse) = 34: 1-2, flexible from 2;
-    DescribeLogDirs(DescribeLogDirsRequest, DescribeLogDirsResponse) = 35: 1-4, flexible from 2;
+    DescribeLogDirs(DescribeLogDirsRequest, DescribeLogDirsResponse) = 35: 1-5, flexible from 2,
+        read by newest::decode,
+        written by newest::encode_log_dirs,
+        measured by newest::measure;
     SaslAuthenticate(SaslAuthenticateRequest, SaslAuthenticateResponse) = 36: 0-2, flexible from 2, throttled never;
     CreatePartitions(CreatePartitionsRequest, CreatePartitionsResponse) = 37: 0-3, flexible from 2;
     CreateDelegationToken(CreateDelegationTokenRequest, CreateDelegationTokenResponse) = 38: 1-3, flexible from 2;
@@ -257,9 +262,30 @@ api_table! {
     ListTransactions(ListTransactionsRequest, ListTransactionsResponse) = 66: 0-2, flexible from 0;
     ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse) = 68: 0-1, flexible from 0;
     ConsumerGroupDescribe(ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse) = 69: 0-1, flexible from 0;
+    GetTelemetrySubscriptions(GetTelemetrySubscriptionsRequest, GetTelemetrySubscriptionsResponse) = 71: 0-0, flexible from 0;
+    PushTelemetry(PushTelemetryRequest, PushTelemetryResponse) = 72: 0-0, flexible from 0;
+    ListConfigResources(ListConfigResourcesRequest, ListConfigResourcesResponse) = 74: 0-1, flexible from 0;
     DescribeTopicPartitions(DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse) = 75: 0-0, flexible from 0;
-    AddRaftVoter(AddRaftVoterRequest, AddRaftVoterResponse) = 80: 0-0, flexible from 0;
+    ShareGroupHeartbeat(ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse) = 76: 1-1, flexible from 0;
+    ShareGroupDescribe(ShareGroupDescribeRequest, ShareGroupDescribeResponse) = 77: 1-1, flexible from 0;
+    ShareFetch(ShareFetchRequest, ShareFetchResponse) = 78: 1-2, flexible from 0,
+        written by flexible::encode_without_copying;
+    ShareAcknowledge(ShareAcknowledgeRequest, ShareAcknowledgeResponse) = 79: 1-2, flexible from 0;
+    AddRaftVoter(AddRaftVoterRequest, AddRaftVoterResponse) = 80: 0-1, flexible from 0,
+        read by newest::decode_add_voter,
+        written by newest::encode,
+        measured by newest::measure;
     RemoveRaftVoter(RemoveRaftVoterRequest, RemoveRaftVoterResponse) = 81: 0-0, flexible from 0;
+    InitializeShareGroupState(InitializeShareGroupStateRequest, InitializeShareGroupStateResponse) = 83: 0-0, flexible from 0, throttled never;
+    ReadShareGroupState(ReadShareGroupStateRequest, ReadShareGroupStateResponse) = 84: 0-0, flexible from 0, throttled never;
+    WriteShareGroupState(WriteShareGroupStateRequest, WriteShareGroupStateResponse) = 85: 0-1, flexible from 0, throttled never;
+    DeleteShareGroupState(DeleteShareGroupStateRequest, DeleteShareGroupStateResponse) = 86: 0-0, flexible from 0, throttled never;
+    ReadShareGroupStateSummary(ReadShareGroupStateSummaryRequest, ReadShareGroupStateSummaryResponse) = 87: 0-1, flexible from 0, throttled never;
+    StreamsGroupHeartbeat(StreamsGroupHeartbeatRequest, StreamsGroupHeartbeatResponse) = 88: 0-0, flexible from 0;
+    StreamsGroupDescribe(StreamsGroupDescribeRequest, StreamsGroupDescribeResponse) = 89: 0-0, flexible from 0;
+    DescribeShareGroupOffsets(DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse) = 90: 0-1, flexible from 0;
+    AlterShareGroupOffsets(AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse) = 91: 0-0, flexible from 0;
+    DeleteShareGroupOffsets(DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse) = 92: 0-0, flexible from 0;
 }
 
 impl ApiKey {
@@ -351,19 +377,36 @@ mod tests {
         (66, 0, 2),
         (68, 0, 1),
         (69, 0, 1),
+        (71, 0, 0),
+        (72, 0, 0),
+        (74, 0, 1),
         (75, 0, 0),
+        (76, 1, 1),
+        (77, 1, 1),
+        (78, 1, 2),
+        (79, 1, 2),
         (80, 0, 1),
         (81, 0, 0),
+        (83, 0, 0),
+        (84, 0, 0),
+        (85, 0, 1),
+        (86, 0, 0),
+        (87, 0, 1),
+        (88, 0, 0),
+        (89, 0, 0),
+        (90, 0, 1),
+        (91, 0, 0),
+        (92, 0, 0),
     ];
 
     #[test]
-    fn advertised_versions_are_a_subset_of_kafkas() {
+    fn advertised_versions_are_kafkas() {
         assert_eq!(KAFKA.len(), ApiKey::ALL.len());
         for (api, (key, min, max)) in ApiKey::ALL.iter().zip(KAFKA) {
             let row = api.row();
             assert_eq!(api.key(), *key);
             assert_eq!(row.advertised.min, *min, "{api:?}");
-            assert!(row.advertised.max <= *max, "{api:?}");
+            assert_eq!(row.advertised.max, *max, "{api:?}");
             assert_eq!(row.served.max, row.advertised.max, "{api:?}");
         }
     }
@@ -394,12 +437,11 @@ mod tests {
     #[test]
     fn header_versions_match_kafka_protocol() {
         for api in ApiKey::ALL {
-            let codec = kafka_protocol::messages::ApiKey::try_from(api.key()).unwrap();
-            let (served, known) = (api.row().served, codec.valid_versions());
-            // `kafka-protocol` lacks WriteTxnMarkers v2, so the `markers` module decodes that API.
-            let has_custom_codec = *api == ApiKey::WriteTxnMarkers;
-            assert!(has_custom_codec || (known.min <= served.min && served.max <= known.max));
-            for version in served.iter() {
+            // It lacks the APIs of streams groups.
+            let Ok(codec) = kafka_protocol::messages::ApiKey::try_from(api.key()) else {
+                continue;
+            };
+            for version in api.row().served.iter() {
                 let request = if api.is_flexible(version) { 2 } else { 1 };
                 let response = i16::from(api.response_header_is_flexible(version));
                 assert_eq!(

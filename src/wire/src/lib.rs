@@ -23,9 +23,11 @@ mod downgrade;
 pub mod error;
 pub mod fetch;
 mod fields;
+mod flexible;
 pub mod frame;
 pub mod header;
 pub mod markers;
+pub mod newest;
 mod offsets;
 pub mod prevalidate;
 pub mod produce;
@@ -40,6 +42,7 @@ mod testing;
 pub use api::{ApiKey, Request, Response};
 pub use error::WireError;
 pub use fields::{BorrowedTopicRef, NodeEndpoint, TopicRef};
+pub use flexible::Flexible;
 pub use header::{RequestFrame, RequestHeader};
 
 pub use response::{Encoded, MeasuredResponse, encode_response};
@@ -49,9 +52,29 @@ pub use kafka_protocol::protocol::StrBytes;
 /// The message types of all APIs: this crate's own where they exist, otherwise those of `kafka-protocol`. The latter
 /// are non-exhaustive; build them with `default()` and `with_*`.
 pub mod messages {
-    pub use kafka_protocol::messages::*;
+    pub use crate::client_messages::*;
+    pub use tailwater_codec::messages as own;
 
     pub use crate::fetch::{FetchRequest, FetchResponse};
     pub use crate::markers::WriteTxnMarkersRequest;
     pub use crate::produce::{ProduceRequest, ProduceResponse};
+}
+
+/// The message types that clients use: those of `kafka-protocol`, and the ones that it lacks.
+mod client_messages {
+    pub use kafka_protocol::messages::*;
+
+    pub use crate::flexible::{
+        AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse,
+        DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse,
+        DeleteShareGroupStateRequest, DeleteShareGroupStateResponse,
+        DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse,
+        InitializeShareGroupStateRequest, InitializeShareGroupStateResponse,
+        ReadShareGroupStateRequest, ReadShareGroupStateResponse, ReadShareGroupStateSummaryRequest,
+        ReadShareGroupStateSummaryResponse, ShareAcknowledgeRequest, ShareAcknowledgeResponse,
+        ShareFetchRequest, ShareFetchResponse, ShareGroupDescribeRequest,
+        ShareGroupDescribeResponse, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+        StreamsGroupDescribeRequest, StreamsGroupDescribeResponse, StreamsGroupHeartbeatRequest,
+        StreamsGroupHeartbeatResponse, WriteShareGroupStateRequest, WriteShareGroupStateResponse,
+    };
 }

@@ -9,9 +9,7 @@ use tailwater_record::TxnMarker;
 use crate::error::WireError;
 use crate::fields::read_str;
 use crate::header::RequestHeader;
-use crate::messages::WriteTxnMarkersResponse;
 use crate::prevalidate;
-use crate::response::{self, Encoded};
 use kafka_protocol::protocol::StrBytes;
 
 /// The first WriteTxnMarkers version that includes the client's `transaction.version`.
@@ -106,24 +104,6 @@ pub(crate) fn write_txn_markers(
         });
     }
     Ok(WriteTxnMarkersRequest { markers })
-}
-
-/// Encodes the response as version 1. Version 2 has the same layout but is unknown to `kafka-protocol`.
-pub(crate) fn encode(
-    response: WriteTxnMarkersResponse,
-    header: &RequestHeader,
-) -> Result<Encoded, WireError> {
-    let version = 1;
-    response::by_codec(response, &RequestHeader { version, ..*header })
-}
-
-/// Returns the size of what [`encode`] writes, in bytes.
-pub(crate) fn measure(
-    response: &WriteTxnMarkersResponse,
-    header: &RequestHeader,
-) -> Result<usize, WireError> {
-    let version = 1;
-    response::measure(response, &RequestHeader { version, ..*header })
 }
 
 #[cfg(test)]

@@ -203,6 +203,33 @@ mod tests {
             ApiKey::AlterUserScramCredentials => {
                 Response::AlterUserScramCredentials(Default::default())
             }
+            ApiKey::GetTelemetrySubscriptions => {
+                Response::GetTelemetrySubscriptions(Default::default())
+            }
+            ApiKey::PushTelemetry => Response::PushTelemetry(Default::default()),
+            ApiKey::ListConfigResources => Response::ListConfigResources(Default::default()),
+            ApiKey::ShareGroupHeartbeat => Response::ShareGroupHeartbeat(Default::default()),
+            ApiKey::ShareGroupDescribe => Response::ShareGroupDescribe(Default::default()),
+            ApiKey::ShareFetch => Response::ShareFetch(Default::default()),
+            ApiKey::ShareAcknowledge => Response::ShareAcknowledge(Default::default()),
+            ApiKey::InitializeShareGroupState => {
+                Response::InitializeShareGroupState(Default::default())
+            }
+            ApiKey::ReadShareGroupState => Response::ReadShareGroupState(Default::default()),
+            ApiKey::WriteShareGroupState => Response::WriteShareGroupState(Default::default()),
+            ApiKey::DeleteShareGroupState => Response::DeleteShareGroupState(Default::default()),
+            ApiKey::ReadShareGroupStateSummary => {
+                Response::ReadShareGroupStateSummary(Default::default())
+            }
+            ApiKey::StreamsGroupHeartbeat => Response::StreamsGroupHeartbeat(Default::default()),
+            ApiKey::StreamsGroupDescribe => Response::StreamsGroupDescribe(Default::default()),
+            ApiKey::DescribeShareGroupOffsets => {
+                Response::DescribeShareGroupOffsets(Default::default())
+            }
+            ApiKey::AlterShareGroupOffsets => Response::AlterShareGroupOffsets(Default::default()),
+            ApiKey::DeleteShareGroupOffsets => {
+                Response::DeleteShareGroupOffsets(Default::default())
+            }
             ApiKey::OffsetDelete => Response::OffsetDelete(Default::default()),
             ApiKey::ConsumerGroupHeartbeat => Response::ConsumerGroupHeartbeat(Default::default()),
             ApiKey::ConsumerGroupDescribe => Response::ConsumerGroupDescribe(Default::default()),
@@ -249,7 +276,7 @@ mod tests {
         for version in ApiKey::ListOffsets.row().served.iter() {
             let response = Response::ListOffsets(list_offsets.clone());
             let mut body = encoded_body(ApiKey::ListOffsets, version, response);
-            let decoded = m::ListOffsetsResponse::decode(&mut body, version).unwrap();
+            let decoded = m::ListOffsetsResponse::decode(&mut body, version.min(10)).unwrap();
             let expected = if version < 4 { -1 } else { 3 };
             assert_eq!(decoded.topics[0].partitions[0].leader_epoch, expected);
         }

@@ -198,6 +198,13 @@ groups:
         annotations:
           summary: Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in topic {{ $labels.topic }}.
           description: "`tailwater groups describe` shows its members and lag. Delete the group if it is no longer used."
+      - alert: TailwaterDeadLettersPending
+        expr: max by (job, group, topic) (tailwater_share_pending_dead_letters{job=~".*tailwater.*"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Share group {{ $labels.group }} cannot write the dead letters of topic {{ $labels.topic }}.
+          description: "`tailwater groups describe` shows the reason. Delivery stops once they use up a partition's locks."
       - alert: TailwaterConnectionsRejected
         expr: sum by (job, instance, reason) (rate(tailwater_connections_rejected_total{job=~".*tailwater.*"}[5m])) > 0
         for: 10m

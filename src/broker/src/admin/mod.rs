@@ -321,6 +321,9 @@ impl Broker {
                     Err(_) => Ok(entries),
                 }
             }
+            ResourceKind::GROUP | ResourceKind::CLIENT_METRICS => {
+                Ok(image.resource_entries(resource, listing)?)
+            }
             ResourceKind::Other(number) => Err(unknown_resource(number).into()),
         }
     }

@@ -46,12 +46,12 @@ impl CoordinatorMemory {
     }
 
     /// Returns the memory left for a state machine that may grow until total usage reaches 1/`part` of the limit.
-    pub(super) fn room(&self, part: u64) -> MemoryBudget {
+    pub(crate) fn room(&self, part: u64) -> MemoryBudget {
         MemoryBudget::remaining(self.bytes.get(), self.bytes_max.get() / part)
     }
 
     /// Returns whether the disk is too full to accept writes.
-    pub(super) fn is_disk_full(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         self.storage.is_full()
     }
 
@@ -66,7 +66,7 @@ impl CoordinatorMemory {
     }
 
     /// Counts a request rejected at the memory limit and logs a rate-limited warning.
-    pub(super) fn record_rejection(&self) {
+    pub(crate) fn record_rejection(&self) {
         count(Counter::RejectedCoordinatorMemory);
         if self
             .last_warning
@@ -86,29 +86,29 @@ impl CoordinatorMemory {
 }
 
 /// One state machine's part of the budget, released on drop.
-pub(super) struct MemoryReservation {
+pub(crate) struct MemoryReservation {
     memory: Rc<CoordinatorMemory>,
     bytes: Cell<u64>,
 }
 
 impl MemoryReservation {
-    pub(super) fn new(memory: Rc<CoordinatorMemory>) -> Self {
+    pub(crate) fn new(memory: Rc<CoordinatorMemory>) -> Self {
         Self {
             memory,
             bytes: Cell::new(0),
         }
     }
 
-    pub(super) fn memory(&self) -> &Rc<CoordinatorMemory> {
+    pub(crate) fn memory(&self) -> &Rc<CoordinatorMemory> {
         &self.memory
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.get()
     }
 
     /// Records the state machine's current usage.
-    pub(super) fn set(&self, bytes: u64) {
+    pub(crate) fn set(&self, bytes: u64) {
         self.memory.moved(self.bytes.replace(bytes), bytes);
     }
 }

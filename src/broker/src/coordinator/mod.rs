@@ -26,16 +26,15 @@ use uuid::Uuid;
 
 use crate::broker::BrokerShard;
 use pending::PendingRequests;
-use runtime::since_start;
 
 pub(crate) use load::replay_batches;
-pub(crate) use memory::CoordinatorMemory;
+pub(crate) use memory::{CoordinatorMemory, MemoryReservation};
 #[cfg(test)]
 pub(crate) use partition_of::partition_of;
 pub(crate) use routing::{
     call_all, call_each, call_local, call_one, call_parked, coordinator_of, leader_of, node_of,
 };
-pub(crate) use runtime::CoordinatorRuntime;
+pub(crate) use runtime::{CoordinatorRuntime, since_start};
 
 /// Limit on a shard's parked requests: those in a long wait (such as JoinGroup) at another shard's coordinator. The
 /// limit exceeds the number of connections that a shard can have.

@@ -34,7 +34,7 @@ use tailwater_storage::AbortedTransaction;
 use tailwater_tiered::RemoteReader;
 use throttle::Throttles;
 
-pub(crate) use read::{ReadOutcome, ReadRequest, read};
+pub(crate) use read::{ReadOutcome, ReadRequest, read, read_as_leader};
 pub use replica::{ReplicaId, ReplicaSession};
 pub(crate) use session::SessionCache;
 pub use throttle::ThrottleSide;
@@ -218,7 +218,7 @@ impl Fetches {
     }
 
     /// Returns a new watch set ID, which identifies one fetch's partition watches and is unique across all shards.
-    fn next_watch_set(&self) -> u64 {
+    pub(crate) fn next_watch_set(&self) -> u64 {
         self.watch_set_last.update(|last| last + 1);
         self.watch_set_last.get()
     }

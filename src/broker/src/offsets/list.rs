@@ -21,6 +21,7 @@ const EARLIEST: i64 = -2;
 const MAX_TIMESTAMP: i64 = -3;
 const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
+const EARLIEST_PENDING_UPLOAD: i64 = -6;
 
 /// The most remote lookups that one request runs concurrently on a shard.
 const CONCURRENT_LOOKUPS_MAX: usize = 8;
@@ -137,6 +138,7 @@ fn offset_spec(timestamp: i64) -> Result<OffsetSpec, BrokerError> {
         MAX_TIMESTAMP => Ok(OffsetSpec::MaxTimestamp),
         EARLIEST_LOCAL => Ok(OffsetSpec::EarliestLocal),
         LATEST_TIERED => Ok(OffsetSpec::LatestTiered),
+        EARLIEST_PENDING_UPLOAD => Ok(OffsetSpec::EarliestPendingUpload),
         _ => Err(BrokerError::UnsupportedVersion(format!(
             "Unsupported ListOffsets timestamp {timestamp}."
         ))),

@@ -66,6 +66,7 @@ impl MetadataUpdate {
                 | MetadataRecord::SetBrokerConfigs { .. }
                 | MetadataRecord::GrantProducerIds { .. }
                 | MetadataRecord::Secure(_)
+                | MetadataRecord::SetResourceConfigs { .. }
                 | MetadataRecord::SetRemoteDeletion { .. }
                 | MetadataRecord::SetFeatureLevel { .. } => {}
             }

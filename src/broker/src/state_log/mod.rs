@@ -80,6 +80,9 @@ fn log_record<'a>(
         MetadataRecord::SetBrokerConfigs { id, values } => {
             info!(target: STATE_TARGET, broker = id, configs = ?redacted(values), "broker configuration changed");
         }
+        MetadataRecord::SetResourceConfigs { resource, values } => {
+            info!(target: STATE_TARGET, name = resource.name, configs = ?values, "group or subscription configuration changed");
+        }
         MetadataRecord::SetOrigin { id, origin } => {
             let phase = match origin.phase {
                 Phase::Following => "following",

@@ -318,7 +318,7 @@ fn describe_configs_rejects_unknown_resources() {
         query(ResourceKind::Topic, "a b"),
         query(ResourceKind::Broker, "9"),
         query(ResourceKind::Broker, "x"),
-        query(ResourceKind::Other(32), "g"),
+        query(ResourceKind::Other(64), "g"),
     ];
     let described = machine.on(1, move |broker| async move {
         broker.describe_configs(queries, true, true)

@@ -2,6 +2,7 @@
 
 mod filter;
 mod format;
+mod share;
 
 use std::io::{BufWriter, Write as _};
 use std::sync::Arc;
@@ -110,6 +111,15 @@ pub(crate) struct Consume {
     /// Join this consumer group and commit the offsets of printed records
     #[arg(short = 'G', short_alias = 'g', long, value_name = "GROUP", add = completions::groups(), conflicts_with = "partition")]
     group: Option<String>,
+    /// Take records from a queue as a member of this share group, and accept each once it is printed
+    #[arg(long, value_name = "GROUP", add = completions::groups(), conflicts_with_all = ["group", "partition", "offsets", "last", "at", "tail", "grep", "grep_key", "sample", "jq"])]
+    share_group: Option<String>,
+    /// Release the records at the end instead. This uses up one of their deliveries, and archives them after the last
+    #[arg(long, requires_all = ["share_group", "count"])]
+    release: bool,
+    /// Reject the records instead, which sends them to the group's dead-letter topic
+    #[arg(long, requires = "share_group", conflicts_with = "release")]
+    reject: bool,
     #[command(flatten)]
     filters: Filters,
     /// Output format
@@ -237,14 +247,17 @@ impl Consume {
             left: self.count,
             printed: 0,
             failed: 0,
-            stops_at_failure: self.group.is_some(),
+            stops_at_failure: self.group.is_some() || self.share_group.is_some(),
         };
         let range = self.range()?;
         if self.follow && range.to.is_some() {
             return Err(Usage("--follow cannot be used with an end offset".to_owned()).into());
         }
-        match (&self.group, self.tail) {
+        match (self.group.as_ref().or(self.share_group.as_ref()), self.tail) {
             _ if self.count == Some(0) => {}
+            (Some(group), _) if self.share_group.is_some() => {
+                self.read_as_share_member(group, &mut printer)?
+            }
             (Some(group), _) => self.read_as_member(group, range, &mut printer)?,
             (None, Some(tail)) => self.read_tail(tail, &mut printer)?,
             (None, None) => self.read(self.reader(range)?, &mut printer)?,
@@ -412,10 +425,7 @@ impl Consume {
             }
         };
         // Ctrl-C exits immediately while there is nothing to commit, or when pressed a second time.
-        let interrupted = Arc::new(AtomicBool::new(true));
-        let ends_at_once = Arc::clone(&interrupted);
-        signal_hook::flag::register_conditional_shutdown(SIGINT, INTERRUPTED, ends_at_once)?;
-        signal_hook::flag::register(SIGINT, Arc::clone(&interrupted))?;
+        let interrupted = catch_interrupt()?;
         let reader = RangeReader::begin(self.target.connect()?, &self.topic, &[], true)?;
         let topics = [Arc::from(self.topic.as_str())];
         let client = self.target.connect()?;
@@ -481,4 +491,13 @@ impl Consume {
         }
         Ok(())
     }
+}
+
+/// Returns a flag that SIGINT sets. While it is set, as it is at first, SIGINT ends the process.
+fn catch_interrupt() -> std::io::Result<Arc<AtomicBool>> {
+    let interrupted = Arc::new(AtomicBool::new(true));
+    let ends_at_once = Arc::clone(&interrupted);
+    signal_hook::flag::register_conditional_shutdown(SIGINT, INTERRUPTED, ends_at_once)?;
+    signal_hook::flag::register(SIGINT, Arc::clone(&interrupted))?;
+    Ok(interrupted)
 }

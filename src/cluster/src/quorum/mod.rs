@@ -311,6 +311,10 @@ impl Quorum {
                 let lags = Box::pin(lag_client::handle(broker, request)).await?;
                 (PeerResponse::ConsumerLag(lags), Bytes::new())
             }
+            RequestBody::Share => (
+                PeerResponse::Share,
+                Box::pin(broker.handle_share_calls(attachment)).await?,
+            ),
             RequestBody::SchemaLog(request) => {
                 let chunk = Box::pin(broker.read_schema_log(request)).await;
                 let chunk = chunk.map_err(|error| error.to_string())?;

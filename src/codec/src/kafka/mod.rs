@@ -3,6 +3,7 @@
 //!
 //! The zigzag varints inside record batches follow stricter rules, and are in `tailwater-record`.
 
+pub mod flexible;
 mod reader;
 #[cfg(test)]
 mod tests;

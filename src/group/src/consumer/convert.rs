@@ -79,7 +79,7 @@ impl ConsumerGroup {
             group.apply_current(member);
         }
         group.snapshot(out);
-        group.loaded(context.inputs, context.config);
+        group.loaded(context.inputs, context.config, context.topics);
         Ok(group)
     }
 

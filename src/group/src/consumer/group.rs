@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_coordinator::{Record, RecordError, StepContext, TimerId};
+use tailwater_coordinator::{Record, RecordError, StepContext, TimerId, Topics};
 use uuid::Uuid;
 
 use super::member::{Member, Target, target_of_value, target_record};
@@ -167,12 +167,24 @@ impl ConsumerGroup {
         self.timers.next()
     }
 
+    pub(super) fn session_timeout_ms(&self, config: &GroupConfig, topics: &dyn Topics) -> i32 {
+        topics
+            .group_setting(&self.id, "consumer.session.timeout.ms")
+            .unwrap_or(config.consumer_session_timeout_ms)
+    }
+
     /// Starts the members' timers after all records have been replayed.
-    pub(crate) fn loaded(&mut self, inputs: &StepContext, config: &GroupConfig) {
+    pub(crate) fn loaded(
+        &mut self,
+        inputs: &StepContext,
+        config: &GroupConfig,
+        topics: &dyn Topics,
+    ) {
+        let session_timeout_ms = self.session_timeout_ms(config, topics);
         for member in self.members.values() {
             let session = match &member.meta.classic {
                 Some(classic) => classic.session_timeout_ms,
-                None => config.consumer_session_timeout_ms,
+                None => session_timeout_ms,
             };
             self.timers
                 .set(&member.id, DeadlineKind::Session, after(inputs, session));

@@ -130,7 +130,10 @@ impl ConsumerGroup {
         self.check_group_size(&id, context.config)?;
         let found = self.find(&id, request)?;
         let meta = merged_metadata(request, &found.member.meta);
-        let at = after(context.inputs, context.config.consumer_session_timeout_ms);
+        let at = after(
+            context.inputs,
+            self.session_timeout_ms(context.config, context.topics),
+        );
         let matches = self.needed_matches(context, &meta, request);
         if matches.is_err() && self.members.contains_key(&id) {
             // Extend the session, so that it does not expire while the caller matches the member's regular expression
@@ -159,7 +162,10 @@ impl ConsumerGroup {
         let reply = ConsumerHeartbeatReply {
             member: id,
             member_epoch: member.epoch,
-            heartbeat_interval_ms: context.config.consumer_heartbeat_interval_ms,
+            heartbeat_interval_ms: context
+                .topics
+                .group_setting(&self.id, "consumer.heartbeat.interval.ms")
+                .unwrap_or(context.config.consumer_heartbeat_interval_ms),
             assignment: sends_assignment.then(|| member.assignment()),
         };
         Ok((reply, ProtocolChange::Unchanged))
@@ -176,7 +182,10 @@ impl ConsumerGroup {
             return Err(GroupError::CoordinatorNotAvailable);
         }
         let ResolvedMember { member, .. } = self.find(&request.member, request)?;
-        let session = after(context.inputs, context.config.consumer_session_timeout_ms);
+        let session = after(
+            context.inputs,
+            self.session_timeout_ms(context.config, context.topics),
+        );
         self.timers.set(&member.id, DeadlineKind::Session, session);
         if member.state == MemberState::UnrevokedPartitions {
             let at = after(context.inputs, member.meta.rebalance_timeout_ms);
@@ -189,7 +198,10 @@ impl ConsumerGroup {
         Ok(ConsumerHeartbeatReply {
             member: member.id,
             member_epoch: member.epoch,
-            heartbeat_interval_ms: context.config.consumer_heartbeat_interval_ms,
+            heartbeat_interval_ms: context
+                .topics
+                .group_setting(&self.id, "consumer.heartbeat.interval.ms")
+                .unwrap_or(context.config.consumer_heartbeat_interval_ms),
             assignment: None,
         })
     }

@@ -492,7 +492,7 @@ impl Model {
         self.group = self.rebuilt(&mut self.durable.iter());
         self.job = None;
         let inputs = crate::testing::inputs_at(self.now, 0_u64);
-        self.group.loaded(&inputs, &self.config);
+        self.group.loaded(&inputs, &self.config, &self.topics);
         self.max_epoch = self.group.epoch;
         self.epochs.clear();
         self.check();

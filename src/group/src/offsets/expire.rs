@@ -11,6 +11,7 @@ use super::{Offsets, key};
 use crate::group::Group;
 use crate::groups::Groups;
 use crate::records::OffsetValue;
+use crate::share::ShareGroup;
 use crate::state_log;
 use crate::step::Step;
 use crate::timers::Timer;
@@ -158,6 +159,14 @@ impl Groups {
             }
             left.visits -= 1;
             let id = scan.group.clone();
+            if self.find_modern::<ShareGroup>(&id).is_ok() {
+                // It may have thousands of partitions.
+                left.visits /= 2;
+                _ = self.change_modern(step, &id, false, |group: &mut ShareGroup, step| {
+                    group.remove_deleted_topics(step);
+                    Ok(())
+                });
+            }
             let Some(group) = self.by_id.get(&id) else {
                 next = self.next_scan_position(Some(&id));
                 continue;

@@ -235,7 +235,7 @@ fn broker_value(name: &str, text: &str) -> Result<String, MetadataError> {
         .map_err(|error| MetadataError::InvalidRequest(error.to_string()))
 }
 
-fn check_operations(operations: &[Operation]) -> Result<(), MetadataError> {
+pub(super) fn check_operations(operations: &[Operation]) -> Result<(), MetadataError> {
     let mut names = BTreeSet::new();
     for (name, operation, value) in operations {
         if !names.insert(name.as_str()) {
@@ -258,7 +258,7 @@ fn check_operations(operations: &[Operation]) -> Result<(), MetadataError> {
 }
 
 /// Applies an APPEND or SUBTRACT operation to a list value.
-fn merged_list(
+pub(super) fn merged_list(
     name: &str,
     kind: Option<ConfigType>,
     operation: i8,

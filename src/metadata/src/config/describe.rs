@@ -119,7 +119,7 @@ fn broker_entry(
     entry(&key.key, value, source, !key.dynamic, synonyms, listing)
 }
 
-fn entry(
+pub(super) fn entry(
     key: &Key,
     value: Option<String>,
     source: ConfigSource,

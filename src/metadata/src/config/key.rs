@@ -210,7 +210,7 @@ impl Key {
                 .is_ok_and(|bytes| bytes > batch_bytes_max)
     }
 
-    fn invalid(&self, value: &str, why: &str) -> MetadataError {
+    pub(super) fn invalid(&self, value: &str, why: &str) -> MetadataError {
         MetadataError::InvalidConfig(format!(
             "Invalid value {value} for configuration {}: {why}",
             self.name

@@ -12,6 +12,7 @@ mod group_keys;
 mod key;
 mod plugins;
 mod replica_fetch;
+mod resource_keys;
 mod server_keys;
 mod text_tables;
 pub(crate) mod tiering;
@@ -29,6 +30,11 @@ pub use broker_problem::BrokerProblem;
 pub use broker_settings::{BrokerScope, BrokerSettings};
 pub use describe::{Listing, broker_entries, topic_entries};
 pub use replica_fetch::{ReplicaFetchConfig, ThrottledReplicas};
+pub(crate) use resource_keys::check_stored_resource;
+pub use resource_keys::{
+    CLIENT_SELECTORS, DEAD_LETTER_COPY_CONFIG, DEAD_LETTER_OWNER_CONFIG, DEAD_LETTER_TOPIC_CONFIG,
+    ShareStart,
+};
 pub use tiering::{
     BUCKET_CONFLICT_CONFIG, BucketConflict, REMOTE_STORAGE_CONFIG, REMOTE_STORAGE_SYSTEM_CONFIG,
 };
@@ -74,6 +80,10 @@ impl From<i8> for ResourceKind {
 impl ResourceKind {
     /// A broker's log levels (KIP-412). They are not metadata, so the controller rejects this type too.
     pub const BROKER_LOGGER: Self = Self::Other(8);
+    /// A client metrics subscription (KIP-714).
+    pub const CLIENT_METRICS: Self = Self::Other(16);
+    /// A group of any kind.
+    pub const GROUP: Self = Self::Other(32);
 
     /// Returns the resource type's number in the Kafka protocol.
     pub fn number(self) -> i8 {
@@ -140,6 +150,10 @@ pub enum ConfigSource {
     Default = 5,
     /// The level of a logger.
     DynamicBrokerLogger = 6,
+    /// Set for a client metrics subscription.
+    DynamicClientMetrics = 7,
+    /// Set for a group.
+    DynamicGroup = 8,
 }
 
 /// The type of a configuration value, numbered as in the Kafka protocol.

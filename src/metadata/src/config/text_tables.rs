@@ -6,11 +6,13 @@ use super::key::*;
 
 /// Returns the keys of both tables. They are compiled in, so a malformed line panics and fails every test.
 pub(super) fn text_tables() -> impl Iterator<Item = BrokerKey> {
-    let security = rows(include_str!("security.txt")).map(|mut key| {
-        key.key.effect = Effect::Works;
-        key
-    });
-    rows(include_str!("without_effect.txt")).chain(security)
+    let working = rows(include_str!("security.txt"))
+        .chain(rows(include_str!("groups.txt")))
+        .map(|mut key| {
+            key.key.effect = Effect::Works;
+            key
+        });
+    rows(include_str!("without_effect.txt")).chain(working)
 }
 
 fn rows(table: &'static str) -> impl Iterator<Item = BrokerKey> {

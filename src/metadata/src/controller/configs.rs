@@ -3,12 +3,13 @@
 use super::cluster::check_per_broker_keys;
 use super::{Controller, Decision, reject_duplicates, split_duplicates};
 use crate::MetadataError;
+use crate::cluster::{METADATA_FORMAT_FEATURE, RESOURCE_CONFIGS_LEVEL};
 use crate::config::{
     Alteration, BUCKET_CONFLICT_CONFIG, BrokerScope, ConfigChange, ConfigResource, MIN_ISR_CONFIG,
     REPLICATED_MARKER, ResourceKind,
 };
 use crate::image::Topic;
-use crate::limits::{BROKER_CONFIGS, config_usage};
+use crate::limits::{BROKER_CONFIGS, RESOURCE_CONFIGS, SUBSCRIPTIONS_MAX, config_usage};
 use crate::nodes::Nodes;
 use crate::record::MetadataRecord;
 use crate::request::ItemResults;
@@ -116,8 +117,45 @@ impl Controller {
                 let changed = values != *current;
                 Ok(changed.then_some(MetadataRecord::SetBrokerValues { scope, values }))
             }
+            ResourceKind::GROUP | ResourceKind::CLIENT_METRICS => {
+                self.check_resource_alteration(change)
+            }
             ResourceKind::Other(number) => Err(unknown_resource(number)),
         }
+    }
+
+    fn check_resource_alteration(
+        &self,
+        change: &ConfigChange,
+    ) -> Result<Option<MetadataRecord>, MetadataError> {
+        let (resource, image) = (change.resource.clone(), self.state.image());
+        if !image.has_feature(METADATA_FORMAT_FEATURE, RESOURCE_CONFIGS_LEVEL) {
+            return Err(MetadataError::InvalidConfig(format!(
+                "This needs a newer metadata format. Upgrade all nodes, then run `kafka-features upgrade --feature {METADATA_FORMAT_FEATURE}={RESOURCE_CONFIGS_LEVEL}`."
+            )));
+        }
+        let (current, values) = (
+            image.resource_overrides(&resource),
+            change.alteration.of_resource(&resource, image)?,
+        );
+        RESOURCE_CONFIGS.check(
+            image.resource_usage,
+            image.resource_usage_with(&resource, &values),
+        )?;
+        let is_subscription = |it: &ConfigResource| it.kind == ResourceKind::CLIENT_METRICS;
+        if is_subscription(&resource)
+            && current.is_none()
+            && image
+                .configured_resources()
+                .nth(SUBSCRIPTIONS_MAX - 1)
+                .is_some_and(|it| is_subscription(it.0))
+        {
+            return Err(MetadataError::InvalidConfig(format!(
+                "There can be at most {SUBSCRIPTIONS_MAX} client metrics subscriptions."
+            )));
+        }
+        let has_changed = current.map_or(!values.is_empty(), |it| *it != values);
+        Ok(has_changed.then_some(MetadataRecord::SetResourceConfigs { resource, values }))
     }
 
     fn topic_to_alter(&self, name: &str) -> Result<&Arc<Topic>, MetadataError> {

@@ -3,7 +3,7 @@
 use uuid::Uuid;
 
 use super::Controller;
-use crate::cluster::{RECOVERY_LEVEL, TIERED_STORAGE_LEVEL};
+use crate::cluster::{RECOVERY_LEVEL, RESOURCE_CONFIGS_LEVEL, TIERED_STORAGE_LEVEL};
 use crate::cluster_request::{QuorumDescription, QuorumMember, UpdateFeaturesRequest};
 use crate::{
     KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataError, MetadataRecord,
@@ -87,6 +87,12 @@ impl Controller {
         if name == METADATA_FORMAT_FEATURE && level < RECOVERY_LEVEL && self.state.has_recoveries()
         {
             return Err("The cluster has recorded an unclean election or a recovery.".to_owned());
+        }
+        if name == METADATA_FORMAT_FEATURE
+            && level < RESOURCE_CONFIGS_LEVEL
+            && self.state.image().configured_resources().len() > 0
+        {
+            return Err("The cluster has configurations of groups or client metrics.".to_owned());
         }
         Ok(current)
     }

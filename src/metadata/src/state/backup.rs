@@ -70,7 +70,14 @@ impl MetadataImage {
             id,
             is_pending: true,
         });
+        let resources = self.configured_resources().map(|(resource, values)| {
+            MetadataRecord::SetResourceConfigs {
+                resource: resource.clone(),
+                values: values.clone(),
+            }
+        });
         configs
+            .chain(resources)
             .chain(topics)
             .chain(security)
             .chain(deletions)
@@ -95,7 +102,9 @@ impl MetadataState {
             match &record {
                 MetadataRecord::CreateTopic { overrides, .. } => check_stored_topic(overrides)?,
                 MetadataRecord::SetBrokerValues { values, .. } => check_stored_broker(values)?,
-                MetadataRecord::Secure(_) | MetadataRecord::SetRemoteDeletion { .. } => {}
+                MetadataRecord::Secure(_)
+                | MetadataRecord::SetResourceConfigs { .. }
+                | MetadataRecord::SetRemoteDeletion { .. } => {}
                 _ => return invalid("unexpected record type in a backup"),
             }
             state.apply(&record)?;

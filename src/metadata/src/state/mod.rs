@@ -22,6 +22,8 @@ use uuid::Uuid;
 const HAS_REMOTE_DELETIONS: u8 = 0x80;
 /// The flag that says that the cluster's part includes log resets and recovered quorums. It too is set only if needed.
 const HAS_RECOVERIES: u8 = 0x40;
+/// Set if the configurations of groups and subscriptions come last.
+const HAS_RESOURCES: u8 = 0x20;
 /// The snapshot format version of a cluster: a standalone snapshot, followed by the cluster's part.
 const WITH_CLUSTER: u8 = 4;
 /// The snapshot format version of a standalone broker.
@@ -126,6 +128,9 @@ impl MetadataState {
             MetadataRecord::GrantProducerIds { end } => {
                 self.image.raise_next_producer_id(*end);
             }
+            MetadataRecord::SetResourceConfigs { resource, values } => {
+                self.image.set_resource(resource.clone(), values.clone())?
+            }
             MetadataRecord::Secure(change) => self.image.secure(change),
             MetadataRecord::CreateShadow {
                 id,
@@ -222,8 +227,10 @@ impl MetadataState {
         let deletions = self.image.remote_deletions();
         let with_recoveries = self.has_recoveries();
         let flag = |is_set, flag| if is_set { flag } else { 0 };
-        let flags =
-            flag(deletions.len() > 0, HAS_REMOTE_DELETIONS) | flag(with_recoveries, HAS_RECOVERIES);
+        let resources = self.image.configured_resources();
+        let flags = flag(resources.len() > 0, HAS_RESOURCES)
+            | flag(deletions.len() > 0, HAS_REMOTE_DELETIONS)
+            | flag(with_recoveries, HAS_RECOVERIES);
         out.u8(cluster.map_or(SNAPSHOT_VERSION, |_| WITH_CLUSTER) | flags);
         out.i64(self.image.next_producer_id());
         out.string_map(self.image.settings().dynamic(BrokerScope::AllBrokers));
@@ -259,13 +266,19 @@ impl MetadataState {
             out.count(deletions.len());
             deletions.for_each(|id| out.uuid(id));
         }
+        if resources.len() > 0 {
+            out.count(resources.len());
+            resources.for_each(|(resource, values)| {
+                crate::record::encode_resource(resource, values, &mut out)
+            });
+        }
         out.into_vec().into()
     }
 
     fn decode(settings: Arc<BrokerSettings>, bytes: &[u8]) -> Result<Self, MetadataError> {
         let mut from = Reader::new(bytes);
         let format = from.u8()?;
-        let version = format & !(HAS_REMOTE_DELETIONS | HAS_RECOVERIES);
+        let version = format & !(HAS_REMOTE_DELETIONS | HAS_RECOVERIES | HAS_RESOURCES);
         if !(WITHOUT_SECURITY..=WITH_CLUSTER).contains(&version) {
             return Err(MetadataError::StoredMetadata(format!(
                 "unknown metadata snapshot version {version}"
@@ -312,6 +325,12 @@ impl MetadataState {
         if format & HAS_REMOTE_DELETIONS != 0 {
             for _ in 0..from.count(16)? {
                 state.image.set_remote_deletion(from.uuid()?, true);
+            }
+        }
+        if format & HAS_RESOURCES != 0 {
+            for _ in 0..from.count(1)? {
+                let (resource, values) = crate::record::decode_resource(&mut from)?;
+                state.image.set_resource(resource, values)?;
             }
         }
         from.finish()?;

@@ -1,9 +1,15 @@
 //! AlterConfigs, which replaces all overrides of a resource, and IncrementalAlterConfigs, which changes individual
 //! ones.
 
+use tailwater_broker::BrokerError;
 use tailwater_broker::ConfigOutcome;
 use tailwater_broker::code_of;
-use tailwater_metadata::config::{Alteration, ConfigChange, ResourceKind};
+use tailwater_broker::share::encode_owner;
+use tailwater_metadata::MetadataError;
+use tailwater_metadata::config::{
+    Alteration, ConfigChange, DEAD_LETTER_COPY_CONFIG, DEAD_LETTER_OWNER_CONFIG,
+    DEAD_LETTER_TOPIC_CONFIG, DELETE, ResourceKind, SET,
+};
 use tailwater_security::Operation;
 use tailwater_shards::{YieldBudget, YieldingIterator, yield_now};
 use tailwater_wire::Response;
@@ -81,10 +87,15 @@ async fn alter(
     let authorizer = context.authorizer(shard);
     let (mut allowed, mut decided) = (Vec::new(), Vec::new());
     let mut work = YieldBudget::default();
-    for change in changes {
+    for mut change in changes {
         work.spend(1 + change.alteration.values().len()).await;
         let rejection =
             match authorize_config(&authorizer, Operation::AlterConfigs, &change.resource) {
+                None if change.resource.kind == ResourceKind::GROUP => {
+                    Box::pin(authorize_dead_letters(shard, context, &mut change))
+                        .await
+                        .err()
+                }
                 None => refresh::check(shard, change.alteration.values())
                     .await
                     .err(),
@@ -108,4 +119,66 @@ async fn alter(
     };
     refresh::renew_certificates(&shard.broker, &shard.security.listener_securities).await;
     outcomes.into_iter().chain(decided)
+}
+
+/// Checks that whoever configures a group's dead letters may write their topic and read the group's topics, and adds them to the change
+/// as its owner.
+async fn authorize_dead_letters(
+    shard: &Shard,
+    context: &RequestContext,
+    change: &mut ConfigChange,
+) -> Result<(), BrokerError> {
+    let (authorizer, access, values) = (
+        context.authorizer(shard),
+        &context.session.access,
+        change.alteration.values(),
+    );
+    let value_of = |key| {
+        values
+            .iter()
+            .find(|it| it.0 == key)
+            .map(|it| it.1.as_deref().unwrap_or_default().trim())
+    };
+    if value_of(DEAD_LETTER_OWNER_CONFIG).is_some() {
+        return Err(MetadataError::InvalidConfig(format!(
+            "{DEAD_LETTER_OWNER_CONFIG} is set by the broker."
+        ))
+        .into());
+    }
+    let stored: Option<String> = authorizer.image().resource_value(
+        change.resource.kind,
+        &change.resource.name,
+        DEAD_LETTER_TOPIC_CONFIG,
+    );
+    let unchanged = value_of(DEAD_LETTER_COPY_CONFIG).and(stored.as_deref());
+    let Some(target) = value_of(DEAD_LETTER_TOPIC_CONFIG).or(unchanged) else {
+        return Ok(());
+    };
+    if !target.is_empty() && authorizer.has_rules() {
+        // Each write is authorized again, so an unavailable coordinator need not fail the change.
+        let sources = shard
+            .broker
+            .share_group_topics(&change.resource.name)
+            .await
+            .unwrap_or_default();
+        let mut sources = sources
+            .iter()
+            .filter_map(|id| authorizer.image().topic_by_id(*id));
+        if !authorizer.authorize_topic(Operation::Write, target)
+            || !sources.all(|it| authorizer.authorize_topic(Operation::Read, &it.name))
+        {
+            return Err(BrokerError::DeadLetterTopicDenied(target.to_owned()));
+        }
+    }
+    let (key, owner) = (
+        DEAD_LETTER_OWNER_CONFIG.to_owned(),
+        (!target.is_empty()).then(|| encode_owner(&access.principal(), access.host())),
+    );
+    match &mut change.alteration {
+        Alteration::Replace(entries) => entries.extend(owner.is_some().then_some((key, owner))),
+        Alteration::Operations(operations) => {
+            operations.push((key, if owner.is_some() { SET } else { DELETE }, owner))
+        }
+    }
+    Ok(())
 }

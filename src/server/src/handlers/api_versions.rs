@@ -2,12 +2,14 @@
 
 use tailwater_metadata::error_code::INVALID_REQUEST;
 use tailwater_metadata::{
-    KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataImage, supported_features,
+    KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataImage, SHARE_FEATURE, STREAMS_FEATURE,
+    supported_features,
 };
 use tailwater_wire::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use tailwater_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
-use tailwater_wire::{Encoded, RequestHeader, Response, StrBytes, api_versions};
+use tailwater_wire::{ApiKey, Encoded, RequestHeader, Response, StrBytes, api_versions};
 
+use super::telemetry::subscriptions;
 use crate::request::RequestContext;
 use crate::request::api_table::PEER_APIS;
 use crate::shard::Shard;
@@ -31,19 +33,38 @@ pub(crate) fn handle(
     ];
     let bad = context.header.version >= CLIENT_SOFTWARE_FROM
         && names.into_iter().any(|name| !is_software_name(name));
+    context
+        .session
+        .telemetry
+        .software
+        .replace(names.map(|name| name[..name.floor_char_boundary(64)].to_owned()));
     Response::ApiVersions(if bad {
         ApiVersionsResponse::default().with_error_code(INVALID_REQUEST)
     } else if shard.serves_peers {
         api_versions::response_with(PEER_APIS)
     } else {
-        features(context.header.version, &shard.broker.image())
+        let image = shard.broker.image();
+        let mut response = features(context.header.version, &image);
+        // A client that sees these sends requests, and librdkafka prints a message.
+        let telemetry = [ApiKey::GetTelemetrySubscriptions, ApiKey::PushTelemetry].map(Some);
+        if subscriptions(&image).next().is_none() {
+            response
+                .api_keys
+                .retain(|it| !telemetry.contains(&ApiKey::from_key(it.api_key)));
+        }
+        response
     })
 }
 
-/// The features that clients check: the consumer group protocol (KIP-848), and transactions in which produce requests
+/// The features that clients check: the consumer, share and streams protocols, and transactions in which produce requests
 /// add their own partitions (KIP-890). Each level is the maximum supported one, and on a standalone broker also the
 /// finalized one.
-const FEATURES: [(&str, i16); 2] = [("group.version", 1), ("transaction.version", 2)];
+const FEATURES: [(&str, i16); 4] = [
+    ("group.version", 1),
+    (SHARE_FEATURE, 1),
+    (STREAMS_FEATURE, 1),
+    ("transaction.version", 2),
+];
 
 /// Builds the response: the supported APIs and, if `version` allows, the features.
 fn features(version: i16, image: &MetadataImage) -> ApiVersionsResponse {

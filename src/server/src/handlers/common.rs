@@ -130,7 +130,10 @@ pub(super) fn authorize_config(
         ResourceKind::Topic if !authorizer.authorize_topic(operation, &resource.name) => {
             Some(BrokerError::TopicDenied)
         }
-        ResourceKind::Broker | ResourceKind::BROKER_LOGGER
+        ResourceKind::GROUP if !authorizer.authorize_group(operation, &resource.name) => {
+            Some(BrokerError::GroupDenied)
+        }
+        ResourceKind::Broker | ResourceKind::BROKER_LOGGER | ResourceKind::CLIENT_METRICS
             if !authorizer.authorize_cluster(operation) =>
         {
             Some(BrokerError::ClusterDenied)

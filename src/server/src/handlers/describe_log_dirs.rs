@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tailwater_broker::offsets::LogDir;
+use tailwater_metadata::config::CORDON_CONFIG;
 use tailwater_metadata::error_code;
 use tailwater_partition::RemoteStats;
 use tailwater_security::Operation;
@@ -11,6 +12,7 @@ use tailwater_wire::messages::describe_log_dirs_response::{
     DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
 };
 use tailwater_wire::messages::{DescribeLogDirsRequest, DescribeLogDirsResponse};
+use tailwater_wire::newest::CORDONED_TAG;
 use tailwater_wire::remote_status::RemoteStatus;
 
 use super::common::{text, topic_name};
@@ -37,6 +39,18 @@ pub(crate) async fn handle(
             .collect()
     });
     Response::DescribeLogDirs(match shard.broker.describe_log_dirs(query).await {
+        Ok(dir)
+            if shard
+                .broker
+                .image()
+                .settings()
+                .value(CORDON_CONFIG)
+                .is_some_and(|it| !it.is_empty()) =>
+        {
+            response.with_results(vec![
+                reply(dir).with_unknown_tagged_field(CORDONED_TAG, Default::default()),
+            ])
+        }
         Ok(dir) => response.with_results(vec![reply(dir)]),
         Err(error) => response.with_error_code(error.code()),
     })

@@ -1,8 +1,8 @@
 //! FindCoordinator: the coordinator of a group or transactional ID.
 
 use tailwater_metadata::error_code::{
-    COORDINATOR_NOT_AVAILABLE, GROUP_AUTHORIZATION_FAILED, INVALID_REQUEST, NONE,
-    TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+    CLUSTER_AUTHORIZATION_FAILED, COORDINATOR_NOT_AVAILABLE, GROUP_AUTHORIZATION_FAILED,
+    INVALID_REQUEST, NONE, TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
 };
 use tailwater_security::Operation;
 use tailwater_shards::YieldingIterator;
@@ -21,6 +21,8 @@ const BATCHED_FROM: i16 = 4;
 /// Kafka's coordinator key types.
 const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
+/// From version 6. The key is `GROUP:TOPIC_ID:PARTITION`, and the group's coordinator has the state.
+const SHARE: i8 = 2;
 
 pub(crate) async fn handle(
     shard: &Shard,
@@ -36,6 +38,11 @@ pub(crate) async fn handle(
         TRANSACTION if !authorizer.authorize_transactional_id(Operation::Describe, key) => {
             TRANSACTIONAL_ID_AUTHORIZATION_FAILED
         }
+        SHARE if context.header.version < 6 => INVALID_REQUEST,
+        SHARE if !authorizer.authorize_cluster(Operation::ClusterAction) => {
+            CLUSTER_AUTHORIZATION_FAILED
+        }
+        SHARE if key.split(':').count() < 3 => INVALID_REQUEST,
         _ => rejection,
     };
     let response = FindCoordinatorResponse::default();
@@ -83,6 +90,7 @@ fn coordinator_node(shard: &Shard, key_type: i8, key: &str) -> Option<Node> {
     let broker = &shard.broker;
     let id = match key_type {
         TRANSACTION => broker.transaction_coordinator_node(key),
+        SHARE => broker.group_coordinator_node(key.rsplitn(3, ':').last()?),
         _ => broker.group_coordinator_node(key),
     }?;
     shard.advertised_node(id)
@@ -91,7 +99,7 @@ fn coordinator_node(shard: &Shard, key_type: i8, key: &str) -> Option<Node> {
 /// Ensures that the coordinators' internal topic exists. Returns the error code, or [`NONE`] on success.
 async fn rejection(shard: &Shard, key_type: i8) -> i16 {
     let ensured = match key_type {
-        GROUP => shard.broker.ensure_group_coordinators().await,
+        GROUP | SHARE => shard.broker.ensure_group_coordinators().await,
         TRANSACTION => shard.broker.ensure_transaction_coordinators().await,
         _ => return INVALID_REQUEST,
     };

@@ -6,11 +6,14 @@ use std::sync::Arc;
 use tailwater_group::{GroupError, Identity, Reply, Request};
 use tailwater_metadata::MetadataImage;
 use tailwater_metadata::error_code::NONE;
+use tailwater_security::{Operation, ResourceType};
+use tailwater_shards::YieldingIterator as _;
 use tailwater_wire::StrBytes;
 use tailwater_wire::messages::GroupId;
 use uuid::Uuid;
 
 use crate::request::RequestContext;
+use crate::security::{AUTHORIZED_OPERATIONS_OMITTED, Authorizer};
 use crate::shard::Shard;
 
 /// Copies a string from a request, so that group state does not keep the frame alive.
@@ -76,4 +79,93 @@ pub(super) fn names(
 ) -> BTreeMap<Uuid, Arc<str>> {
     ids.filter_map(|id| Some((id, image.topic_by_id(id)?.name.clone())))
         .collect()
+}
+
+/// Returns the error code and the error message of a result.
+pub(super) fn error_fields<T>(result: &Result<T, GroupError>) -> (i16, Option<Arc<str>>) {
+    (
+        code_of(result),
+        result.as_ref().err().map(|error| error.to_string().into()),
+    )
+}
+
+/// Checks that all nodes know a kind of group.
+pub(super) fn check_feature(
+    authorizer: &Authorizer<'_>,
+    feature: &'static str,
+) -> Result<(), GroupError> {
+    authorizer
+        .image()
+        .has_feature(feature, 1)
+        .then_some(())
+        .ok_or(GroupError::FeatureDisabled(feature))
+}
+
+/// Checks a feature, and that the client may perform `operation` on a group.
+pub(super) fn admit(
+    authorizer: &Authorizer<'_>,
+    feature: &'static str,
+    operation: Operation,
+    group: &str,
+) -> Result<(), GroupError> {
+    check_feature(authorizer, feature)?;
+    authorizer
+        .authorize_group(operation, group)
+        .then_some(())
+        .ok_or(GroupError::Denied)
+}
+
+/// Checks that the client may describe all these topics.
+pub(super) fn authorize_topics<'a>(
+    authorizer: &Authorizer<'_>,
+    names: impl IntoIterator<Item = &'a Arc<str>>,
+) -> Result<(), GroupError> {
+    names
+        .into_iter()
+        .all(|name| authorizer.authorize_topic(Operation::Describe, name))
+        .then_some(())
+        .ok_or(GroupError::TopicDenied)
+}
+
+/// Asks for the descriptions of share groups or streams groups. Returns each group with its authorized operations and its reply.
+pub(super) async fn describe_each(
+    shard: &Shard,
+    context: &RequestContext,
+    feature: &'static str,
+    groups: Vec<Arc<str>>,
+    with_operations: bool,
+    request: fn(Arc<str>) -> Request,
+) -> Vec<(Arc<str>, i32, Result<Reply, GroupError>)> {
+    let authorizer = context.authorizer(shard);
+    let check = |id: &Arc<str>| {
+        admit(&authorizer, feature, Operation::Describe, id).and(
+            (!id.is_empty())
+                .then_some(())
+                .ok_or(GroupError::InvalidGroupId),
+        )
+    };
+    let checks: Vec<_> = groups.iter().map(check).collect_yielding().await;
+    let admitted = groups
+        .iter()
+        .zip(&checks)
+        .filter(|it| it.1.is_ok())
+        .map(|(id, _)| (id.clone(), request(id.clone())));
+    let mut replies = shard
+        .broker
+        .call_group_coordinators(admitted, &shard.large_responses.budget(context))
+        .await
+        .into_iter();
+    let all = groups.into_iter().zip(checks).map(|(id, check)| {
+        let operations = if with_operations && check.is_ok() {
+            authorizer.operations(ResourceType::Group, &id)
+        } else {
+            AUTHORIZED_OPERATIONS_OMITTED
+        };
+        (
+            id,
+            operations,
+            check.and_then(|()| replies.next().expect("each request has a reply")),
+        )
+    });
+    all.collect_yielding().await
 }

@@ -65,6 +65,7 @@ impl GroupLag {
 #[derive(Debug, Default)]
 pub(crate) struct LagReport {
     pub(super) groups: Vec<GroupLag>,
+    pub(super) shares: Vec<crate::ShareProgress>,
     /// The number of further pairs of group and topic, beyond [`OFFSETS_MAX`].
     pub(super) skipped: usize,
 }
@@ -102,7 +103,11 @@ impl LagCollector {
         let lookups = by_leader
             .iter()
             .map(|(leader, queries)| self.ask_leader(*leader, queries));
-        let results = join_all(lookups).await;
+        let (results, (shares, unknown)) = futures_util::future::join(
+            join_all(lookups),
+            super::share_progress::collect(&self.broker),
+        )
+        .await;
         let (now_ms, mut work) = (wall_clock_ms(), ScrapePacer::default());
         for (queries, lags) in by_leader.values().zip(results) {
             let mut lags = lags.into_iter();
@@ -118,7 +123,8 @@ impl LagCollector {
         }
         LagReport {
             groups,
-            skipped: committed.skipped,
+            shares,
+            skipped: committed.skipped + unknown,
         }
     }
 

@@ -67,6 +67,8 @@ pub struct BrokerTotals {
     pub memory: BTreeMap<&'static str, u64>,
     /// The errors in responses to clients.
     pub errors: ErrorCounts,
+    /// The latest metrics of a limited number of clients, by instance ID.
+    pub clients: BTreeMap<String, Arc<crate::ClientReport>>,
     /// The topics within the limit, and the sum of the others.
     pub topics: Vec<TopicSeries>,
     /// The number of topics beyond the limit.
@@ -86,6 +88,8 @@ pub struct BrokerTotals {
 pub struct ConsumerLag {
     /// The pairs of group and topic within the limit, and the sum of the others.
     pub groups: Vec<GroupLag>,
+    /// The share groups that lag most, up to the same limit.
+    pub shares: Vec<crate::ShareProgress>,
     /// The number of pairs beyond the limit.
     pub omitted: usize,
     /// The number of pairs whose lag in records or in seconds is unknown.
@@ -153,6 +157,16 @@ impl MetricsCollector {
         }
         for report in reports {
             totals.connections += report.connections;
+            for client in &report.clients {
+                let has_room = totals.clients.len() < super::client_metrics::CLIENTS_MAX;
+                if totals.clients.get(&client.instance).map_or(has_room, |it| {
+                    it.principal == client.principal && it.expires < client.expires
+                }) {
+                    totals
+                        .clients
+                        .insert(client.instance.clone(), Arc::clone(client));
+                }
+            }
             totals.snapshot_lag = totals.snapshot_lag.max(report.topics.snapshot_lag);
             for (pool, bytes) in report.memory {
                 *totals.memory.entry(pool).or_default() += bytes;
@@ -202,7 +216,13 @@ impl MetricsCollector {
         let without_age = report.groups.iter().filter(|lag| lag.age.is_none());
         Some(ConsumerLag {
             groups,
-            omitted,
+            shares: report
+                .shares
+                .iter()
+                .take(self.limits.groups_max)
+                .cloned()
+                .collect(),
+            omitted: omitted + report.shares.len().saturating_sub(self.limits.groups_max),
             unknown: report.skipped + without_age.count(),
         })
     }

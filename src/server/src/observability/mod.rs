@@ -3,6 +3,7 @@
 //!
 //! Counters and histograms are defined in `tailwater_shards`, and served by `tailwater_admin`.
 
+pub(crate) mod client_metrics;
 pub(crate) mod cluster_gauges;
 pub(crate) mod consumer_lag;
 pub(crate) mod latency_target;
@@ -12,4 +13,5 @@ pub(crate) mod request_stages;
 pub(crate) mod series_limits;
 pub(crate) mod shard_query;
 pub(crate) mod shard_report;
+pub(crate) mod share_progress;
 pub(crate) mod slow_request;

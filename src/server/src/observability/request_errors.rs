@@ -143,6 +143,23 @@ fn visit_error_codes(response: &Response, visit: &dyn Fn(i16)) {
         DescribeTopicPartitions: topics.error_code, topics.partitions.error_code;
         AddRaftVoter: error_code;
         RemoveRaftVoter: error_code;
+        ShareFetch: error_code, responses.partitions.error_code, responses.partitions.acknowledge_error_code;
+        ShareGroupHeartbeat: error_code;
+        ShareGroupDescribe: groups.error_code;
+        ShareAcknowledge: error_code, responses.partitions.error_code;
+        DescribeShareGroupOffsets: groups.error_code, groups.topics.partitions.error_code;
+        AlterShareGroupOffsets: error_code, responses.partitions.error_code;
+        DeleteShareGroupOffsets: error_code, responses.error_code;
+        InitializeShareGroupState: results.partitions.error_code;
+        ReadShareGroupState: results.partitions.error_code;
+        WriteShareGroupState: results.partitions.error_code;
+        DeleteShareGroupState: results.partitions.error_code;
+        ReadShareGroupStateSummary: results.partitions.error_code;
+        StreamsGroupHeartbeat: error_code;
+        StreamsGroupDescribe: groups.error_code;
+        GetTelemetrySubscriptions: error_code;
+        PushTelemetry: error_code;
+        ListConfigResources: error_code;
     }
 }
 

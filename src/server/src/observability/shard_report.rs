@@ -31,6 +31,7 @@ pub(crate) struct ShardReport {
     pub(super) image: Arc<MetadataImage>,
     pub(super) topics: TopicMetrics,
     pub(super) errors: ErrorCounts,
+    pub(super) clients: Vec<Arc<crate::ClientReport>>,
     pub(super) connections: usize,
     /// The name of each memory pool, and its bytes in use.
     pub(super) memory: [(&'static str, u64); 4],
@@ -65,6 +66,9 @@ impl ShardReport {
             topics: broker.topic_metrics().await,
             // Read last, so that it lacks every topic whose counters were dropped meanwhile.
             image: broker.image(),
+            clients: server
+                .map(|it| it.client_metrics.current())
+                .unwrap_or_default(),
             errors: server.map(|it| it.errors.counts()).unwrap_or_default(),
             connections: server.map_or(0, |server| server.registry.len()),
             memory: [

@@ -95,6 +95,7 @@ api_table! {
     by the router {
         Produce: Pipelined, Charged, [Write Topic, Write TransactionalId];
         Fetch: ExclusiveLongPoll, Charged, [Read Topic];
+        ShareFetch: ExclusiveLongPoll, Charged, [Read Group, Read Topic];
         SaslHandshake: Exclusive, Small, [];
         SaslAuthenticate: Exclusive, Small, [];
         ClusterRpc: Exclusive, Charged, [];
@@ -107,7 +108,7 @@ api_table! {
         OffsetCommit: Exclusive, Small, [Read Group, Read Topic] => offset_commit::handle.await;
         // Group responses grow with the groups, members and offsets that the coordinators hold.
         OffsetFetch: Exclusive, Budgeted, [Describe Group, Describe Topic] => offset_fetch::handle.await;
-        FindCoordinator: Exclusive, Small, [Describe Group, Describe TransactionalId] => find_coordinator::handle.await;
+        FindCoordinator: Exclusive, Small, [Describe Group, Describe TransactionalId, ClusterAction Cluster] => find_coordinator::handle.await;
         JoinGroup: ExclusiveLongPoll, FromMembers, [Read Group, Describe Topic] => join_group::handle.await;
         SyncGroup: ExclusiveLongPoll, FromMembers, [Read Group] => sync_group::handle.await;
         Heartbeat: Exclusive, Small, [Read Group] => heartbeat::handle.await;
@@ -137,10 +138,10 @@ api_table! {
         DescribeTransactions: Exclusive, Budgeted, [Describe TransactionalId, Describe Topic]
             => describe_transactions::handle.await;
         ListTransactions: Exclusive, FromOthers, [Describe TransactionalId] => list_transactions::handle.await;
-        DescribeConfigs: Exclusive, Budgeted, [DescribeConfigs Topic, DescribeConfigs Cluster]
+        DescribeConfigs: Exclusive, Budgeted, [DescribeConfigs Topic, DescribeConfigs Group, DescribeConfigs Cluster]
             => describe_configs::handle.await;
-        AlterConfigs: Exclusive, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::replace.await;
-        IncrementalAlterConfigs: Exclusive, Small, [AlterConfigs Topic, AlterConfigs Cluster] => alter_configs::change.await;
+        AlterConfigs: Exclusive, Small, [AlterConfigs Topic, AlterConfigs Group, AlterConfigs Cluster, Read Topic, Write Topic] => alter_configs::replace.await;
+        IncrementalAlterConfigs: Exclusive, Small, [AlterConfigs Topic, AlterConfigs Group, AlterConfigs Cluster, Read Topic, Write Topic] => alter_configs::change.await;
         DescribeLogDirs: Exclusive, FromOthers, [Describe Cluster] => describe_log_dirs::handle.await;
         CreatePartitions: Exclusive, Small, [Alter Topic] => create_partitions::handle.await;
         DeleteGroups: Exclusive, Budgeted, [Delete Group] => delete_groups::handle.await;
@@ -173,5 +174,37 @@ api_table! {
         RemoveRaftVoter: Exclusive, Small, [Alter Cluster] => quorum::remove_voter.await;
         UnregisterBroker: Exclusive, Small, [Alter Cluster] => unregister_broker::handle.await;
         UpdateFeatures: Exclusive, Small, [Alter Cluster] => update_features::handle.await;
+        ShareGroupHeartbeat: Exclusive, Small, [Read Group, Describe Topic]
+            => share_groups::heartbeat.await;
+        ShareGroupDescribe: Exclusive, Budgeted, [Describe Group, Describe Topic]
+            => share_groups::describe.await;
+        ShareAcknowledge: Exclusive, Small, [Read Group, Read Topic]
+            => share_fetch::acknowledge.await;
+        DescribeShareGroupOffsets: Exclusive, Budgeted, [Describe Group, Describe Topic]
+            => share_groups::describe_offsets.await;
+        AlterShareGroupOffsets: Exclusive, Small, [Read Group, Read Topic]
+            => share_groups::alter_offsets.await;
+        DeleteShareGroupOffsets: Exclusive, Small, [Delete Group, Read Topic]
+            => share_groups::delete_offsets.await;
+        InitializeShareGroupState: Exclusive, Budgeted, [ClusterAction Cluster]
+            => share_group_state::initialize.await;
+        ReadShareGroupState: Exclusive, Budgeted, [ClusterAction Cluster]
+            => share_group_state::read.await;
+        WriteShareGroupState: Exclusive, Budgeted, [ClusterAction Cluster]
+            => share_group_state::write.await;
+        DeleteShareGroupState: Exclusive, Budgeted, [ClusterAction Cluster]
+            => share_group_state::delete.await;
+        ReadShareGroupStateSummary: Exclusive, Budgeted, [ClusterAction Cluster]
+            => share_group_state::summarize.await;
+        StreamsGroupHeartbeat: Exclusive, Small, [Read Group, Describe Topic, Create Topic, Create Cluster]
+            => streams_groups::heartbeat.await;
+        StreamsGroupDescribe: Exclusive, Budgeted, [Describe Group, Describe Topic]
+            => streams_groups::describe.await;
+        GetTelemetrySubscriptions: Exclusive, Small, []
+            => telemetry::subscribe.await;
+        PushTelemetry: Exclusive, Small, []
+            => telemetry::push.await;
+        ListConfigResources: Exclusive, FromImage, [DescribeConfigs Cluster]
+            => list_config_resources::handle.await;
     }
 }

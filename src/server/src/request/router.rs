@@ -140,6 +140,21 @@ impl Service for Router {
                     handlers::fetch::handle(&self.shard, context, body, &lags, stages).await
                 })
             }
+            Some(Request::ShareFetch(_)) => {
+                stage_of_handler(in_flight, async |context, body, stages| {
+                    let Request::ShareFetch(body) = body else {
+                        unreachable!("the outer match saw a ShareFetch");
+                    };
+                    handlers::share_fetch::fetch(
+                        &self.shard,
+                        context,
+                        body.0,
+                        &|| self.transport.lags(),
+                        stages,
+                    )
+                    .await
+                })
+            }
             Some(Request::SaslHandshake(_) | Request::SaslAuthenticate(_)) => {
                 stage_of_handler(in_flight, async |context, body, stages| {
                     sasl_authenticate::handle(&self.shard, context, body, stages).await

@@ -6,9 +6,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use tailwater_broker::fetch::ReplicaSession;
+use tailwater_broker::share::ShareSessions;
 use tailwater_shards::{Instant, now};
 
 use crate::constants::AUTH_TIMEOUT;
+use crate::handlers::telemetry::TelemetrySession;
 use crate::net::connection::ConnectionControl;
 use crate::observability::slow_request::EXPLAINED_CLIENT;
 use crate::security::{Access, QuotaTracker, SaslAuthenticator};
@@ -25,6 +27,8 @@ pub(crate) struct Session {
     pub(crate) fetches_at: Cell<Option<(u64, i32)>>,
     /// The fetch session of a follower, on the cluster listener.
     pub(crate) replica_fetch: ReplicaSession,
+    pub(crate) share_sessions: ShareSessions,
+    pub(crate) telemetry: TelemetrySession,
     /// The principal and its cached authorization decisions.
     pub(crate) access: Access,
     /// The SASL authentication state.
@@ -47,6 +51,8 @@ impl Session {
             explains: Cell::new(false),
             fetches_at: Cell::new(None),
             replica_fetch: ReplicaSession::default(),
+            share_sessions: ShareSessions::default(),
+            telemetry: TelemetrySession::default(),
             access,
             sasl,
             quotas: QuotaTracker::default(),

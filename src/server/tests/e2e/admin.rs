@@ -54,6 +54,8 @@ fn api_versions_lists_what_is_served() {
                     features,
                     [
                         ("group.version", 1),
+                        ("share.version", 1),
+                        ("streams.version", 1),
                         ("transaction.version", 2),
                         ("metadata.version", 25)
                     ]

@@ -162,7 +162,7 @@ fn parse(text: &str, at_ms: i64) -> Sample {
     };
     for (name, rest) in text.lines().filter_map(|line| line.split_once('{')) {
         let counter = COUNTERS.iter().find(|(counter, _)| *counter == name);
-        if counter.is_none() && name != LAG {
+        if counter.is_none() && ![LAG, "tailwater_share_lag_records"].contains(&name) {
             continue;
         }
         let Some((mut labels, value)) = labels_and_value(rest) else {
@@ -182,7 +182,7 @@ fn parse(text: &str, at_ms: i64) -> Sample {
 }
 
 /// Parses `a="x",b="y"} 1`.
-fn labels_and_value(mut text: &str) -> Option<(BTreeMap<&str, String>, f64)> {
+pub(crate) fn labels_and_value(mut text: &str) -> Option<(BTreeMap<&str, String>, f64)> {
     let mut labels = BTreeMap::new();
     while !text.starts_with('}') {
         let (name, rest) = text.split_once("=\"")?;

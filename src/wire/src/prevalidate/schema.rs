@@ -9,6 +9,7 @@ use crate::api::ApiKey;
 use crate::fetch::{FetchPartition, FetchTopic, ForgottenTopic};
 use crate::markers::WritableTxnMarker;
 use crate::messages as m;
+use crate::messages::own;
 use crate::produce::{PartitionCost, ProduceTopic};
 
 /// The wire layout of a field.
@@ -200,4 +201,39 @@ elements! {
     DescribeUserScramCredentials "users" => m::describe_user_scram_credentials_request::UserName;
     AlterUserScramCredentials "deletions" => m::alter_user_scram_credentials_request::ScramCredentialDeletion;
     AlterUserScramCredentials "upsertions" => m::alter_user_scram_credentials_request::ScramCredentialUpsertion;
+    ShareFetch "topics" => own::AcknowledgeTopic;
+    ShareFetch "topics.partitions" => own::AcknowledgePartition;
+    ShareFetch "topics.partitions.acknowledgement_batches" => own::AcknowledgementBatch;
+    ShareFetch "forgotten_topics_data" => own::TopicIdPartitions;
+    ShareAcknowledge "topics" => own::AcknowledgeTopic;
+    ShareAcknowledge "topics.partitions" => own::AcknowledgePartition;
+    ShareAcknowledge "topics.partitions.acknowledgement_batches" => own::AcknowledgementBatch;
+    InitializeShareGroupState "topics" => own::InitializeStateTopic;
+    InitializeShareGroupState "topics.partitions" => own::InitializeStatePartition;
+    ReadShareGroupState "topics" => own::ReadStateTopic;
+    ReadShareGroupState "topics.partitions" => own::ReadStatePartition;
+    WriteShareGroupState "topics" => own::WriteStateTopic;
+    WriteShareGroupState "topics.partitions" => own::WriteStatePartition;
+    WriteShareGroupState "topics.partitions.state_batches" => own::StateBatch;
+    DeleteShareGroupState "topics" => own::DeleteStateTopic;
+    DeleteShareGroupState "topics.partitions" => own::DeleteStatePartition;
+    ReadShareGroupStateSummary "topics" => own::ReadStateTopic;
+    ReadShareGroupStateSummary "topics.partitions" => own::ReadStatePartition;
+    StreamsGroupHeartbeat "topology.subtopologies" => own::Subtopology;
+    StreamsGroupHeartbeat "topology.subtopologies.state_changelog_topics" => own::InternalTopic;
+    StreamsGroupHeartbeat "topology.subtopologies.state_changelog_topics.topic_configs" => own::KeyValue;
+    StreamsGroupHeartbeat "topology.subtopologies.repartition_source_topics" => own::InternalTopic;
+    StreamsGroupHeartbeat "topology.subtopologies.repartition_source_topics.topic_configs" => own::KeyValue;
+    StreamsGroupHeartbeat "topology.subtopologies.copartition_groups" => own::CopartitionGroup;
+    StreamsGroupHeartbeat "active_tasks" => own::TaskIds;
+    StreamsGroupHeartbeat "standby_tasks" => own::TaskIds;
+    StreamsGroupHeartbeat "warmup_tasks" => own::TaskIds;
+    StreamsGroupHeartbeat "client_tags" => own::KeyValue;
+    StreamsGroupHeartbeat "task_offsets" => own::TaskOffset;
+    StreamsGroupHeartbeat "task_end_offsets" => own::TaskOffset;
+    DescribeShareGroupOffsets "groups" => own::ShareOffsetsQuery;
+    DescribeShareGroupOffsets "groups.topics" => own::TopicNamePartitions;
+    AlterShareGroupOffsets "topics" => own::TopicStartOffsets;
+    AlterShareGroupOffsets "topics.partitions" => own::PartitionStartOffset;
+    DeleteShareGroupOffsets "topics" => own::NamedTopic;
 }

@@ -485,3 +485,40 @@ fn rejection(error: PartitionError, reader: &Reader) -> ReadOutcome {
     }
     outcome
 }
+
+/// Reads one partition that this shard leads, from `offset`. `limits` are the bytes of the read and of its first batch.
+pub(crate) async fn read_as_leader(
+    broker: &Rc<BrokerShard>,
+    tp: TopicPartition,
+    offset: i64,
+    isolation: Isolation,
+    limits: (usize, usize),
+) -> ReadOutcome {
+    let ((bytes_max, first_batch_bytes_max), position) = (
+        limits,
+        FetchPosition {
+            offset,
+            current_leader_epoch: -1,
+            last_fetched_epoch: -1,
+        },
+    );
+    let part = ReadPart {
+        tp,
+        position,
+        reader: Reader::LeaderConsumer,
+        bytes_max,
+        watch: None,
+        wants_tail_snapshot: false,
+    };
+    let request = ReadRequest {
+        isolation,
+        bytes_max,
+        first_batch_bytes_max,
+        mode: ReadMode::Reserved,
+        slack_max: crate::response_memory::SLACK_BYTES,
+        set: 0,
+        in_session: false,
+        parts: Parts::from_buf([part]),
+    };
+    read(broker, request).await.remove(0)
+}

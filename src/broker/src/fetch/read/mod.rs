@@ -22,7 +22,7 @@ use tailwater_partition::FetchPosition;
 use tailwater_shards::ShardId;
 use tailwater_storage::TopicPartition;
 
-pub(crate) use local::{ReadOutcome, ReadRequest, read};
+pub(crate) use local::{ReadOutcome, ReadRequest, read, read_as_leader};
 pub(super) use results::ReadResults;
 
 /// The mode of a read pass, which decides how much it may return and whether it may read from disk.

@@ -128,6 +128,10 @@ pub(crate) enum Change {
         topic: Text,
         partition: i32,
     },
+    AlterShareOffsets {
+        group: Text,
+        topic_id: String,
+    },
     WriteTxnMarker {
         topic: Text,
         partition: i32,
@@ -219,9 +223,9 @@ impl Change {
             Self::AlterQuota { entity, .. } => return (Some("QUOTA"), entity.json()),
             Self::CreateToken { id, .. } => (ResourceType::DelegationToken, id.json()),
             Self::SetTokenExpiry { id, .. } => (ResourceType::DelegationToken, json!(&**id)),
-            Self::DeleteGroup(group) | Self::DeleteOffset { group, .. } => {
-                (ResourceType::Group, group.json())
-            }
+            Self::DeleteGroup(group)
+            | Self::AlterShareOffsets { group, .. }
+            | Self::DeleteOffset { group, .. } => (ResourceType::Group, group.json()),
             Self::SetVoter { .. }
             | Self::UnregisterBroker(_)
             | Self::SetFeatureLevel(..)
@@ -294,6 +298,7 @@ impl Change {
                 "expiry_time": expiry_ms,
             }),
             Self::SetTokenExpiry { expiry_ms, .. } => json!({"expiry_time": expiry_ms}),
+            Self::AlterShareOffsets { topic_id, .. } => json!({"topic_id": topic_id}),
             Self::DeleteOffset {
                 topic, partition, ..
             } => json!({"topic": topic.json(), "partition": partition}),

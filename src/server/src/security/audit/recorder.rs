@@ -91,8 +91,51 @@ impl<'a> Recorder<'a> {
             (_, R::DeleteGroups(r)) => self.delete_groups(r),
             (Q::OffsetDelete(q), R::OffsetDelete(r)) => self.delete_offsets(q, r),
             (Q::WriteTxnMarkers(q), R::WriteTxnMarkers(r)) => self.write_markers(q, r),
+            (Q::AlterShareGroupOffsets(q), R::AlterShareGroupOffsets(r)) => self.share_offsets(
+                &q.group_id,
+                r.responses.iter().flat_map(|topic| {
+                    topic
+                        .partitions
+                        .iter()
+                        .map(|it| (topic.topic_id, it.error_code))
+                }),
+            ),
+            (Q::DeleteShareGroupOffsets(q), R::DeleteShareGroupOffsets(r)) => self.share_offsets(
+                &q.group_id,
+                r.responses.iter().map(|it| (it.topic_id, it.error_code)),
+            ),
+            (Q::InitializeShareGroupState(q), R::InitializeShareGroupState(r)) => {
+                self.share_state(&q.group_id, &r.results)
+            }
+            (Q::WriteShareGroupState(q), R::WriteShareGroupState(r)) => {
+                self.share_state(&q.group_id, &r.results)
+            }
+            (Q::DeleteShareGroupState(q), R::DeleteShareGroupState(r)) => {
+                self.share_state(&q.group_id, &r.results)
+            }
             // The other handlers record their own changes.
             _ => {}
+        }
+    }
+
+    fn share_state(&self, group: &str, topics: &[m::own::StateTopicResult]) {
+        self.share_offsets(
+            group,
+            topics.iter().flat_map(|topic| {
+                topic
+                    .partitions
+                    .iter()
+                    .map(|it| (topic.topic_id, it.error_code))
+            }),
+        );
+    }
+
+    fn share_offsets(&self, group: &str, results: impl Iterator<Item = (uuid::Uuid, i16)>) {
+        for (topic, code) in Outcomes::new(results).0 {
+            self.record(code, || Change::AlterShareOffsets {
+                group: Text::new(group),
+                topic_id: kafka_uuid(topic),
+            });
         }
     }
 
@@ -363,6 +406,11 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
         | Request::ExpireDelegationToken(_)
         | Request::DeleteGroups(_)
         | Request::OffsetDelete(_)
+        | Request::AlterShareGroupOffsets(_)
+        | Request::DeleteShareGroupOffsets(_)
+        | Request::InitializeShareGroupState(_)
+        | Request::WriteShareGroupState(_)
+        | Request::DeleteShareGroupState(_)
         | Request::WriteTxnMarkers(_) => true,
         // No wildcard, so that a new API cannot be left out of the audit log by accident.
         Request::Produce(_)
@@ -402,6 +450,18 @@ fn can_change(shard: &Shard, request: &Request) -> bool {
         | Request::ConsumerGroupHeartbeat(_)
         | Request::ConsumerGroupDescribe(_)
         | Request::DescribeTopicPartitions(_)
+        | Request::ShareGroupHeartbeat(_)
+        | Request::ShareGroupDescribe(_)
+        | Request::ShareAcknowledge(_)
+        | Request::DescribeShareGroupOffsets(_)
+        | Request::ReadShareGroupState(_)
+        | Request::ReadShareGroupStateSummary(_)
+        | Request::StreamsGroupHeartbeat(_)
+        | Request::StreamsGroupDescribe(_)
+        | Request::GetTelemetrySubscriptions(_)
+        | Request::PushTelemetry(_)
+        | Request::ListConfigResources(_)
+        | Request::ShareFetch(_)
         | Request::ClusterRpc(_)
         | Request::UnsupportedApiVersions => false,
     }
@@ -476,6 +536,7 @@ pub(super) fn acl_deletions(
 fn config_resource(kind: i8, name: &str) -> (ResourceType, Text) {
     match ResourceKind::from(kind) {
         ResourceKind::Topic => (ResourceType::Topic, Text::new(name)),
+        ResourceKind::GROUP => (ResourceType::Group, Text::new(name)),
         _ => (ResourceType::Cluster, Text::new(name)),
     }
 }

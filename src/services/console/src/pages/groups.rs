@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use maud::{Markup, html};
-use tailwater_client::{Cluster, Committed, Group, Listed, OffsetQuery, Position};
+use tailwater_client::{Cluster, Committed, Group, Listed, OffsetQuery, Position, ShareOffsets};
 
 use crate::context::Context;
 use crate::error::Result;
@@ -73,11 +73,36 @@ pub(super) struct GroupLags {
     ends: ByPartition,
 }
 
+/// Returns the offsets whose distance from the end is a share group's lag.
+async fn share_positions(client: &mut Kafka, group: &str) -> Result<tailwater_client::Committed> {
+    let offsets = client
+        .share_offsets(group)
+        .await?
+        .into_iter()
+        .filter(|it| it.1.start_offset >= 0);
+    Ok(offsets
+        .map(|(at, it)| {
+            (
+                at,
+                it.start_offset + it.status.map_or(0, |status| status.finished),
+            )
+        })
+        .collect())
+}
+
 impl GroupLags {
     pub(super) async fn load(client: &mut Kafka) -> Result<Self> {
         let (groups, cluster) = (client.list_groups().await?, client.describe(None).await?);
         let names: Vec<_> = groups.iter().map(|listed| listed.group.clone()).collect();
-        let committed = kafka::committed(client, &cluster, &names).await;
+        let mut committed = kafka::committed(client, &cluster, &names).await;
+        for listed in groups.iter().filter(|it| it.kind == "share") {
+            committed.extend(
+                share_positions(client, &listed.group)
+                    .await
+                    .ok()
+                    .map(|it| (listed.group.clone(), it)),
+            );
+        }
         let partitions = committed
             .values()
             .flat_map(BTreeMap::keys)
@@ -152,7 +177,10 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let name = cx.location.required("name")?.to_owned();
     let group = cx.client.describe_group(&name).await?;
     // The broker omits the topics that the user may not describe.
-    let committed = cx.client.committed(&name).await?;
+    let committed = match group.is_share_group {
+        true => share_positions(&mut cx.client, &name).await?,
+        false => cx.client.committed(&name).await?,
+    };
     let assigned = group.members.iter().flat_map(|member| &member.assigned);
     let partitions: BTreeSet<Position> = committed.keys().chain(assigned).cloned().collect();
     let cluster = cx.client.describe(None).await?;
@@ -200,6 +228,10 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         order: "Topic",
         if_empty: "The group has no committed offsets.",
     };
+    let offsets = match group.is_share_group {
+        true => share_offsets(cx.client.share_offsets(&name).await?, &cx.location),
+        false => offsets.render(&cx.location, rows.collect()),
+    };
     let (period, topics) = (Period::of(&cx.location), topics_of(committed.keys()));
     let body = html! {
         (stats(&[
@@ -209,7 +241,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
             ("Total lag", total_lag(&committed, &ends, committed.keys()).map_or_else(|| format::UNKNOWN.to_owned(), format::integer)),
         ]))
         @if !committed.is_empty() { (lag_charts(cx, &name, &committed, &ends, period)) }
-        (card("Offsets", "", &offsets.render(&cx.location, rows.collect())))
+        (card("Offsets", "", &offsets))
         (card("Members", "", &members(&group, &cx.location)))
         (reset_dialog(cx, &name, &topics))
     };
@@ -320,4 +352,42 @@ fn reset_dialog(cx: &Context, group: &str, topics: &BTreeSet<Arc<str>>) -> Marku
         div.fields { (form::select("Reset to", "to", &targets, None)) (form::optional("Time or offset", "at", "2026-01-15T14:30, -5m or 42")) }
     };
     form::dialog(&cx.session, "reset-offsets", "Reset offsets", &fields)
+}
+
+fn share_offsets(offsets: ShareOffsets, location: &Location) -> Markup {
+    let known = |number: i64| Cell::integer((number >= 0).then_some(number));
+    let rows = offsets.into_iter().map(|((topic, index), it)| {
+        let status = it.status.as_ref();
+        vec![
+            Cell::link(&topic, &Location::topic(&topic)),
+            Cell::id(index.into(), None),
+            known(it.start_offset),
+            known(it.lag),
+            Cell::integer(status.map(|it| it.in_flight)),
+            Cell::integer(status.map(|it| it.redeliveries)),
+            Cell::integer(status.map(|it| it.pending_dead_letters)),
+            Cell::text(
+                status
+                    .and_then(|it| it.dead_letter_error.as_deref())
+                    .unwrap_or_default(),
+            ),
+        ]
+    });
+    let columns = &[
+        "Topic",
+        "Partition",
+        "Start offset",
+        "Lag",
+        "In flight",
+        "Redeliveries",
+        "Pending dead letters",
+        "Error",
+    ];
+    Table {
+        id: "offsets",
+        columns,
+        order: "Topic",
+        if_empty: "The group has no offsets.",
+    }
+    .render(location, rows.collect())
 }

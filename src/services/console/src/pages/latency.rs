@@ -6,7 +6,8 @@ use maud::{Markup, html};
 use tailwater_terminal::UNOPTIMIZED;
 
 use crate::admin_api::{
-    ApiLatency, Diagnosis, Latencies, LatencyHistory, Shards, SlowRequest, SlowRequests, Stages,
+    AdminApi, ApiLatency, Diagnosis, Latencies, LatencyHistory, Shards, SlowRequest, SlowRequests,
+    Stages,
 };
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
@@ -121,6 +122,7 @@ async fn broker_page(cx: &Context) -> Result<Page> {
     // An older broker has no diagnosis.
     let diagnosis: Option<Diagnosis> = admin.json(&query.to_string()).await.ok();
 
+    let clients = client_latencies(&apis, location).await;
     let chosen = latencies.apis.iter().find(|latency| latency.api == api);
     let at = |index: usize| chosen?.percentiles.get(index);
     let mut summary = vec![(
@@ -147,6 +149,7 @@ async fn broker_page(cx: &Context) -> Result<Page> {
             (at(percentile).map_or_else(|| empty(&format!("There were no {api} requests in this period.")), |at| waterfall(&at.stages)))
         }
         @if let Some(diagnosis) = diagnosis.filter(|it| !it.findings.is_empty()) { (card("Diagnosis", "", &findings(&diagnosis))) }
+        (card("Measured by clients", "includes the network and the client's own queues", &clients))
         (card("Latency over time", "select a column of the last two minutes to list its slowest requests", &heat_map::render(&history.intervals, period, location)))
         (slow_requests(slow.slowest, api, location))
         (card("All APIs", "", &all_apis(&latencies.apis, location)))
@@ -345,4 +348,46 @@ fn all_apis(apis: &[ApiLatency], location: &Location) -> Markup {
         if_empty: "There were no requests in this period.",
     }
     .render(location, rows.collect())
+}
+
+/// Lists the latencies that clients have pushed to any broker (KIP-714). Their metrics are in milliseconds.
+async fn client_latencies(apis: &[std::sync::Arc<AdminApi>], location: &Location) -> Markup {
+    let scrapes = apis
+        .iter()
+        .map(|api| tokio::time::timeout(std::time::Duration::from_secs(3), api.get("/metrics")));
+    let mut rows = Vec::new();
+    for metrics in futures_util::future::join_all(scrapes)
+        .await
+        .into_iter()
+        .flatten()
+        .flatten()
+    {
+        let text = String::from_utf8_lossy(&metrics);
+        for (labels, ms) in text.lines().filter_map(|line| {
+            crate::sampler::labels_and_value(line.strip_prefix("tailwater_client_metric{")?)
+        }) {
+            let label = |key| labels.get(key).map_or("", String::as_str);
+            let name = label("name").trim_start_matches("org.apache.kafka.");
+            if [".latency.", ".queue.time."]
+                .iter()
+                .any(|it| name.contains(it))
+                && !name.ends_with(".total")
+            {
+                rows.push(vec![
+                    Cell::text(label("client_id")),
+                    Cell::code(name),
+                    Cell::text(label("attributes")),
+                    Cell::number(Some(ms * 1e6), format::nanos),
+                ]);
+            }
+        }
+    }
+    let if_empty = "No client has reported any. Subscribe with `tailwater configs set --client-metrics all metrics=org.apache.kafka interval.ms=10000`.";
+    Table {
+        id: "clients",
+        columns: &["Client", "Metric", "Attributes", "Value"],
+        order: "-Value",
+        if_empty,
+    }
+    .render(location, rows)
 }

@@ -1,8 +1,7 @@
 //! The size in memory of the array elements in `responses.txt`.
 
-use kafka_protocol::messages;
-
 use crate::api::ApiKey;
+use crate::messages;
 
 macro_rules! elements {
     ($($api:ident $path:literal => $module:ident::$element:ident;)*) => {
@@ -119,4 +118,56 @@ elements! {
     DescribeQuorum "nodes" => describe_quorum_response::Node;
     DescribeQuorum "nodes.listeners" => describe_quorum_response::Listener;
     UpdateFeatures "results" => update_features_response::UpdatableFeatureResult;
+    ListConfigResources "config_resources" => list_config_resources_response::ConfigResource;
+    ShareGroupHeartbeat "assignment.topic_partitions" => own::TopicIdPartitions;
+    ShareGroupDescribe "groups" => own::DescribedShareGroup;
+    ShareGroupDescribe "groups.members" => own::DescribedShareMember;
+    ShareGroupDescribe "groups.members.assignment.topic_partitions" => own::DescribedTopicPartitions;
+    ShareFetch "responses" => own::ShareFetchedTopic;
+    ShareFetch "responses.partitions" => own::ShareFetchedPartition;
+    ShareFetch "responses.partitions.acquired_records" => own::AcquiredRecords;
+    ShareFetch "node_endpoints" => own::LeaderEndpoint;
+    ShareAcknowledge "responses" => own::AcknowledgedTopic;
+    ShareAcknowledge "responses.partitions" => own::AcknowledgedPartition;
+    ShareAcknowledge "node_endpoints" => own::LeaderEndpoint;
+    InitializeShareGroupState "results" => own::StateTopicResult;
+    InitializeShareGroupState "results.partitions" => own::PartitionResult;
+    ReadShareGroupState "results" => own::TopicState;
+    ReadShareGroupState "results.partitions" => own::PartitionState;
+    ReadShareGroupState "results.partitions.state_batches" => own::StateBatch;
+    WriteShareGroupState "results" => own::StateTopicResult;
+    WriteShareGroupState "results.partitions" => own::PartitionResult;
+    DeleteShareGroupState "results" => own::StateTopicResult;
+    DeleteShareGroupState "results.partitions" => own::PartitionResult;
+    ReadShareGroupStateSummary "results" => own::TopicStateSummary;
+    ReadShareGroupStateSummary "results.partitions" => own::PartitionStateSummary;
+    StreamsGroupHeartbeat "status" => own::StreamsStatus;
+    StreamsGroupHeartbeat "active_tasks" => own::TaskIds;
+    StreamsGroupHeartbeat "standby_tasks" => own::TaskIds;
+    StreamsGroupHeartbeat "warmup_tasks" => own::TaskIds;
+    StreamsGroupHeartbeat "partitions_by_user_endpoint" => own::EndpointPartitions;
+    StreamsGroupHeartbeat "partitions_by_user_endpoint.active_partitions" => own::TopicNamePartitions;
+    StreamsGroupHeartbeat "partitions_by_user_endpoint.standby_partitions" => own::TopicNamePartitions;
+    StreamsGroupDescribe "groups" => own::DescribedStreamsGroup;
+    StreamsGroupDescribe "groups.topology.subtopologies" => own::DescribedSubtopology;
+    StreamsGroupDescribe "groups.topology.subtopologies.state_changelog_topics" => own::InternalTopic;
+    StreamsGroupDescribe "groups.topology.subtopologies.state_changelog_topics.topic_configs" => own::KeyValue;
+    StreamsGroupDescribe "groups.topology.subtopologies.repartition_source_topics" => own::InternalTopic;
+    StreamsGroupDescribe "groups.topology.subtopologies.repartition_source_topics.topic_configs" => own::KeyValue;
+    StreamsGroupDescribe "groups.members" => own::DescribedStreamsMember;
+    StreamsGroupDescribe "groups.members.client_tags" => own::KeyValue;
+    StreamsGroupDescribe "groups.members.task_offsets" => own::TaskOffset;
+    StreamsGroupDescribe "groups.members.task_end_offsets" => own::TaskOffset;
+    StreamsGroupDescribe "groups.members.assignment.active_tasks" => own::TaskIds;
+    StreamsGroupDescribe "groups.members.assignment.standby_tasks" => own::TaskIds;
+    StreamsGroupDescribe "groups.members.assignment.warmup_tasks" => own::TaskIds;
+    StreamsGroupDescribe "groups.members.target_assignment.active_tasks" => own::TaskIds;
+    StreamsGroupDescribe "groups.members.target_assignment.standby_tasks" => own::TaskIds;
+    StreamsGroupDescribe "groups.members.target_assignment.warmup_tasks" => own::TaskIds;
+    DescribeShareGroupOffsets "groups" => own::ShareGroupOffsets;
+    DescribeShareGroupOffsets "groups.topics" => own::ShareTopicOffsets;
+    DescribeShareGroupOffsets "groups.topics.partitions" => own::SharePartitionOffsets;
+    AlterShareGroupOffsets "responses" => own::AlteredShareTopic;
+    AlterShareGroupOffsets "responses.partitions" => own::PartitionResult;
+    DeleteShareGroupOffsets "responses" => own::DeletedShareTopic;
 }

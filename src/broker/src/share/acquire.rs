@@ -1,0 +1,201 @@
+//! Reading a partition for a share fetch, and locking the records that the response will have.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tailwater_group::{Acquisition, DeliveryRules, DeliveryWindow};
+use tailwater_record::{BatchHeader, HEADER_BYTES};
+use tailwater_shards::{ReadyMarker, now};
+
+use super::partition::SharePartition;
+use super::{ShareError, ShareKey};
+use crate::Parts;
+use crate::broker::BrokerShard;
+use crate::coordinator::since_start;
+use crate::fetch::{ReadOutcome, read_as_leader};
+use crate::metrics::Traffic;
+
+/// The most that one read takes from a partition. What the fetch does not acquire is read again by the next.
+const READ_BYTES_MAX: usize = 1 << 20;
+
+/// What a fetch asks of one partition. Its session has reserved memory for both limits and the slack of one read.
+pub(super) struct AcquireRequest {
+    pub(super) key: ShareKey,
+    pub(super) principal: Arc<str>,
+    /// Whether the session has just added the partition.
+    pub(super) is_added: bool,
+    pub(super) marker: ReadyMarker,
+    pub(super) fetch: Acquisition,
+    pub(super) bytes_max: usize,
+    pub(super) first_batch_bytes_max: usize,
+}
+
+pub(super) struct Acquired {
+    pub(super) fetch: Acquisition,
+    pub(super) records: Vec<Bytes>,
+    pub(super) retained_bytes: usize,
+    /// The size of a first batch that needs a larger reservation, or 0.
+    pub(super) oversized_batch_bytes: usize,
+    /// Whether to ask again without waiting for the marker.
+    pub(super) has_more: bool,
+}
+
+pub(super) async fn acquire(
+    broker: &Rc<BrokerShard>,
+    request: AcquireRequest,
+) -> Result<Acquired, ShareError> {
+    let (share, holder) = (
+        SharePartition::open(broker, &request.key, &request.principal)?,
+        request.fetch.holder,
+    );
+    let mut result = Acquired {
+        fetch: request.fetch,
+        records: Vec::new(),
+        retained_bytes: 0,
+        oversized_batch_bytes: 0,
+        has_more: false,
+    };
+    if !share.attach(broker, holder, request.marker, request.is_added)? {
+        return Ok(result);
+    }
+    let (settings, log_start) = (share.settings(broker), share.log.log_start());
+    if share.window.borrow().start() < log_start {
+        share.change(broker, |window, _| window.skip(0..log_start));
+    }
+    let Some(from) = share.window.borrow().next_available(&settings.rules) else {
+        return Ok(result);
+    };
+    let limits = (
+        request.bytes_max.min(READ_BYTES_MAX),
+        request.first_batch_bytes_max,
+    );
+    let read = read_as_leader(broker, request.key.1, from, settings.isolation, limits).await;
+    if from < share.log.log_start() || !share.is_ready_for(holder) {
+        return Ok(Acquired {
+            has_more: true,
+            ..result
+        });
+    }
+    if let Some(error) = read.error {
+        return Err(error.into());
+    }
+    // Without `starved`, an empty read is at the end of the log, or waits for tiered storage.
+    (result.has_more, result.oversized_batch_bytes) =
+        (read.bytes > 0 || read.starved, read.oversized_batch_bytes);
+    if !result.has_more {
+        return Ok(result);
+    }
+    result.records = share.change(broker, |window, rules| {
+        lock_batches(window, rules, from, &read, &mut result.fetch)
+    });
+    if !result.records.is_empty() {
+        result.retained_bytes = read.retained_bytes.max(read.bytes);
+        let traffic = Traffic {
+            bytes_out: result.records.iter().map(|it| it.len() as u64).sum(),
+            records_out: result
+                .fetch
+                .acquired
+                .iter()
+                .map(|it| it.last_offset.abs_diff(it.first_offset) + 1)
+                .sum(),
+            ..Traffic::default()
+        };
+        broker.count_traffic(request.key.1.topic, traffic);
+    }
+    Ok(result)
+}
+
+/// Acquires what is still available of a read that began at `from`, and returns the batches that contain it.
+fn lock_batches(
+    window: &mut DeliveryWindow,
+    rules: &DeliveryRules,
+    mut from: i64,
+    read: &ReadOutcome,
+    fetch: &mut Acquisition,
+) -> Vec<Bytes> {
+    let (mut cursor, at) = (BatchCursor::new(&read.records), since_start(now()));
+    let mut kept = Vec::<std::ops::Range<usize>>::new();
+    let mut is_complete = true;
+    while is_complete && let Some((header, bytes)) = cursor.next() {
+        let is_aborted = header.attributes.is_transactional()
+            && read.aborted.iter().any(|it| {
+                it.producer_id == header.producer_id
+                    && (it.first_offset..=it.last_offset).contains(&header.base_offset)
+            });
+        if is_aborted || header.attributes.is_control() || header.record_count == 0 {
+            continue;
+        }
+        window.skip(from..header.base_offset);
+        from = header.next_offset();
+        let wanted = fetch.records_left;
+        is_complete = window.acquire(header.base_offset..from, fetch, at, rules);
+        match kept.last_mut() {
+            _ if fetch.records_left == wanted => {}
+            Some(last) if last.end == bytes.start => last.end = bytes.end,
+            _ => kept.push(bytes),
+        }
+    }
+    if is_complete && cursor.is_at_end() {
+        window.skip(from..read.next_offset);
+    }
+    kept.into_iter()
+        .flat_map(|range| slices_in(&read.records, range))
+        .collect()
+}
+
+/// Returns a range of the bytes in consecutive slices.
+fn slices_in(slices: &[Bytes], mut range: std::ops::Range<usize>) -> impl Iterator<Item = Bytes> {
+    slices.iter().filter_map(move |slice| {
+        let part = range.start.min(slice.len())..range.end.min(slice.len());
+        range = range.start.saturating_sub(slice.len())..range.end.saturating_sub(slice.len());
+        (!part.is_empty()).then(|| slice.slice(part))
+    })
+}
+
+/// An iterator over the headers and positions of batches, in slices that need not end at batch boundaries.
+struct BatchCursor<'a> {
+    rest: VecDeque<&'a [u8]>,
+    position: usize,
+}
+
+impl<'a> BatchCursor<'a> {
+    fn new(slices: &'a Parts<Bytes>) -> Self {
+        Self {
+            rest: slices.iter().map(|it| &it[..]).collect(),
+            position: 0,
+        }
+    }
+
+    fn is_at_end(&self) -> bool {
+        self.rest.iter().all(|it| it.is_empty())
+    }
+}
+
+impl Iterator for BatchCursor<'_> {
+    type Item = (BatchHeader, std::ops::Range<usize>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let header = match self.rest.front()? {
+            whole if whole.len() >= HEADER_BYTES => BatchHeader::parse(whole),
+            _ => BatchHeader::parse(&Vec::from_iter(
+                self.rest
+                    .iter()
+                    .copied()
+                    .flatten()
+                    .copied()
+                    .take(HEADER_BYTES),
+            )),
+        };
+        let (header, start) = (header.ok()?, self.position);
+        while let left @ 1.. = start + header.total_bytes() - self.position {
+            let slice = self.rest.pop_front()?;
+            self.position += left.min(slice.len());
+            if left < slice.len() {
+                self.rest.push_front(&slice[left..]);
+            }
+        }
+        Some((header, start..self.position))
+    }
+}

@@ -1,0 +1,238 @@
+//! The partition leaders' part of share groups (KIP-932). See `docs/decisions/share-groups.md`.
+//!
+//! - `session` runs on a connection's shard, and turns its requests into calls to the partitions' shards.
+//! - `partition` keeps a group's delivery state on the leader's shard, and `acquire` reads and locks records.
+//! - `dead_letters` copies failed records to another topic, and `status` reports a group's progress.
+//! - `peer` reaches the group coordinator and other leaders, on whichever node they are.
+
+mod acquire;
+mod dead_letters;
+mod partition;
+mod peer;
+mod session;
+mod status;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_coordinator::CoordinatorError;
+use tailwater_group::{DeliveryRules, GroupError};
+use tailwater_metadata::MetadataImage;
+use tailwater_metadata::config::{DEAD_LETTER_TOPIC_CONFIG, ResourceKind};
+use tailwater_partition::{Isolation, PartitionError};
+use tailwater_shards::sync::Semaphore;
+use tailwater_storage::TopicPartition;
+
+pub use self::dead_letters::encode_owner;
+use self::partition::SharePartition;
+pub use self::peer::{ShareChannel, ShareLane};
+pub use self::session::{ShareOutcome, ShareSessions};
+use crate::BrokerError;
+use crate::broker::BrokerShard;
+use crate::coordinator::MemoryReservation;
+use crate::cross_shard::ShardStopped;
+
+/// The most calls to other shards that wait for a commit, so that they leave mesh credits for others. Further ones wait.
+const WAITING_CALLS_MAX: u64 = 64;
+/// The most batches of dead letters that a shard has in memory. Further ones wait.
+const DEAD_LETTER_BATCHES_MAX: u64 = 4;
+
+/// An error of a share session or one of its partitions, which may come from another node.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct ShareError {
+    /// Kafka's error code.
+    pub code: i16,
+    /// The message for the client.
+    pub message: Arc<str>,
+}
+
+impl From<BrokerError> for ShareError {
+    fn from(error: BrokerError) -> Self {
+        Self {
+            code: error.code(),
+            message: error.to_string().into(),
+        }
+    }
+}
+
+impl From<GroupError> for ShareError {
+    fn from(error: GroupError) -> Self {
+        Self {
+            code: error.code(),
+            message: error.to_string().into(),
+        }
+    }
+}
+
+impl From<CoordinatorError> for ShareError {
+    fn from(error: CoordinatorError) -> Self {
+        GroupError::from(error).into()
+    }
+}
+
+impl From<PartitionError> for ShareError {
+    fn from(error: PartitionError) -> Self {
+        BrokerError::from(error).into()
+    }
+}
+
+impl From<ShardStopped> for ShareError {
+    fn from(error: ShardStopped) -> Self {
+        BrokerError::from(error).into()
+    }
+}
+
+/// A group and a partition.
+type ShareKey = (Arc<str>, TopicPartition);
+
+/// The state of a shard's share partitions and sessions.
+pub(crate) struct Shares {
+    partitions: RefCell<BTreeMap<ShareKey, Rc<SharePartition>>>,
+    usage: RefCell<BTreeMap<Arc<str>, Rc<Usage>>>,
+    /// The number of this shard's last read or write of a state.
+    sequence: Cell<i64>,
+    /// Their part of the coordinators' memory.
+    pub(crate) bytes: Rc<Cell<u64>>,
+    waiting_calls: Semaphore,
+    /// Limited apart from the acknowledgements in `waiting_calls`, which wait for them.
+    coordinator_calls: Semaphore,
+    dead_letter_batches: Semaphore,
+    peers: peer::Peers,
+}
+
+impl Shares {
+    pub(crate) fn new() -> Self {
+        Self {
+            partitions: RefCell::default(),
+            usage: RefCell::default(),
+            sequence: Cell::new(0),
+            bytes: Rc::default(),
+            waiting_calls: Semaphore::new(WAITING_CALLS_MAX),
+            coordinator_calls: Semaphore::new(WAITING_CALLS_MAX),
+            dead_letter_batches: Semaphore::new(DEAD_LETTER_BATCHES_MAX),
+            peers: peer::Peers::default(),
+        }
+    }
+
+    /// Returns a share partition, unless its leader epoch has ended.
+    fn find(&self, key: &ShareKey) -> Option<Rc<SharePartition>> {
+        self.partitions
+            .borrow()
+            .get(key)
+            .filter(|it| !it.is_closed())
+            .cloned()
+    }
+
+    /// Closes all share partitions at shutdown.
+    pub(crate) fn stop(&self) {
+        self.partitions.take().values().for_each(|it| it.close());
+    }
+}
+
+/// What one principal has on a shard. A share partition counts for the one who opened it.
+#[derive(Default)]
+struct Usage {
+    sessions: Cell<usize>,
+    bytes: Cell<u64>,
+}
+
+/// The memory of a session or a share partition, released on drop.
+struct ShareMemory {
+    reservation: MemoryReservation,
+    total: Rc<Cell<u64>>,
+    usage: Rc<Usage>,
+}
+
+impl ShareMemory {
+    fn new(broker: &BrokerShard, principal: &Arc<str>) -> Self {
+        let mut all = broker.shares.usage.borrow_mut();
+        if !all.contains_key(principal) {
+            all.retain(|_, it| Rc::strong_count(it) > 1);
+        }
+        Self {
+            reservation: MemoryReservation::new(broker.coordinator_memory.clone()),
+            total: broker.shares.bytes.clone(),
+            usage: all.entry(principal.clone()).or_default().clone(),
+        }
+    }
+
+    fn set(&self, bytes: usize) {
+        for sum in [&*self.total, &self.usage.bytes] {
+            sum.update(|sum| sum - self.reservation.bytes() + bytes as u64);
+        }
+        self.reservation.set(bytes as u64);
+    }
+
+    /// Checks that there is room for something new. Share groups leave as much as they have to the other kinds, and a principal
+    /// to the others.
+    fn check_room(&self, bytes: usize) -> Result<(), GroupError> {
+        let (memory, needed) = (
+            self.reservation.memory(),
+            self.total.get() + self.usage.bytes.get() + bytes as u64,
+        );
+        memory.room(1).reserve_new(needed).map_err(|_| {
+            memory.record_rejection();
+            GroupError::ShareSessionLimitReached
+        })
+    }
+}
+
+impl Drop for ShareMemory {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+fn group_value<T: std::str::FromStr>(image: &MetadataImage, group: &str, key: &str) -> T {
+    image
+        .resource_value(ResourceKind::GROUP, group, key)
+        .expect("the key has a default, and stored values are checked")
+}
+
+/// The configurations of a group that every request needs.
+#[derive(Debug, Clone, Copy)]
+struct ShareSettings {
+    rules: DeliveryRules,
+    isolation: Isolation,
+    allows_renewal: bool,
+}
+
+/// [`ShareSettings`], with the metadata version that they are from.
+#[derive(Default)]
+struct SettingsCache(Cell<Option<(u64, ShareSettings)>>);
+
+impl SettingsCache {
+    fn get(&self, image: &MetadataImage, group: &str) -> ShareSettings {
+        if let Some((_, settings)) = self.0.get().filter(|it| it.0 == image.version()) {
+            return settings;
+        }
+        let settings = ShareSettings {
+            rules: DeliveryRules {
+                lock_duration: Duration::from_millis(group_value(
+                    image,
+                    group,
+                    "share.record.lock.duration.ms",
+                )),
+                deliveries_max: group_value(image, group, "share.delivery.count.limit"),
+                locks_max: group_value(image, group, "share.partition.max.record.locks"),
+                has_dead_letter_topic: !group_value::<String>(
+                    image,
+                    group,
+                    DEAD_LETTER_TOPIC_CONFIG,
+                )
+                .is_empty(),
+            },
+            isolation: match &*group_value::<String>(image, group, "share.isolation.level") {
+                "read_committed" => Isolation::ReadCommitted,
+                _ => Isolation::ReadUncommitted,
+            },
+            allows_renewal: group_value(image, group, "share.renew.acknowledge.enable"),
+        };
+        self.0.set(Some((image.version(), settings)));
+        settings
+    }
+}

@@ -1,0 +1,217 @@
+//! Structures in Kafka's flexible encoding (KIP-482), for the messages and records that no library implements.
+
+use std::sync::Arc;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use uuid::Uuid;
+
+use super::LengthEncoding::Compact;
+use super::{Reader, Write as _, truncate_str};
+use crate::DecodeError;
+
+/// A string field.
+pub type Text = Arc<str>;
+
+/// Record batches, as slices that are written without copying. Null is read as empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RecordSlices(pub Vec<Bytes>);
+
+/// Encoded bytes: `pieces`, followed by `buffer`.
+#[derive(Debug, Default)]
+pub struct Output {
+    /// Everything up to the end of the last [`RecordSlices`].
+    pub pieces: Vec<Bytes>,
+    /// The rest.
+    pub buffer: BytesMut,
+}
+
+/// A value with a flexible encoding. `version` is that of the whole message.
+pub trait Field: Sized {
+    /// Reads a value.
+    ///
+    /// # Errors
+    /// Fails if the input is truncated or invalid.
+    fn read(from: &mut Reader<'_>, version: i16) -> Result<Self, DecodeError>;
+
+    /// Appends the value.
+    fn write(&self, out: &mut Output, version: i16);
+
+    /// Reads a nullable value. The default is for structures, which follow a byte that is negative for null.
+    ///
+    /// # Errors
+    /// Like [`Field::read`].
+    fn read_nullable(from: &mut Reader<'_>, version: i16) -> Result<Option<Self>, DecodeError> {
+        (from.i8()? >= 0)
+            .then(|| Self::read(from, version))
+            .transpose()
+    }
+
+    /// Appends what precedes a nullable value, or stands for null.
+    fn write_presence(is_present: bool, out: &mut Output) {
+        out.buffer.put_i8(if is_present { 1 } else { -1 });
+    }
+
+    /// Returns the encoding in one buffer.
+    fn encoded(&self, version: i16) -> Vec<u8> {
+        let mut out = Output::default();
+        self.write(&mut out, version);
+        out.pieces.push(out.buffer.freeze());
+        out.pieces.concat()
+    }
+}
+
+macro_rules! fixed_size_fields {
+    ($($type:ty: $read:ident, $write:ident;)*) => {$(
+        impl Field for $type {
+            fn read(from: &mut Reader<'_>, _: i16) -> Result<Self, DecodeError> {
+                from.$read()
+            }
+
+            fn write(&self, out: &mut Output, _: i16) {
+                out.buffer.$write(*self);
+            }
+        }
+    )*};
+}
+
+fixed_size_fields! {
+    i8: i8, put_i8;
+    i16: i16, put_i16;
+    i32: i32, put_i32;
+    i64: i64, put_i64;
+    Uuid: uuid, put_uuid;
+}
+
+impl Field for bool {
+    fn read(from: &mut Reader<'_>, _: i16) -> Result<Self, DecodeError> {
+        Ok(from.i8()? != 0)
+    }
+
+    fn write(&self, out: &mut Output, _: i16) {
+        out.buffer.put_u8((*self).into());
+    }
+}
+
+impl Field for Text {
+    fn read(from: &mut Reader<'_>, version: i16) -> Result<Self, DecodeError> {
+        from.non_null(|from| Self::read_nullable(from, version))
+    }
+
+    fn write(&self, out: &mut Output, _: i16) {
+        out.buffer.put_str(Compact, truncate_str(self));
+    }
+
+    fn read_nullable(from: &mut Reader<'_>, _: i16) -> Result<Option<Self>, DecodeError> {
+        // The default does not allocate.
+        Ok(from.nullable_str(Compact)?.map(|text| {
+            if text.is_empty() {
+                Self::default()
+            } else {
+                text.into()
+            }
+        }))
+    }
+
+    fn write_presence(is_present: bool, out: &mut Output) {
+        Vec::<i8>::write_presence(is_present, out);
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn read(from: &mut Reader<'_>, version: i16) -> Result<Self, DecodeError> {
+        from.non_null(|from| Self::read_nullable(from, version))
+    }
+
+    fn write(&self, out: &mut Output, version: i16) {
+        out.buffer.put_count(Compact, self.len());
+        self.iter().for_each(|element| element.write(out, version));
+    }
+
+    fn read_nullable(from: &mut Reader<'_>, version: i16) -> Result<Option<Self>, DecodeError> {
+        from.nullable_array(Compact, 1, |from| T::read(from, version))
+    }
+
+    fn write_presence(is_present: bool, out: &mut Output) {
+        if !is_present {
+            out.buffer.put_null_array(Compact);
+        }
+    }
+}
+
+impl<T: Field> Field for Option<T> {
+    fn read(from: &mut Reader<'_>, version: i16) -> Result<Self, DecodeError> {
+        T::read_nullable(from, version)
+    }
+
+    fn write(&self, out: &mut Output, version: i16) {
+        T::write_presence(self.is_some(), out);
+        self.iter().for_each(|value| value.write(out, version));
+    }
+}
+
+impl Field for RecordSlices {
+    fn read(from: &mut Reader<'_>, _: i16) -> Result<Self, DecodeError> {
+        let bytes = from.nullable_bytes(Compact)?.filter(|it| !it.is_empty());
+        Ok(Self(Vec::from_iter(bytes.map(Bytes::copy_from_slice))))
+    }
+
+    fn write(&self, out: &mut Output, _: i16) {
+        out.buffer
+            .put_count(Compact, self.0.iter().map(Bytes::len).sum());
+        if !self.0.is_empty() {
+            out.pieces.push(out.buffer.split().freeze());
+            out.pieces.extend_from_slice(&self.0);
+        }
+    }
+}
+
+/// Defines structures that implement [`Field`](crate::kafka::flexible::Field).
+///
+/// `name: Type [since 2]` is absent before version 2, and then has its default. One optional tagged field may follow the
+/// others, as `[tag 0] name: Type`.
+#[macro_export]
+macro_rules! flexible_structs {
+    ($(
+        $(#[$attribute:meta])*
+        $visibility:vis struct $name:ident {
+            $($field:ident: $type:ty $([since $since:literal])?,)*
+            $([tag $tag:literal] $tagged:ident: $tagged_type:ty,)?
+        }
+    )*) => {$(
+        $(#[$attribute])*
+        #[derive(Debug, Clone, Default, PartialEq, Eq)]
+        #[allow(missing_docs, reason = "the fields are those of Kafka's protocol guide")]
+        $visibility struct $name {
+            $($visibility $field: $type,)*
+            $($visibility $tagged: Option<$tagged_type>,)?
+        }
+
+        impl $crate::kafka::flexible::Field for $name {
+            fn read(from: &mut $crate::kafka::Reader<'_>, version: i16) -> Result<Self, $crate::DecodeError> {
+                let mut value = Self::default();
+                $(if (0 $(+ $since)?..).contains(&version) {
+                    value.$field = $crate::kafka::flexible::Field::read(from, version)?;
+                })*
+                from.tagged(|_from, _tag| {
+                    $(if _tag == $tag {
+                        value.$tagged = Some($crate::kafka::flexible::Field::read(_from, version)?);
+                        return Ok(true);
+                    })?
+                    Ok(false)
+                })?;
+                Ok(value)
+            }
+
+            fn write(&self, out: &mut $crate::kafka::flexible::Output, version: i16) {
+                use $crate::kafka::{Write, flexible::Field};
+                $(if (0 $(+ $since)?..).contains(&version) {
+                    Field::write(&self.$field, out, version);
+                })*
+                $(if let Some(value) = &self.$tagged {
+                    return Write::put_tags(&mut out.buffer, &[($tag, &Field::encoded(value, version))]);
+                })?
+                Write::put_tags(&mut out.buffer, &[]);
+            }
+        }
+    )*};
+}

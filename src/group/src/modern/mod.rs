@@ -1,0 +1,326 @@
+//! What share groups and streams groups have in common: sessions, an epoch, and records that are keyed by group and name.
+
+mod store;
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_coordinator::{Record, RecordError, TimerId, Topics};
+use uuid::Uuid;
+
+pub(crate) use self::store::{RecordStore, RecordType, decode};
+use crate::group::Group;
+use crate::groups::Groups;
+use crate::offsets::not_found;
+use crate::share::ShareGroup;
+use crate::step::Step;
+use crate::streams::StreamsGroup;
+use crate::timers::Timer;
+use crate::{CommitOffsets, GroupError, Listed, state_log};
+
+/// The longest group ID, member ID or other name in a heartbeat. A group's ID is in each of its records.
+const NAME_BYTES_MAX: usize = 1024;
+/// The most members of a group, whatever its configuration. Some steps visit them all.
+const MEMBERS_MAX: i32 = 1000;
+
+tailwater_codec::flexible_structs! {
+    /// A group's epoch, and the hash of what its assignment depends on besides the members.
+    pub(crate) struct EpochValue {
+        epoch: i32,
+        metadata_hash: i64,
+    }
+}
+
+/// The state that does not depend on the kind of group.
+#[derive(Debug, Default)]
+pub(crate) struct Membership {
+    /// Kafka's name for the kind, which is also the prefix of its configuration keys.
+    pub(crate) kind: &'static str,
+    pub(crate) store: RecordStore,
+    pub(crate) epoch: EpochValue,
+    /// When each member is removed unless it sends a heartbeat.
+    pub(crate) deadlines: BTreeMap<Arc<str>, Duration>,
+    /// Due no later than the earliest deadline.
+    pub(crate) timer: Option<TimerId>,
+}
+
+/// A share group or a streams group.
+pub(crate) trait ModernGroup: Any + Debug + Send {
+    fn base(&self) -> &Membership;
+    fn base_mut(&mut self) -> &mut Membership;
+
+    /// Applies a replayed record. After compaction, a member's records can come in any order.
+    fn replay(
+        &mut self,
+        record_type: RecordType,
+        name: &Arc<str>,
+        value: Option<&[u8]>,
+    ) -> Result<(), RecordError>;
+
+    /// Starts the members' sessions after replay, without writing.
+    fn loaded(&mut self, step: &mut Step<'_>);
+
+    /// Deletes a member whose session has ended.
+    fn remove_member(&mut self, step: &mut Step<'_>, member: &Arc<str>);
+
+    /// Returns Kafka's name for the group's state.
+    fn state(&self) -> &'static str;
+
+    /// Returns whether the group has nothing worth keeping, apart from committed offsets.
+    fn is_idle(&self) -> bool;
+
+    fn is_subscribed(&self, topic: &str) -> bool;
+
+    /// Checks that a member may commit a partition's offset.
+    fn check_commit(
+        &self,
+        commit: &CommitOffsets,
+        topic: Uuid,
+        partition: i32,
+    ) -> Result<(), GroupError>;
+
+    /// Checks that committed offsets may be fetched or deleted. Without a member, the epoch is negative.
+    fn check_offset_access(&self, member: Option<&str>, epoch: i32) -> Result<(), GroupError>;
+
+    /// Panics if an invariant is violated.
+    fn check_invariants(&self) {}
+
+    fn listed(&self) -> Listed {
+        let Membership { kind, store, .. } = self.base();
+        Listed {
+            group: store.group.clone(),
+            protocol_type: (*kind).into(),
+            state: self.state(),
+            kind,
+        }
+    }
+
+    fn end_session(&mut self, step: &mut Step<'_>, member: &Arc<str>, reason: &'static str) {
+        self.base_mut().deadlines.remove(member);
+        state_log::member_removed(&self.base().store.group, member, reason);
+        self.remove_member(step, member);
+    }
+}
+
+/// A [`ModernGroup`] whose type is known.
+pub(crate) trait GroupKind: ModernGroup + Default {
+    const NAME: &'static str;
+
+    fn new(id: &Arc<str>) -> Self {
+        let mut group = Self::default();
+        group.base_mut().kind = Self::NAME;
+        group.base_mut().store.group = id.clone();
+        group
+    }
+}
+
+impl Membership {
+    /// Returns the group's configuration `KIND.key`.
+    pub(crate) fn setting(&self, step: &Step<'_>, key: &str) -> i32 {
+        let value = step
+            .topics
+            .group_setting(&self.store.group, &format!("{}.{key}", self.kind));
+        value.expect("the key has a default")
+    }
+
+    /// Extends a member's session, but not beyond `limit`.
+    pub(crate) fn touch(
+        &mut self,
+        step: &mut Step<'_>,
+        member: &Arc<str>,
+        limit: Option<Duration>,
+    ) {
+        let deadline = step
+            .after_ms(self.setting(step, "session.timeout.ms"))
+            .min(limit.unwrap_or(Duration::MAX));
+        self.deadlines.insert(member.clone(), deadline);
+        self.arm(step, deadline);
+    }
+
+    fn arm(&mut self, step: &mut Step<'_>, at: Duration) {
+        if self.timer.is_none_or(|timer| at < timer.at()) {
+            self.cancel_timer(step);
+            self.timer = Some(step.timers.set(at, Timer::Modern(self.store.group.clone())));
+        }
+    }
+
+    pub(crate) fn cancel_timer(&mut self, step: &mut Step<'_>) {
+        if let Some(timer) = self.timer.take() {
+            step.timers.cancel(timer);
+        }
+    }
+
+    /// Checks a heartbeat's epoch against the member's current and previous one. The previous one is valid if the response that
+    /// raised it was lost.
+    pub(crate) fn check_epoch(
+        &self,
+        step: &Step<'_>,
+        received: i32,
+        known: Option<(i32, i32)>,
+    ) -> Result<(), GroupError> {
+        match known {
+            None if received != 0 => Err(GroupError::UnknownMemberId),
+            None if self.deadlines.len()
+                >= self.setting(step, "max.size").min(MEMBERS_MAX) as usize =>
+            {
+                Err(GroupError::GroupMaxSizeReached)
+            }
+            Some((current, previous))
+                if received > 0 && received != current && received != previous =>
+            {
+                Err(GroupError::FencedMemberEpoch(format!(
+                    "The member sent epoch {received}, but its epoch is {current}. It must rejoin the group."
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn raise_epoch(
+        &mut self,
+        step: &mut Step<'_>,
+        record_type: RecordType,
+        metadata_hash: i64,
+    ) {
+        // As in Kafka, an empty group has epoch 1.
+        self.epoch = EpochValue {
+            epoch: self.epoch.epoch.max(1).saturating_add(1),
+            metadata_hash,
+        };
+        self.store.put(step, record_type, "", &self.epoch);
+    }
+}
+
+/// Returns a hash (FNV-1a) of the IDs and partition counts of the topics that exist.
+pub(crate) fn hash_topics<'a>(
+    topics: &dyn Topics,
+    names: impl IntoIterator<Item = &'a Arc<str>>,
+) -> i64 {
+    let found = names.into_iter().filter_map(|name| topics.by_name(name));
+    let bytes = found.flat_map(|it| {
+        it.id
+            .into_bytes()
+            .into_iter()
+            .chain(it.partitions.to_be_bytes())
+    });
+    bytes
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+            (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
+        })
+        .cast_signed()
+}
+
+/// Fails with INVALID_REQUEST unless `condition` holds.
+pub(crate) fn require(condition: bool, message: &str) -> Result<(), GroupError> {
+    condition
+        .then_some(())
+        .ok_or_else(|| GroupError::InvalidRequest(message.to_owned()))
+}
+
+pub(crate) fn check_names(group: &str, member: &str, rack: Option<&str>) -> Result<(), GroupError> {
+    let is_valid = |name: &str| !name.trim().is_empty() && name.len() <= NAME_BYTES_MAX;
+    require(
+        [group, member].into_iter().chain(rack).all(is_valid),
+        "The IDs of the group, the member and its rack must have 1 to 1024 bytes.",
+    )
+}
+
+pub(crate) fn wrong_kind(id: &str, kind: &str) -> GroupError {
+    GroupError::GroupIdNotFound(format!("Group {id} is not a {kind} group."))
+}
+
+impl Groups {
+    pub(crate) fn find_modern<G: GroupKind>(&self, id: &str) -> Result<&G, GroupError> {
+        let found = match self.find(id).ok_or_else(|| not_found(id))? {
+            Group::Modern(group) => (&**group as &dyn Any).downcast_ref(),
+            _ => None,
+        };
+        found.ok_or_else(|| wrong_kind(id, G::NAME))
+    }
+
+    /// Modifies a group of kind `G`. If `may_create`, a missing group is created, unless `change` stores nothing in it.
+    pub(crate) fn change_modern<G: GroupKind, R>(
+        &mut self,
+        step: &mut Step<'_>,
+        id: &Arc<str>,
+        may_create: bool,
+        change: impl FnOnce(&mut G, &mut Step<'_>) -> Result<R, GroupError>,
+    ) -> Result<R, GroupError> {
+        // A stopped application can move from the classic protocol, and keeps its offsets.
+        let is_replaceable = |old: &Group| {
+            G::NAME == StreamsGroup::NAME && matches!(old, Group::Classic(_)) && old.is_idle()
+        };
+        if may_create && self.find(id).is_none_or(is_replaceable) {
+            self.may_create(step, id)?;
+            let mut group = G::new(id);
+            let result = change(&mut group, step);
+            if !group.base().store.is_empty() {
+                self.find(id)
+                    .inspect(|old| old.tombstones(&mut step.outcome.records));
+                self.remove_group(step, id);
+                self.insert(id.clone(), Group::Modern(Box::new(group)));
+            }
+            return result;
+        }
+        self.find_modern::<G>(id)?;
+        let changed = self.change(id, |group| match group {
+            Group::Modern(group) => (&mut **group as &mut dyn Any)
+                .downcast_mut()
+                .map(|it| change(it, step)),
+            _ => None,
+        });
+        changed.flatten().expect("the group was just found")
+    }
+
+    /// Removes one member whose deadline has passed. If there are more, the timer is due again at once.
+    pub(crate) fn modern_due(&mut self, step: &mut Step<'_>, id: &str) {
+        self.change(id, |group| {
+            let Group::Modern(group) = group else { return };
+            group.base_mut().timer = None;
+            let expired = group
+                .base()
+                .deadlines
+                .iter()
+                .find(|(_, at)| **at <= step.inputs.now);
+            if let Some(member) = expired.map(|(member, _)| member.clone()) {
+                group.end_session(step, &member, state_log::SESSION_EXPIRED);
+            }
+            if let Some(&next) = group.base().deadlines.values().min() {
+                group.base_mut().arm(step, next);
+            }
+        });
+    }
+
+    /// Applies a record from the log if it belongs to a share group or a streams group.
+    pub(crate) fn replay_modern(&mut self, record: &Record) -> Result<(), RecordError> {
+        let Some((record_type, id, name)) = store::decode_key(&record.key)? else {
+            return Ok(());
+        };
+        let empty: Box<dyn ModernGroup> = match record_type.is_of_share_group() {
+            true => Box::new(ShareGroup::new(&id)),
+            false => Box::new(StreamsGroup::new(&id)),
+        };
+        if !matches!(self.find(&id), Some(Group::Modern(group)) if group.base().kind == empty.base().kind)
+        {
+            if record.value.is_none() {
+                return Ok(());
+            }
+            self.insert(id.clone(), Group::Modern(empty));
+        }
+        let is_deleted = self.change(&id, |group| {
+            let Group::Modern(group) = group else {
+                return Ok::<_, RecordError>(false);
+            };
+            group.replay(record_type, &name, record.value.as_deref())?;
+            group.base_mut().store.replay(record_type, &name, record);
+            Ok(group.base().store.is_empty())
+        });
+        if is_deleted.transpose()? == Some(true) {
+            self.drop_replayed(&id);
+        }
+        Ok(())
+    }
+}

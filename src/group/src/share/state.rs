@@ -1,0 +1,371 @@
+//! The durable state of a share group's partitions, which Kafka keeps in a separate share coordinator.
+//!
+//! Each record has a partition's whole state. Invariant: a write is accepted only for the current state epoch, and only if no
+//! later read or write has been, by leader epoch and then by the leader's sequence number.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tailwater_codec::kafka::flexible::Field as _;
+use tailwater_codec::messages::{StateBatch, WriteStatePartition};
+use tailwater_coordinator::{TopicInfo, Topics};
+use uuid::Uuid;
+
+use super::ShareGroup;
+use super::window::{ACKNOWLEDGED, ARCHIVED, AVAILABLE, DeliveryWindow};
+use crate::GroupError;
+use crate::modern::{RecordType, require};
+use crate::step::Step;
+
+/// The most partitions of one group. Several steps visit them all.
+const PARTITIONS_MAX: usize = 10_000;
+/// The most ranges in a state: a finished one after each of the most records that can be unfinished.
+const BATCHES_MAX: usize = 20_001;
+
+tailwater_codec::flexible_structs! {
+    /// The stored state of a share partition.
+    ///
+    /// `state_epoch` changes when the offsets are reset. `leader_epoch` and `sequence` are those of the last read or write, and
+    /// `log_epoch` is the leader epoch to whose log the offsets refer, or -1. All records below `start_offset` are finished; it is -1
+    /// until the first fetch. `batches` ascend from there, and offsets outside them have never been delivered.
+    pub struct ShareState {
+        state_epoch: i32,
+        leader_epoch: i32,
+        sequence: i64,
+        log_epoch: i32,
+        start_offset: i64,
+        redeliveries: i64,
+        batches: Vec<StateBatch>,
+    }
+}
+
+impl ShareState {
+    /// Returns the state of a partition in which nothing has been delivered.
+    pub fn new(state_epoch: i32, start_offset: i64) -> Self {
+        Self {
+            state_epoch,
+            start_offset,
+            log_epoch: -1,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether the offsets are in order, and the counts in range.
+    pub fn is_valid(&self) -> bool {
+        let mut next = self.start_offset.max(0);
+        self.start_offset >= -1
+            && self.batches.len() <= BATCHES_MAX
+            && self.batches.iter().all(|it| {
+                let is_valid = next <= it.first_offset
+                    && (it.first_offset..i64::MAX).contains(&it.last_offset)
+                    && it.delivery_count >= 0;
+                next = it.last_offset.saturating_add(1);
+                is_valid
+            })
+    }
+
+    /// Returns this state with the changes of a WriteShareGroupState request.
+    ///
+    /// # Errors
+    /// `InvalidRequest` if the request's batches are out of order.
+    pub fn merged(mut self, update: WriteStatePartition) -> Result<Self, GroupError> {
+        let changes = Self {
+            batches: update.state_batches,
+            ..Self::default()
+        };
+        require(
+            changes.is_valid(),
+            "The state batches must ascend without overlapping.",
+        )?;
+        self.start_offset = self.start_offset.max(update.start_offset);
+        let mut window = DeliveryWindow::restore(&self, i64::MAX);
+        window.apply(&changes.batches, i64::MAX);
+        let or_stored = |new, stored| if new == -1 { stored } else { new };
+        Ok(Self {
+            state_epoch: or_stored(update.state_epoch, self.state_epoch),
+            leader_epoch: or_stored(update.leader_epoch, self.leader_epoch),
+            sequence: self.sequence,
+            ..window.to_state()
+        })
+    }
+
+    /// Returns the number of finished offsets above the start offset.
+    pub fn finished(&self) -> i64 {
+        self.count(|state| matches!(state, ACKNOWLEDGED | ARCHIVED))
+    }
+
+    fn count(&self, is_counted: impl Fn(i8) -> bool) -> i64 {
+        self.batches
+            .iter()
+            .filter(|it| is_counted(it.delivery_state))
+            .map(|it| it.last_offset - it.first_offset + 1)
+            .sum()
+    }
+}
+
+/// An operation on the state of one share partition. Only the reply to a read has a state.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StateRequest {
+    /// The group.
+    pub group: Arc<str>,
+    /// The topic's ID and the partition.
+    pub partition: (Uuid, i32),
+    /// What to do.
+    pub operation: StateOperation,
+}
+
+/// See [`StateRequest`].
+#[derive(Debug, Clone, PartialEq)]
+pub enum StateOperation {
+    /// Reads without fencing anyone.
+    Inspect,
+    /// Reads, and fences the writes from before this leader epoch and sequence number.
+    Read(i32, i64),
+    /// Replaces the state, unless the writer has been fenced.
+    Write(ShareState),
+    /// Replaces the state, unless it has a higher state epoch.
+    Initialize(ShareState),
+    /// Deletes the state.
+    Delete,
+}
+
+/// A change to the offsets of a share group without members.
+#[derive(Debug, Clone, PartialEq)]
+pub enum OffsetsChange {
+    /// Sets start offsets, and forgets all deliveries. Creates the group if necessary.
+    Reset(BTreeMap<(Uuid, i32), i64>),
+    /// Deletes the state of these topics.
+    Delete(BTreeSet<Uuid>),
+}
+
+/// The summary of a [`ShareState`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShareOffset {
+    /// The topic's ID and the partition.
+    pub partition: (Uuid, i32),
+    /// The first unfinished offset, or -1 before the first fetch.
+    pub start_offset: i64,
+    /// The epoch of the last leader that used the state.
+    pub leader_epoch: i32,
+    /// The number of finished offsets above the start offset.
+    pub finished: i64,
+    /// The number of records that have yet to be written to the dead-letter topic.
+    pub dead_letters: i64,
+    /// The number of repeated deliveries since the last reset.
+    pub redeliveries: i64,
+}
+
+fn name_of((topic, partition): (Uuid, i32)) -> String {
+    format!("{topic}:{partition}")
+}
+
+/// Returns an epoch that differs from those of earlier states, also of a deleted group with the same ID.
+fn new_state_epoch(step: &Step<'_>) -> i32 {
+    (step.inputs.log_end & i64::from(i32::MAX)) as i32
+}
+
+impl ShareGroup {
+    pub(super) fn replay_state(&mut self, name: &str, state: Option<ShareState>) {
+        let parsed = name
+            .split_once(':')
+            .and_then(|(topic, index)| topic.parse().ok().zip(index.parse().ok()));
+        match (parsed, state) {
+            (Some(partition), Some(state)) if state.is_valid() => {
+                _ = self.partitions.insert(partition, state)
+            }
+            (Some(partition), None) => _ = self.partitions.remove(&partition),
+            _ => {}
+        }
+    }
+
+    fn put(&mut self, step: &mut Step<'_>, partition: (Uuid, i32), state: ShareState) {
+        self.base
+            .store
+            .put(step, RecordType::ShareState, &name_of(partition), &state);
+        self.partitions.insert(partition, state);
+    }
+
+    fn remove_where(&mut self, step: &mut Step<'_>, is_removed: impl Fn(&(Uuid, i32)) -> bool) {
+        for (partition, _) in self
+            .partitions
+            .extract_if(.., |partition, _| is_removed(partition))
+        {
+            self.base
+                .store
+                .remove(step, RecordType::ShareState, &name_of(partition));
+            self.metadata_version = None;
+        }
+    }
+
+    pub(crate) fn remove_deleted_topics(&mut self, step: &mut Step<'_>) {
+        let topics = step.topics;
+        self.remove_where(step, |(topic, _)| topics.name_of(*topic).is_none());
+    }
+
+    /// Gives a state to each partition of `topics` that has none. One that was added to a topic which the group has
+    /// been reading starts at offset 0, so that its first records are not skipped.
+    pub(super) fn initialize(
+        &mut self,
+        step: &mut Step<'_>,
+        topics: Vec<TopicInfo>,
+    ) -> Result<(), GroupError> {
+        let mut missing = Vec::new();
+        for TopicInfo { id, partitions } in topics {
+            let has_started = self
+                .partitions
+                .range((id, 0)..(id, partitions))
+                .any(|(_, it)| it.start_offset >= 0);
+            let new = (0..partitions)
+                .map(|index| (id, index))
+                .filter(|it| !self.partitions.contains_key(it));
+            missing.extend(new.map(|it| {
+                (
+                    it,
+                    ShareState::new(new_state_epoch(step), if has_started { 0 } else { -1 }),
+                )
+            }));
+            if self.partitions.len() + missing.len() > PARTITIONS_MAX {
+                return Err(GroupError::InvalidRequest(format!(
+                    "A share group can read at most {PARTITIONS_MAX} partitions."
+                )));
+            }
+        }
+        step.memory_budget
+            .reserve_new(missing.len() as u64 * self.base.store.cost(48, 40))?;
+        // This record keeps the group when its last state is deleted.
+        self.base.epoch.epoch = self.base.epoch.epoch.max(1);
+        self.base
+            .store
+            .put(step, RecordType::ShareEpoch, "", &self.base.epoch);
+        missing
+            .into_iter()
+            .for_each(|(partition, state)| self.put(step, partition, state));
+        Ok(())
+    }
+
+    pub(crate) fn access_state(
+        &mut self,
+        step: &mut Step<'_>,
+        request: &StateRequest,
+    ) -> Result<ShareState, GroupError> {
+        let partition = request.partition;
+        if let StateOperation::Write(state) | StateOperation::Initialize(state) = &request.operation
+        {
+            require(
+                state.is_valid(),
+                "The state's offsets are out of order, or it has too many batches.",
+            )?;
+        }
+        if let StateOperation::Initialize(state) = &request.operation {
+            if self
+                .partitions
+                .get(&partition)
+                .is_some_and(|it| it.state_epoch > state.state_epoch && it.start_offset >= 0)
+            {
+                return Err(GroupError::FencedStateEpoch);
+            }
+            self.initialize(step, vec![topic_of(step.topics, partition)?])?;
+        }
+        let stored = self
+            .partitions
+            .get(&partition)
+            .ok_or(GroupError::UnknownTopicOrPartition)?;
+        let check_order = |stamp| {
+            (stamp >= (stored.leader_epoch, stored.sequence))
+                .then_some(())
+                .ok_or(GroupError::FencedLeaderEpoch)
+        };
+        match request.operation {
+            StateOperation::Inspect => return Ok(stored.clone()),
+            StateOperation::Read(leader_epoch, sequence) => {
+                check_order((leader_epoch, sequence))?;
+                let state = ShareState {
+                    leader_epoch,
+                    sequence,
+                    ..stored.clone()
+                };
+                self.put(step, partition, state.clone());
+                return Ok(state);
+            }
+            StateOperation::Write(ref state) if state.state_epoch != stored.state_epoch => {
+                return Err(GroupError::FencedStateEpoch);
+            }
+            StateOperation::Write(ref state) => {
+                check_order((state.leader_epoch, state.sequence))?;
+                let cost = |it: &ShareState| {
+                    self.base
+                        .store
+                        .cost(0, it.batches.len() * StateBatch::default().encoded(0).len())
+                };
+                step.memory_budget
+                    .reserve_growth(cost(state).saturating_sub(cost(stored)))?;
+                self.put(step, partition, state.clone());
+            }
+            StateOperation::Initialize(ref state) => self.put(step, partition, state.clone()),
+            StateOperation::Delete => self.remove_where(step, |it| *it == partition),
+        }
+        Ok(ShareState::default())
+    }
+
+    /// Applies a change, and returns the offsets from before it.
+    pub(crate) fn change_offsets(
+        &mut self,
+        step: &mut Step<'_>,
+        change: &OffsetsChange,
+    ) -> Result<Vec<ShareOffset>, GroupError> {
+        if !self.members.is_empty() {
+            return Err(GroupError::NonEmptyGroup);
+        }
+        let before = self.offsets(step.topics);
+        match change {
+            OffsetsChange::Delete(topics) => {
+                self.remove_where(step, |(topic, _)| topics.contains(topic))
+            }
+            OffsetsChange::Reset(offsets) => {
+                require(
+                    offsets.values().all(|it| *it >= -1),
+                    "A start offset is negative.",
+                )?;
+                let mut topics = offsets
+                    .keys()
+                    .map(|it| topic_of(step.topics, *it))
+                    .collect::<Result<Vec<_>, _>>()?;
+                topics.dedup();
+                self.initialize(step, topics)?;
+                for (partition, offset) in offsets {
+                    self.put(
+                        step,
+                        *partition,
+                        ShareState::new(new_state_epoch(step), *offset),
+                    );
+                }
+            }
+        }
+        Ok(before)
+    }
+
+    pub(crate) fn offsets(&self, topics: &dyn Topics) -> Vec<ShareOffset> {
+        let existing = self
+            .partitions
+            .iter()
+            .filter(|((topic, _), _)| topics.name_of(*topic).is_some());
+        existing
+            .map(|(partition, state)| ShareOffset {
+                partition: *partition,
+                start_offset: state.start_offset,
+                leader_epoch: state.leader_epoch,
+                finished: state.finished(),
+                dead_letters: state
+                    .count(|state| !matches!(state, AVAILABLE | ACKNOWLEDGED | ARCHIVED)),
+                redeliveries: state.redeliveries,
+            })
+            .collect()
+    }
+}
+
+fn topic_of(topics: &dyn Topics, (id, index): (Uuid, i32)) -> Result<TopicInfo, GroupError> {
+    let topic = topics.name_of(id).and_then(|name| topics.by_name(name));
+    topic
+        .filter(|it| (0..it.partitions).contains(&index))
+        .ok_or(GroupError::UnknownTopicOrPartition)
+}

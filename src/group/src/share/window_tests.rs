@@ -1,0 +1,137 @@
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use proptest::prelude::*;
+use tailwater_codec::messages::AcknowledgementBatch;
+
+use crate::{Acquisition, DeliveryRules, DeliveryWindow, HolderId};
+
+const RULES: DeliveryRules = DeliveryRules {
+    lock_duration: Duration::from_secs(1),
+    deliveries_max: 5,
+    locks_max: 20,
+    has_dead_letter_topic: true,
+};
+const LOG_END: i64 = 64;
+
+/// Fetches from a log with batches of eight records, and returns the acquired offsets.
+fn fetch(window: &mut DeliveryWindow, holder: u64, records: i64, is_strict: bool) -> Vec<i64> {
+    let mut fetch = Acquisition {
+        holder: HolderId(holder),
+        records_left: records,
+        is_strict,
+        batch_size: 10,
+        has_records: false,
+        acquired: Vec::new(),
+    };
+    let from = window.next_available(&RULES).unwrap_or(LOG_END);
+    _ = (from / 8..LOG_END / 8)
+        .all(|batch| window.acquire(8 * batch..8 * batch + 8, &mut fetch, Duration::ZERO, &RULES));
+    fetch
+        .acquired
+        .iter()
+        .flat_map(|it| it.first_offset..=it.last_offset)
+        .collect()
+}
+
+fn acknowledge(window: &mut DeliveryWindow, holder: u64, offset: i64, kind: i8) -> bool {
+    let batch = AcknowledgementBatch {
+        first_offset: offset,
+        last_offset: offset,
+        acknowledge_types: vec![kind],
+    };
+    window
+        .acknowledge(HolderId(holder), &[batch], true, Duration::ZERO, &RULES)
+        .is_ok()
+}
+
+#[test]
+fn record_that_crashes_its_consumers_is_the_only_dead_letter() {
+    let mut window = DeliveryWindow::default();
+    while let offsets = fetch(&mut window, 0, 500, false)
+        && !offsets.is_empty()
+    {
+        match offsets.contains(&11) {
+            true => window.release(&RULES, |_, _| true),
+            false => assert!(offsets.iter().all(|it| acknowledge(&mut window, 0, *it, 1))),
+        }
+    }
+    assert_eq!(
+        Vec::from_iter(window.dead_letters().map(|it| (it.offset, it.deliveries))),
+        [(11, 5)]
+    );
+    assert_eq!(window.start(), 11);
+    window.archive(11);
+    assert_eq!(window.start(), LOG_END);
+}
+
+#[test]
+fn offsets_that_the_log_has_lost_are_delivered_when_they_are_reused() {
+    let mut window = DeliveryWindow::default();
+    for offset in fetch(&mut window, 0, 8, true).split_off(1) {
+        acknowledge(&mut window, 0, offset, 1);
+    }
+    assert_eq!(
+        fetch(
+            &mut DeliveryWindow::restore(&window.to_state(), 5),
+            0,
+            4,
+            true
+        ),
+        [0, 5, 6, 7]
+    );
+}
+
+proptest! {
+    #[test]
+    fn each_record_has_one_holder_until_it_is_finished(steps in prop::collection::vec((0..20, 0..3_u64, 0..20_i64, 0..5_i8), 0..300)) {
+        check_history(steps);
+    }
+}
+
+fn check_history(steps: Vec<(i32, u64, i64, i8)>) {
+    let (mut window, mut held, mut finished) =
+        (DeliveryWindow::default(), BTreeMap::new(), BTreeSet::new());
+    for (operation, holder, number, kind) in steps {
+        let offset = window.start() + number;
+        match operation {
+            0 => {
+                window = DeliveryWindow::restore(&window.to_state(), LOG_END);
+                held.clear();
+            }
+            1 => {
+                window.release(&RULES, |it, _| it.0 == holder);
+                held.retain(|_, it| *it != holder);
+            }
+            2..7 => {
+                for offset in fetch(&mut window, holder, number + 1, kind > 1) {
+                    assert!(held.insert(offset, holder).is_none() && !finished.contains(&offset));
+                }
+            }
+            _ if held.get(&offset) != Some(&holder) => {
+                assert!(!acknowledge(&mut window, holder, offset, kind))
+            }
+            _ => {
+                assert!(acknowledge(&mut window, holder, offset, kind));
+                held.retain(|it, _| *it != offset || kind == 4);
+                finished.extend((kind <= 1).then_some(offset));
+            }
+        }
+        for letter in Vec::from_iter(window.dead_letters()) {
+            assert!(
+                finished.insert(letter.offset) && (letter.is_rejected || letter.deliveries == 5)
+            );
+            window.archive(letter.offset);
+        }
+        let state = window.to_state();
+        assert!(state.is_valid() && window.held() <= RULES.locks_max);
+        assert_eq!(
+            Some(window.start()),
+            (0..=LOG_END).find(|it| !finished.contains(it))
+        );
+        assert_eq!(
+            (window.held(), window.start() + state.finished()),
+            (held.len() as i64, finished.len() as i64)
+        );
+    }
+}
