@@ -7,13 +7,18 @@ import cases
 import groups
 import replicas
 import security
+import share_groups
+import streams_groups
 import transactions
 from batches import parsed
 from protocol import Closed, Connection, Malformed
 from waiting import wait_until
 
 HERE = Path(__file__).parent
-SECTIONS = {"general": cases, "groups": groups, "transactions": transactions, "security": security, "replicas": replicas}
+SECTIONS = {
+    "general": cases, "groups": groups, "transactions": transactions, "security": security, "replicas": replicas,
+    "share-groups": share_groups, "streams-groups": streams_groups,
+}  # fmt: skip
 
 
 class Broker:
@@ -25,6 +30,7 @@ class Broker:
         self.name, self.address, self.apis = name, address, apis
         self.connection = None
         self.helper = self  # the Broker used to set up a case
+        self.requester = self  # the Broker that will send the request of the case being set up
         self.ids = {}
         self.producers = {}  # producer ID -> label, because each broker allocates its own IDs
 
@@ -73,6 +79,7 @@ class Broker:
             return None if case.retry and is_concurrent(response) else response
 
         try:
+            self.helper.requester = self
             value = case.value(version, self.helper)
             response = wait_until(f"{self.name}: {case.name} is not blocked by a concurrent transaction", lambda: attempt(value))
             if case.after:
@@ -216,6 +223,11 @@ def run(kafka, ours, apis, verbose, wanted=None):
     advertised = ours.advertised()
     theirs_advertised = kafka.advertised()
     total = {"same": 0, "explained": 0, "different": 0}
+    for key, versions in theirs_advertised.items():
+        first, last = advertised.get(key, (0, -1))
+        if first > versions[0] or last != versions[1]:
+            print(f"API {key}: Kafka advertises {versions}, Tailwater {advertised.get(key)}")
+            total["different"] += 1
     for key in sorted(set(advertised) - {key for section in SECTIONS.values() for key in section.CASES}):
         print(f"{apis[key]['name']:26} is advertised but has no cases")
         total["different"] += 1

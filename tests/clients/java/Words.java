@@ -6,7 +6,7 @@ import org.apache.kafka.streams.KafkaStreams;
 import org.apache.kafka.streams.StreamsBuilder;
 import org.apache.kafka.streams.errors.StreamsUncaughtExceptionHandler.StreamThreadExceptionResponse;
 
-/** Counts the words of a topic with Kafka Streams, exactly once: Words BOOTSTRAP FROM TO STATE-DIRECTORY. */
+/** Counts the words of a topic with Kafka Streams, exactly once: Words BOOTSTRAP FROM TO STATE-DIRECTORY [GROUP-PROTOCOL]. */
 public final class Words {
     private static final Pattern WORD = Pattern.compile("[A-Za-z]+");
 
@@ -37,6 +37,10 @@ public final class Words {
         config.put("default.value.serde", Serdes.StringSerde.class);
         config.put("num.stream.threads", 2);
         config.put("auto.offset.reset", "earliest");
+        if (args.length > 4) {
+            config.put("group.protocol", args[4]);
+            return config;
+        }
         // Detect a killed member quickly.
         config.put("session.timeout.ms", 6000);
         config.put("heartbeat.interval.ms", 500);

@@ -75,6 +75,8 @@ def format_kafka(work, configs=(), more=""):
                 "group.initial.rebalance.delay.ms=0",
                 "transaction.state.log.replication.factor=1",
                 "transaction.state.log.min.isr=1",
+                "share.coordinator.state.topic.replication.factor=1",
+                "share.coordinator.state.topic.min.isr=1",
                 *configs,
             ]
         )

@@ -3,10 +3,13 @@ import json
 import os
 import re
 import subprocess
+from pathlib import Path
 
 import brokers
 
 BINARY = str(brokers.binary())
+# The interpreter that has confluent-kafka.
+PYTHON = Path(os.environ.get("CLIENTS_DIR") or Path.home() / ".cache" / "tailwater-clients") / "python/venv/bin/python"
 
 
 class Cli:

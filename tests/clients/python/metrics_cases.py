@@ -11,6 +11,7 @@ import json
 import re
 import socket
 import struct
+import subprocess
 import sys
 import tempfile
 import time
@@ -18,7 +19,7 @@ import urllib.request
 from pathlib import Path
 
 import brokers
-from cli import BINARY, Cli
+from cli import BINARY, PYTHON, Cli
 from waiting import wait_until
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "metrics.md"
@@ -184,6 +185,22 @@ def tiered(stack, work):
     return [scrape]
 
 
+def share_group_and_client(stack, work):
+    node = Node(stack, work, [])
+    node.wait_until_ready()
+    node.cli.run("topics", "create", "jobs")
+    produce(node.cli, "jobs", 0, 3, 0)
+    for flags in (["--from-beginning", "--release"], []):
+        node.cli.run("consume", "jobs", "--share-group", "workers", "--follow", "-n", 1, *flags)
+    node.cli.run("configs", "set", "--client-metrics", "all", "metrics=*", "interval.ms=100")
+    script = f"import confluent_kafka as k; p = k.Producer({{'bootstrap.servers': '{node.address}'}}); p.list_topics(); p.poll(600)"
+    stack.callback(stack.enter_context(subprocess.Popen([PYTHON, "-c", script])).kill)
+    wait_until("the client has reported", lambda: Scrape(node.admin).values("client_metric"))
+    scrape = node.wait_for("share_lag_records", [2], group="workers", topic="jobs")
+    assert (scrape.values("share_redeliveries_total"), scrape.values("share_in_flight_records")) == ([1], [0])
+    return [scrape]
+
+
 def cluster(stack, work):
     voters = ",".join(f"{node}@127.0.0.1:{brokers.free_port()}" for node in (1, 2, 3))
     nodes = [Node(stack, work, ["--node-id", node, "--voters", voters]) for node in (1, 2, 3)]
@@ -227,7 +244,7 @@ def check_documented(scrapes):
 
 def metrics(_cli=None):
     scrapes = []
-    for case in (standalone_and_shadow, tiered, cluster):
+    for case in (standalone_and_shadow, tiered, share_group_and_client, cluster):
         with tempfile.TemporaryDirectory() as work, contextlib.ExitStack() as stack:
             scrapes += case(stack, work)
     check_documented(scrapes)

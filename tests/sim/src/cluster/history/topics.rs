@@ -20,6 +20,8 @@ pub(super) const ALL: [Tp; 6] = [
     CACHED,
 ];
 
+/// The dead letters of the share groups.
+pub(super) const DEAD_LETTERS: Tp = ("dead-letters", 0);
 /// The partition on which tiered storage is disabled and enabled. Only histories with tiered storage have it.
 pub(super) const TOGGLED: Tp = ("toggled", 0);
 
@@ -72,6 +74,7 @@ pub(super) fn create(cluster: &mut SimCluster, rng: &mut Rng) {
         }
         cluster.create_topic(topic, &assignment, &configs);
     }
+    cluster.create_topic(DEAD_LETTERS.0, &[&pick_replicas(rng, &nodes)], &[]);
     if cluster.bucket.is_some() {
         let configs = tiered_configs(cluster, rng);
         cluster.create_topic(TOGGLED.0, &[&pick_replicas(rng, &nodes)], &configs);

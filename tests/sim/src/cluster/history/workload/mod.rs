@@ -4,6 +4,7 @@ mod admin;
 mod consumers;
 mod groups;
 mod producers;
+mod share_groups;
 mod tiering;
 
 use std::cell::{RefCell, RefMut};
@@ -156,6 +157,7 @@ impl Spawner<'_> {
 
 /// Starts all clients.
 pub(super) fn spawn_all(cluster: &mut SimCluster, rng: &mut Rng, ledger: &Rc<RefCell<Ledger>>) {
+    share_groups::configure(cluster);
     let admin = Admin::new(cluster.node_ids().collect(), tiered_configs(cluster, rng));
     let mut clients = Spawner {
         cluster,
@@ -211,6 +213,7 @@ pub(super) fn spawn_all(cluster: &mut SimCluster, rng: &mut Rng, ledger: &Rc<Ref
         clients.spawn("classic member", ClassicMember::default());
         clients.spawn("consumer group member", ConsumerMember::default());
     }
+    share_groups::spawn(&mut clients);
     clients.spawn("admin", admin);
     if clients.cluster.bucket.is_some() {
         spawn_tiering_clients(&mut clients);

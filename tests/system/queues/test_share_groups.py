@@ -1,0 +1,189 @@
+"""Share groups on one broker: deliveries, dead letters, and the kinds of topics. Each group has the name of its topic."""
+import contextlib
+import os
+
+import pytest
+from clients.diff import protocol
+from confluent_kafka import ShareConsumer
+
+from system.harness.cluster import StableCluster
+from system.harness.node import APIS, Login
+from system.tiered.tiered_cluster import TieredCluster
+
+DEAD_LETTER_TOPIC = "errors.deadletterqueue.topic.name"
+
+
+@pytest.fixture(scope="module")
+def broker(unstarted_broker):
+    settings = {"group.share.max.share.sessions": 20, "group.share.min.record.lock.duration.ms": 1000, "log.retention.check.interval.ms": 200, "log.cleaner.backoff.ms": 200}
+    return unstarted_broker.enable_acls().configure(settings).start()
+
+
+def queue(broker, values, *configs, topic_configs=None):
+    topic = broker.topic(configs=topic_configs)
+    broker.cli.run("configs", "set", "--group", topic, "share.auto.offset.reset=earliest", *configs)
+    broker.produce(topic, values)
+    return topic
+
+
+def take(broker, topic, count, *flags):
+    return broker.cli.text("consume", topic, "--share-group", topic, "--follow", "-n", count, *flags).split()
+
+
+def status(broker, topic):
+    return broker.cli.rows("groups", "describe", topic)[0]
+
+
+def wait_until_finished(broker, topic):
+    broker.wait("the group has no lag", lambda: status(broker, topic)["lag"] == 0)
+
+
+def test_accepted_records_return_only_after_a_reset(broker):
+    topic = queue(broker, "abcd")
+    assert take(broker, topic, 2) == ["a", "b"]
+    assert take(broker, topic, 1, "--release") == ["c"]
+    broker.restart()
+    assert take(broker, topic, 2) == ["c", "d"]
+    assert status(broker, topic).items() >= {"start_offset": 4, "lag": 0, "in_flight": 0, "redeliveries": 1}.items()
+    broker.cli.run("groups", "reset", topic, "--to", "start", "--yes")
+    assert take(broker, topic, 1) == ["a"]
+    broker.wait("the metric has the lag", lambda: broker.node.metric("share_lag_records", group=topic) == 3)
+    broker.cli.run("groups", "delete", topic, "--yes")
+    assert take(broker, topic, 4) == list("abcd")
+
+
+def test_an_expired_lock_frees_its_record(broker):
+    topic = queue(broker, "a", "share.record.lock.duration.ms=1000")
+    with ShareConsumer({"bootstrap.servers": broker.bootstrap, "group.id": topic, "share.acknowledgement.mode": "explicit"}) as stuck:
+        stuck.subscribe([topic])
+        broker.wait("a member holds the record", lambda: len(stuck.poll(1)))
+        assert take(broker, topic, 1) == ["a"]
+
+
+def test_dead_letters_have_their_origin_and_can_be_replayed(broker):
+    target = broker.topic()
+    topic = queue(broker, "ab", f"{DEAD_LETTER_TOPIC}={target}", "share.delivery.count.limit=2")
+    assert [take(broker, topic, 1, flag) for flag in ("--reject", "--release", "--release")] == [["a"], ["b"], ["b"]]
+    wait_until_finished(broker, topic)
+    letters = {it.value(): {key.removeprefix("__dlq.errors."): value.decode() for key, value in it.headers()} for it in broker.consume(target)}
+    origin = {"topic": topic, "partition": "0", "group": topic}
+    assert letters == {
+        b"a": {**origin, "offset": "0", "delivery.count": "1", "message": "rejected by a consumer"},
+        b"b": {**origin, "offset": "1", "delivery.count": "2", "message": "delivery limit reached"},
+    }
+    broker.cli.run("dlq", "replay", target, "--origin", topic)
+    assert take(broker, topic, 2) == ["a", "b"]
+
+
+def test_a_record_waits_for_its_dead_letter_topic(broker):
+    target = broker.topic()
+    topic = queue(broker, "ab", f"{DEAD_LETTER_TOPIC}={target}")
+    broker.delete_topic(target)
+    assert take(broker, topic, 1, "--reject") + take(broker, topic, 1) == ["a", "b"]
+    broker.restart()
+    broker.wait("the status has the error", lambda: target in (status(broker, topic)["error"] or ""))
+    assert status(broker, topic).items() >= {"start_offset": 0, "pending_dead_letters": 1}.items()
+    broker.topic(name=target)
+    wait_until_finished(broker, topic)
+    assert [it.value() for it in broker.consume(target)] == [b"a"]
+
+
+def test_a_refused_dead_letter_does_not_hold_up_others(broker):
+    target = broker.topic(configs={"max.message.bytes": "5000"})
+    topic = queue(broker, [os.urandom(9000).hex(), *"a" * 300], f"{DEAD_LETTER_TOPIC}={target}", "share.partition.max.record.locks=100")
+    take(broker, topic, 301, "--reject")
+    broker.wait("only the large record is left", lambda: status(broker, topic)["lag"] == 1)
+    assert "offset 0" in status(broker, topic)["error"]
+    broker.cli.run("configs", "unset", "--topic", target, "max.message.bytes")
+    wait_until_finished(broker, topic)
+    assert len(broker.consume(target)) == 301
+
+
+def test_one_user_cannot_take_all_sessions(broker):
+    with contextlib.closing(protocol.Connection(broker.sasl_bootstrap, APIS)) as connection:
+        Login(*broker.root.split(":")).authenticate(connection)
+        codes = [connection.call(78, 2, {"group_id": "idle", "member_id": str(n)})["error_code"] for n in range(21)]
+        assert codes == [0] * 20 + [133]
+        assert take(broker, queue(broker, "a"), 1) == ["a"]
+
+
+def test_a_restarted_session_sees_a_reset(broker):
+    topic = queue(broker, "a")
+    take(broker, topic, 1)
+    topics = [{"topic_id": it["topic_id"], "partitions": [{}]} for it in broker.node.metadata()["topics"] if it["name"] == topic]
+    request = {"group_id": topic, "member_id": "a", "max_wait_ms": 300, "max_records": 1, "topics": topics}
+    with contextlib.closing(protocol.Connection(broker.bootstrap, APIS)) as connection:
+        connection.call(78, 2, request)
+        broker.cli.run("groups", "reset", topic, "--to", "start", "--yes")
+        broker.wait("the record returns", lambda: connection.call(78, 2, request)["responses"][0]["partitions"][0]["acquired_records"])
+
+
+def test_the_command_acquires_only_what_it_prints(deploy):
+    with deploy("queue-cluster", StableCluster) as cluster:
+        cluster.start().cli.run("configs", "set", "--group", "jobs", "share.auto.offset.reset=earliest")
+        cluster.create_topic("jobs", 3)
+        for partition in range(3):
+            cluster.produce("jobs", "abc", partition=partition)
+        assert sorted(value for _ in range(9) for value in take(cluster, "jobs", 1)) == list("aaabbbccc")
+        assert [row["redeliveries"] for row in cluster.cli.rows("groups", "describe", "jobs")] == [0] * 3
+
+
+def test_dead_letters_need_their_owners_permissions(broker):
+    topic, target = queue(broker, "a"), broker.topic()
+    login = ["-b", broker.sasl_bootstrap, "-F", broker.properties(broker.user("operator", f"group:{topic}=all"))]
+    setting = ["configs", "set", "--group", topic, f"{DEAD_LETTER_TOPIC}={target}", *login]
+    broker.cli.run(*setting, status=1, says=target)
+    broker.cli.run("acls", "allow", "operator", "write", f"topic:{target}")
+    # The group has no topics yet.
+    broker.cli.run(*setting)
+    take(broker, topic, 1, "--reject")
+    broker.wait("the status has the error", lambda: "User:operator" in (status(broker, topic)["error"] or ""))
+    assert broker.consume(target) == []
+    broker.cli.run(*setting, status=1, says="read")
+    broker.cli.run("configs", "unset", "--group", topic, "errors.deadletterqueue.copy.record.enable", *login, status=1, says="read")
+    broker.cli.run("acls", "allow", "operator", "read", f"topic:{topic}")
+    wait_until_finished(broker, topic)
+
+
+def test_read_committed_skips_aborted_records(broker):
+    topic = queue(broker, [], "share.isolation.level=read_committed")
+    producer = broker.producer({"transactional.id": topic})
+    producer.init_transactions()
+    for value, end in (("aborted", producer.abort_transaction), ("committed", producer.commit_transaction)):
+        producer.begin_transaction()
+        producer.produce(topic, value)
+        producer.flush()
+        end()
+    assert take(broker, topic, 1) == ["committed"]
+    assert broker.cli.text("consume", topic, "--share-group", topic) == ""
+    wait_until_finished(broker, topic)
+
+
+def test_compacted_and_deleted_records_are_skipped(broker):
+    configs = {"cleanup.policy": "compact,delete", "segment.ms": "200", "max.compaction.lag.ms": "200", "min.cleanable.dirty.ratio": "0"}
+    topic = queue(broker, [("first", "a"), ("second", "b"), *(("key", str(n)) for n in range(5000))], topic_configs=configs)
+    assert take(broker, topic, 1, "--release") == ["a"]
+
+    def is_compacted():
+        # Only an append rolls the segment.
+        broker.produce(topic, [("last", "z")])
+        return broker.consume(topic)[2].value() == b"4999"
+
+    broker.wait("the topic is compacted", is_compacted)
+    broker.delete_records(topic, 1)
+    assert take(broker, topic, 2) == ["b", "4999"]
+    assert status(broker, topic)["start_offset"] >= 5002
+
+
+@pytest.mark.parametrize("store", ["file"], indirect=True)
+@pytest.mark.parametrize("engine", ["uring", "glommio", "epoll"])
+def test_offloaded_records_are_delivered_and_copied(deploy, store, engine):
+    with deploy(f"queue-{engine}", TieredCluster, store) as broker:
+        broker.start_standalone(engine)
+        target, values = broker.topic(), [f"{n:01000}" for n in range(3000)]
+        tiered = {"remote.storage.enable": "true", "local.retention.ms": "1", "segment.bytes": str(1 << 20)}
+        topic = queue(broker, values, f"{DEAD_LETTER_TOPIC}={target}", topic_configs=tiered)
+        broker.wait_until_offloaded(topic)
+        assert take(broker, topic, len(values), "--reject") == values
+        wait_until_finished(broker, topic)
+        assert [it.value().decode() for it in broker.consume(target)] == values
