@@ -24,7 +24,9 @@ const KAFKA_SETTINGS: [&str; 5] = [
     "log.initial.task.delay.ms=1000",
     "log.segment.delete.delay.ms=100",
 ];
-const STANDALONE_KAFKA_SETTINGS: [&str; 4] = [
+const STANDALONE_KAFKA_SETTINGS: [&str; 6] = [
+    "share.coordinator.state.topic.replication.factor=1",
+    "share.coordinator.state.topic.min.isr=1",
     "offsets.topic.replication.factor=1",
     "transaction.state.log.replication.factor=1",
     "transaction.state.log.min.isr=1",

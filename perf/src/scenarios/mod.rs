@@ -45,6 +45,8 @@ pub(crate) enum Group {
     Tls,
     /// The cost of a record from Java producers to Java consumers, beside Kafka.
     Through,
+    /// Share groups, beside Kafka.
+    Queues,
     /// `tailwater shadow` beside MirrorMaker.
     Shadow,
     /// The schema registry and the HTTP API.
@@ -67,7 +69,7 @@ impl Group {
             Self::Compare => (10, 3000),
             Self::Cluster | Self::Tune => (3, 2500),
             Self::Parts | Self::Tls => (3, 2000),
-            Self::Services => (5, 2000),
+            Self::Services | Self::Queues => (5, 2000),
             Self::Analytics | Self::Summary => (3, 3000),
             Self::Workloads | Self::Targets | Self::Disks | Self::Through => (3, 5000),
             Self::Shadow => (3, 10_000),

@@ -49,6 +49,7 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
         Group::Compare => &[baselines, latency, shapes, reads, lifecycle, only_targets],
         Group::Workloads => &[common_workloads],
         Group::Targets => &[large_batches],
+        Group::Queues => &[share_groups],
         Group::Disks => &[disks::local_disk, disks::cloud_volumes],
         Group::Summary => &[
             common_workloads,
@@ -577,4 +578,25 @@ fn java_clients(t: &mut Table<'_>) {
     t.row("cost", through::cost)
         .target(metric(RECORD_CPU).at_most(150.0));
     t.row("counts", through::counts).once();
+}
+
+fn share_groups(table: &mut Table<'_>) {
+    for members in [1, 50] {
+        table
+            .row(format!("members/{members}"), move |it| {
+                queues::throughput(it, members)
+            })
+            .nodes(1)
+            .target(metric(RECORD_RATE).over_system(Kafka).at_least(2.0));
+    }
+    table
+        .row("delivery", queues::latency)
+        .nodes(1)
+        .target(metric(END_TO_END_P99).over_system(Kafka).at_most(0.5));
+    table
+        .row("memory", queues::memory)
+        .nodes(1)
+        .fresh()
+        .once()
+        .target(metric(queues::PARTITION_MEMORY).at_most(2.0));
 }
