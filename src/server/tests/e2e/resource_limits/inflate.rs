@@ -246,7 +246,18 @@ impl Inflated<'_> {
                 if name == "cursor" {
                     return out.put_i8(-1);
                 }
+                if ["topology", "user_endpoint"].contains(&name) {
+                    // These nullable structures are present.
+                    out.put_i8(1);
+                }
+                // Unlike a group, a share session needs a member ID.
+                let is_session = fields.iter().any(|it| it.0 == "share_session_epoch");
                 for (name, field) in fields {
+                    let name = if is_session && *name == "member_id" {
+                        "session_id"
+                    } else {
+                        name
+                    };
                     self.put(field, &format!("{path}.{name}"), index, out);
                 }
                 if *tagged {
@@ -274,7 +285,7 @@ fn integer(name: &str, distinct: Option<usize>) -> i64 {
         | "num_partitions"
         | "replication_factor" => -1,
         "timeout_ms" | "session_timeout_ms" | "rebalance_timeout_ms" => 30_000,
-        "max_bytes" | "partition_max_bytes" | "response_partition_limit" => 1 << 20,
+        "max_bytes" | "max_records" | "partition_max_bytes" | "response_partition_limit" => 1 << 20,
         "iterations" => 4096,
         // TOPIC, LITERAL, READ and ALLOW when creating an ACL; ANY in a filter.
         "resource_type" => 2,
