@@ -44,7 +44,7 @@ impl<'a> StateAccess<'a> {
         partition: (Uuid, i32),
         operation: StateOperation,
     ) -> Result<ShareState, GroupError> {
-        tailwater_shards::yield_if_due().await;
+        tailwater_shards::yield_now().await;
         self.admission.clone()?;
         let request = (
             self.group.clone(),

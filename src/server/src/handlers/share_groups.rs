@@ -135,7 +135,7 @@ pub(crate) async fn describe_offsets(
             error_message,
             topics: result.unwrap_or_default(),
         });
-        tailwater_shards::yield_if_due().await;
+        tailwater_shards::yield_now().await;
     }
     Response::DescribeShareGroupOffsets(Flexible(m::DescribeShareGroupOffsetsResponse {
         throttle_time_ms: 0,

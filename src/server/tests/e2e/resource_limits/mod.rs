@@ -132,9 +132,14 @@ fn violations(cluster: &mut Cluster, api: ApiKey, topic_id: Uuid, fill: Fill) ->
                 prevalidate::working_bytes(api, version, &schema.body(&request(count)), usize::MAX)
                     .unwrap()
             };
+            // With long names, even the smallest topology is too large.
+            let Some(room) = WORKING_BYTES_MAX.checked_sub(cost(1)) else {
+                assert!(!measure(cluster, schema.frame(&request(1))).has_response);
+                continue;
+            };
             // Later elements have longer names and cost more, so fill only 95% of the limit.
             let per_element = (cost(101) - cost(1)) / 100;
-            let count = (WORKING_BYTES_MAX - cost(1)) / per_element * 95 / 100;
+            let count = room / per_element * 95 / 100;
             let usage = measure(cluster, schema.frame(&request(count)));
             let case = format!("{api:?} v{version} {array} x {count}, {fill:?}: {usage:?}");
             if !usage.is_within_limits() || !usage.has_response {
