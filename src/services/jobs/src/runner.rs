@@ -90,6 +90,7 @@ impl RunningJob {
         limit_partitions(&mut status);
         Report {
             revision: self.job().revision,
+            claim_offset: self.job().claim_offset,
             status,
             pending: pending.clone(),
         }

@@ -161,7 +161,8 @@ impl Scheduler {
         self.runtime
             .metrics
             .update(&job.settings.spec, &report.status);
-        (job.report.as_deref() != Some(&report)).then(|| report.record(job.id))
+        (job.has_fenced_report || job.report.as_deref() != Some(&report))
+            .then(|| report.record(job.id))
     }
 
     async fn delete_unused_data(&mut self) {

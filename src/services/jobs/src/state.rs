@@ -1,6 +1,7 @@
 //! The records of the jobs topic, and the state that they add up to.
 //!
-//! A key is `TYPE/ID` and a value is JSON. The last record of a key wins unconditionally, so compaction cannot change the state.
+//! A key is `TYPE/ID` and a value is JSON. The last record of a key wins, so compaction cannot change the state. The exception is
+//! a report from an instance that has lost the job: it is ignored, and the job's instance writes its own again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -88,6 +89,8 @@ pub(crate) struct Claim {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) revision: i64,
+    /// The [`StoredJob::claim_offset`] under which it was written. Earlier versions omit it.
+    pub(crate) claim_offset: Option<i64>,
     pub(crate) status: JobStatus,
     #[serde(default)]
     pub(crate) pending: PendingCommits,
@@ -138,6 +141,8 @@ pub(crate) struct StoredJob {
     /// The offset of the claim. If it changes, another instance may have run the job meanwhile.
     pub(crate) claim_offset: Option<i64>,
     pub(crate) report: Option<Arc<Report>>,
+    /// Whether a fenced report follows `report` in the topic, so that compaction would keep the wrong one.
+    pub(crate) has_fenced_report: bool,
 }
 
 impl StoredJob {
@@ -181,6 +186,8 @@ pub(crate) struct ClusterState {
     settings: Entries<Settings>,
     claims: Entries<Claim>,
     reports: Entries<Report>,
+    /// The jobs whose last report was ignored.
+    fenced_reports: BTreeSet<Uuid>,
     /// The keys whose last value this version cannot parse. Their jobs are left to other instances.
     unreadable: BTreeSet<(Uuid, String)>,
 }
@@ -207,7 +214,7 @@ impl ClusterState {
             Definition::TYPE => store(&mut self.definitions, id, record),
             Settings::TYPE => store(&mut self.settings, id, record),
             Claim::TYPE => store(&mut self.claims, id, record),
-            Report::TYPE => store(&mut self.reports, id, record),
+            Report::TYPE => self.store_report(id, record),
             Heartbeat::TYPE => store(&mut self.instances, id, record),
             _ => return,
         };
@@ -216,6 +223,24 @@ impl ClusterState {
             tracing::warn!(%key, offset = record.offset, %error, "ignoring an unreadable record of the jobs topic");
             self.unreadable.insert((id, entry_type.to_owned()));
         }
+    }
+
+    /// Stores a report, unless a later claim precedes it. An instance that was suspended can write one at any time.
+    fn store_report(&mut self, id: Uuid, record: &Record) -> serde_json::Result<()> {
+        let previous = self.reports.remove(&id);
+        self.fenced_reports.remove(&id);
+        store(&mut self.reports, id, record)?;
+        if let Some(written_under) = self.reports.get(&id).and_then(|(_, it)| it.claim_offset)
+            && self
+                .claims
+                .get(&id)
+                .is_some_and(|(current, _)| written_under < *current)
+            && let Some(previous) = previous
+        {
+            self.reports.insert(id, previous);
+            self.fenced_reports.insert(id);
+        }
+        Ok(())
     }
 
     fn is_readable(&self, id: Uuid) -> bool {
@@ -245,6 +270,7 @@ impl ClusterState {
                 instance: claimant.filter(|instance| self.instances.contains_key(instance)),
                 claim_offset: self.claims.get(&id).map(|(offset, _)| *offset),
                 report: self.reports.get(&id).map(|(_, report)| Arc::clone(report)),
+                has_fenced_report: self.fenced_reports.contains(&id),
             });
         }
         jobs
@@ -403,6 +429,39 @@ mod tests {
         assert_eq!(claim(&mut state), [0, 0, 0]);
         append(&mut state, Heartbeat::tombstone(id(1)));
         assert_eq!(claim(&mut state), [1, 1]);
+    }
+
+    #[test]
+    fn report_of_an_instance_that_lost_the_job_is_ignored() {
+        let mut state = ClusterState::default();
+        define(&mut state, id(9), "a");
+        let report = |state: &mut ClusterState, claim_offset, records_written| {
+            let report = Report {
+                revision: 1,
+                claim_offset: Some(claim_offset),
+                status: JobStatus {
+                    records_written,
+                    ..JobStatus::default()
+                },
+                pending: PendingCommits::default(),
+            };
+            append(state, report.record(id(9)));
+            let job = state.jobs().remove(0);
+            (job.status().records_written, job.has_fenced_report)
+        };
+        let [old, new] = [1, 2].map(|instance| {
+            append(
+                &mut state,
+                Claim {
+                    instance: id(instance),
+                }
+                .record(id(9)),
+            );
+            state.next_offset
+        });
+        assert_eq!(report(&mut state, new, 20), (20, false));
+        assert_eq!(report(&mut state, old, 10), (20, true));
+        assert_eq!(report(&mut state, new, 20), (20, false));
     }
 
     #[test]
