@@ -21,6 +21,11 @@ const PATH_BYTES_MAX: usize = 200;
 const DOCUMENT_BYTES_MAX: usize = 32 << 20;
 pub(crate) const DIMENSIONS_MAX: usize = 4096;
 
+/// Returns whether a field's values can be found by its path.
+pub(crate) fn is_indexed_path(path: &str) -> bool {
+    (1..=PATH_BYTES_MAX).contains(&path.len()) && !path.contains(PATH_END)
+}
+
 /// The indexable content of a record.
 #[derive(Default)]
 pub(crate) struct RecordDocument {
@@ -197,8 +202,7 @@ impl Builder<'_> {
         {
             return;
         }
-        let has_path =
-            (1..=PATH_BYTES_MAX).contains(&self.path.len()) && !self.path.contains(PATH_END);
+        let has_path = is_indexed_path(&self.path);
         let path = if has_path { self.path.as_str() } else { "" };
         self.output.size_bytes += 3 * text.len() + (path.len() + 16) * (1 + text.len() / 8);
         if self.output.size_bytes > DOCUMENT_BYTES_MAX {

@@ -2,6 +2,8 @@
 
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
+use serde_json::Value;
+use tailwater_analytics_api::IndexSpec;
 use tantivy::Term;
 use tantivy::query::{
     AllQuery, BooleanQuery, BoostQuery, ConstScoreQuery, EmptyQuery, Occur, PhraseQuery, Query,
@@ -12,6 +14,7 @@ use tantivy::query_grammar::{
 };
 use tantivy::schema::{Field, IndexRecordOption};
 
+use crate::document::is_indexed_path;
 use crate::error::{Result, invalid};
 use crate::plain_text::has_syntax;
 use crate::schema::{
@@ -47,14 +50,20 @@ pub(crate) fn compile(text: &str, indexed_fields: &[String]) -> Result<BoxQuery>
     })
 }
 
-/// Compiles a query like [`compile`], but finds a text that only looks like syntax, such as `localhost:9092` or JSON, if a
-/// record has exactly its words. `has_matches` tells whether a query matches any record.
+/// Compiles a query like [`compile`], but finds a text that only looks like syntax, such as `localhost:9092`, if a
+/// record has exactly its words. A JSON object finds the records with its values.
+/// `has_matches` tells whether a query matches any record.
 pub(crate) fn compile_or_quote(
     text: &str,
-    indexed_fields: &[String],
+    spec: &IndexSpec,
     has_matches: impl Fn(&dyn Query) -> Result<bool>,
 ) -> Result<BoxQuery> {
-    let (query, words) = (compile(text, indexed_fields), tokenize("", text));
+    let example = serde_json::from_str(text).ok().filter(Value::is_object);
+    let query = match &example {
+        Some(object) => compile_example(object, spec),
+        None => compile(text, &spec.fields),
+    };
+    let words = tokenize("", text);
     if !has_syntax(text) || !(2..=TERMS_MAX).contains(&words.len()) {
         return query;
     }
@@ -63,10 +72,62 @@ pub(crate) fn compile_or_quote(
     let quoted = filtered(phrase_query(FIELDS.text, &words, 0), &signs);
     match query {
         _ if !has_matches(&*quoted)? => query,
+        // Other records may have the JSON in a string.
+        Ok(query) if example.is_some() => Ok(any_of(vec![query, quoted])),
         // As syntax, `404 NOT FOUND` and `java -jar` exclude the very records that they are from.
         Ok(query) if text.contains("NOT ") || !signs.is_empty() => Ok(any_of(vec![query, quoted])),
         Ok(query) if has_matches(&*query)? => Ok(query),
         _ => Ok(quoted),
+    }
+}
+
+/// Returns a query for the records that have all indexed values of a JSON object in the same fields.
+fn compile_example(object: &Value, spec: &IndexSpec) -> Result<BoxQuery> {
+    let mut compiler = Compiler {
+        indexed_fields: &spec.fields,
+        has_or: false,
+        terms: 0,
+        scans: 0,
+    };
+    let vector_field = spec.vectors.as_ref().and_then(|it| it.field.as_ref());
+    let (mut pending, mut conditions) = (vec![(String::new(), object)], Vec::new());
+    while let Some((path, value)) = pending.pop() {
+        match value {
+            _ if value.is_null() || vector_field == Some(&path) => {}
+            Value::Array(items) => pending.extend(items.iter().map(|it| (path.clone(), it))),
+            Value::Object(members) => {
+                let dot = if path.is_empty() { "" } else { "." };
+                pending.extend(
+                    members
+                        .iter()
+                        .map(|(name, it)| (format!("{path}{dot}{name}"), it)),
+                );
+            }
+            _ => {
+                let text = value
+                    .as_str()
+                    .map_or_else(|| value.to_string(), str::to_owned);
+                if is_selected(&path, &spec.fields) && !tokenize("", &text).is_empty() {
+                    let has_name = is_indexed_path(&path) && path != KEY && column(&path).is_none();
+                    conditions
+                        .push(compiler.literal(&quoted_literal(has_name.then_some(path), text))?);
+                }
+            }
+        }
+    }
+    match conditions.is_empty() {
+        true => invalid("the JSON object has no word or number in an indexed field"),
+        false => Ok(Box::new(BooleanQuery::intersection(conditions))),
+    }
+}
+
+fn quoted_literal(field_name: Option<String>, phrase: String) -> UserInputLiteral {
+    UserInputLiteral {
+        field_name,
+        phrase,
+        delimiter: Delimiter::DoubleQuotes,
+        slop: 0,
+        prefix: false,
     }
 }
 
@@ -190,21 +251,12 @@ impl Compiler<'_> {
         match leaf {
             UserInputLeaf::All => Ok(Box::new(AllQuery)),
             UserInputLeaf::Literal(literal) => self.literal(&literal),
-            UserInputLeaf::Set { field, elements } => {
-                let literal = |phrase| UserInputLiteral {
-                    field_name: field.clone(),
-                    phrase,
-                    delimiter: Delimiter::DoubleQuotes,
-                    slop: 0,
-                    prefix: false,
-                };
-                Ok(any_of(
-                    elements
-                        .into_iter()
-                        .map(|element| self.literal(&literal(element)))
-                        .collect::<Result<_>>()?,
-                ))
-            }
+            UserInputLeaf::Set { field, elements } => Ok(any_of(
+                elements
+                    .into_iter()
+                    .map(|element| self.literal(&quoted_literal(field.clone(), element)))
+                    .collect::<Result<_>>()?,
+            )),
             UserInputLeaf::Range {
                 field: Some(path),
                 lower,

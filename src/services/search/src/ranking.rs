@@ -55,9 +55,9 @@ impl Ranker<'_> {
             SearchMode::Text | SearchMode::AnyWord => {
                 let query = match request.mode {
                     SearchMode::Text => {
-                        let fields = &self.commit.identity.spec.fields;
+                        let spec = &self.commit.identity.spec;
                         let has_matches = |query: &dyn Query| Ok(self.collect(query, &Count)? > 0);
-                        compile_or_quote(&request.query, fields, has_matches)?
+                        compile_or_quote(&request.query, spec, has_matches)?
                     }
                     _ => any_word(&request.query),
                 };

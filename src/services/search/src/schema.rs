@@ -87,8 +87,12 @@ pub(crate) fn value_term(path: &str, kind: ValueKind, value: &[u8]) -> Vec<u8> {
 
 /// Returns the terms that tell a record with `java -jar` from one with `java jar`.
 pub(crate) fn signed_word_terms(text: &str) -> impl Iterator<Item = Vec<u8>> {
-    let words = signed_tokens(text).filter_map(|token| tokenize("", token).into_iter().next());
-    words.map(|word| value_term("", ValueKind::SignedWord, word.as_bytes()))
+    signed_tokens(text).filter_map(|token| {
+        // `-"jar"` and `-(jar)` differ from `-jar`.
+        let opening = token.get(1..2).filter(|it| ["\"", "("].contains(it));
+        let word = opening.unwrap_or_default().to_owned() + tokenize("", token).first()?;
+        Some(value_term("", ValueKind::SignedWord, word.as_bytes()))
+    })
 }
 
 pub(crate) fn key_term(key: &[u8]) -> Vec<u8> {

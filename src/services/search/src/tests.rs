@@ -148,14 +148,32 @@ fn finds_a_record_by_its_own_text() {
     );
     for (offset, text) in (0..).zip(texts) {
         index.assert_matches(text, &[offset]);
+        index.assert_matches(
+            &json!({"note": text, "error": "none"}).to_string(),
+            &[offset],
+        );
     }
     index.assert_matches("java -jar", &[9]);
+    index.assert_matches(r#"java -"jar""#, &[]);
     index.assert_matches("disk -full", &[]);
     index.assert_matches("note: johnson", &[0]);
     index.assert_matches("johnson AND NOT &", &[0]);
     index.assert_matches("error:none Johnson & Johnson", &[0]);
     index.assert_matches("error:none https://example.com/a", &[2]);
     index.assert_matches("ไทย", &[4]);
+}
+
+#[test]
+fn json_object_matches_its_values_by_field() {
+    let values = [
+        r#"{"a": {"n": -1.50, "tags": ["x y", true, null, ""]}, "_offset": "seven"}"#,
+        r#"{"a": {"n": 1.5}, "tags": "x y"}"#,
+    ];
+    let mut index = Fixture::new(json!({}), false);
+    index.write(0, values.map(Record::new));
+    index.assert_matches(values[0], &[0]);
+    index.assert_matches(r#"{"tags": "x y"}"#, &[1]);
+    index.assert_matches(r#"{"a": {"n": -1.5}, "tags": "x y"}"#, &[]);
 }
 
 #[test]
