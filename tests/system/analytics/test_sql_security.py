@@ -86,6 +86,18 @@ def test_only_a_trusted_proxy_can_name_its_clients(broker, start_service, proxie
         assert b"too many failed" in postgres_reply("192.0.2.1") and b"server_version" in postgres_reply("192.0.2.2")
 
 
+def test_an_undeclared_proxy_has_a_limit_for_each_client_and_one_for_all(broker, start_service):
+    service = start_service()
+    name, password = broker.user("behind-undeclared").split(":")
+
+    def status(client, password):
+        return service.request("GET", "/v1/tables", user=f"{name}:{password}", headers={"X-Forwarded-For": f"192.0.2.{client}"}).status
+
+    assert [status(1, f"guess{n}") for n in range(30)] == [401] * 5 + [429] * 25
+    assert [status(2, password), status(1, password)] == [200, 429]
+    assert [status(n, f"forged{n}") for n in range(10, 31)] == [401] * 20 + [429]
+
+
 def test_requires_tls_if_configured(broker, alice, start_service, cleanup):
     certificate, key = broker.work / "server.pem", broker.work / "server-key.pem"
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=test -addext subjectAltName=IP:127.0.0.1"

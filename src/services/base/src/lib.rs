@@ -65,7 +65,7 @@ mod workers;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use attempts::SignInAttempts;
+pub use attempts::{SignInAttempts, SignInSource};
 pub use audit::AuditLog;
 pub use budget::{Budget, with_permit};
 pub use caller::Caller;

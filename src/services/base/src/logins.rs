@@ -21,7 +21,9 @@ use crate::connections::limit_key;
 use crate::connector::Connector;
 use crate::credentials::{self, Credentials, Scheme};
 use crate::login::{EXPIRED, Login, VERIFY_INTERVAL};
-use crate::{AuditLog, Budget, LoginId, Quota, ServiceError, SignInAttempts, lock, now_ms};
+use crate::{
+    AuditLog, Budget, LoginId, Quota, ServiceError, SignInAttempts, SignInSource, lock, now_ms,
+};
 
 /// Maximum logins, in total and of one principal. At a limit, the longest-idle one that is not in use is evicted.
 const LOGINS_MAX: usize = 1024;
@@ -63,11 +65,15 @@ struct Table {
 }
 
 impl Table {
-    /// Returns the queue of an attempt. Each address has two, so that guesses at names through a proxy do not delay the users
-    /// who have signed in before. Guesses at their names soon reach the limit of failures.
-    fn queue_of(&self, address: IpAddr, name: &str) -> String {
-        let is_known = self.known_names.iter().any(|it| it == name);
-        format!("{} {is_known}", limit_key(address))
+    /// Returns the queue of an attempt. Each address has three, so that guesses at names through a proxy delay neither its other
+    /// clients nor the users who have signed in before. Guesses at their names soon reach the limit of failures.
+    fn queue_of(&self, address: IpAddr, name: &str, is_suspicious: bool) -> String {
+        let class = match self.known_names.iter().any(|it| it == name) {
+            true => "known",
+            false if is_suspicious => "suspicious",
+            false => "new",
+        };
+        format!("{} {class}", limit_key(address))
     }
 
     fn insert(&mut self, login: &Arc<Login>) -> Result<(), ServiceError> {
@@ -99,7 +105,7 @@ impl Table {
 #[derive(Default)]
 pub(crate) struct ConnectionAuth {
     /// The client and the login of its last authenticated request. A proxy's connection has many clients.
-    last: Mutex<Option<(IpAddr, LoginId)>>,
+    last: Mutex<Option<(SignInSource, LoginId)>>,
 }
 
 pub(crate) struct Logins {
@@ -166,17 +172,20 @@ impl Logins {
         let authorization = credentials::authorization(headers)?;
         let malformed = |error: &ServiceError| self.record_failure("", address, "", error);
         let (scheme, encoded) = credentials::split(&authorization).inspect_err(malformed)?;
-        let id = self.id_of(scheme, encoded);
+        let (id, source) = (
+            self.id_of(scheme, encoded),
+            SignInSource::new(address, headers),
+        );
         let parse = || Credentials::parse(scheme, encoded, &self.mechanisms).inspect_err(malformed);
         let cached = self.cached(id);
         // The limit also applies to cached passwords, because the cache could otherwise be used to test guesses. A
         // connection that has already presented the password keeps working.
         let is_exempt = cached.is_some()
-            && (scheme == Scheme::Bearer || *lock(&connection.last) == Some((address, id)));
+            && (scheme == Scheme::Bearer || *lock(&connection.last) == Some((source, id)));
         let login = match cached {
             Some(login) => {
                 if !is_exempt {
-                    self.check_limit(address, scheme, &login.name)?;
+                    self.check_limit(source, scheme, &login.name)?;
                 }
                 login.verify().await.inspect_err(|error| {
                     if let ServiceError::Unauthenticated(_) = error {
@@ -185,9 +194,9 @@ impl Logins {
                 })?;
                 login
             }
-            None => self.join_attempt(id, parse()?, address)?.await?,
+            None => self.join_attempt(id, parse()?, source)?.await?,
         };
-        *lock(&connection.last) = Some((address, id));
+        *lock(&connection.last) = Some((source, id));
         Ok(login)
     }
 
@@ -206,13 +215,18 @@ impl Logins {
         login.check().is_ok().then(|| Arc::clone(login))
     }
 
-    fn check_limit(&self, address: IpAddr, scheme: Scheme, name: &str) -> Result<(), ServiceError> {
+    fn check_limit(
+        &self,
+        source: SignInSource,
+        scheme: Scheme,
+        name: &str,
+    ) -> Result<(), ServiceError> {
         if self
             .limiter
-            .is_blocked(address, &limiter_name(scheme, name), Instant::now())
+            .is_blocked(source, &limiter_name(scheme, name), Instant::now())
         {
             let error = ServiceError::TooManyFailures;
-            self.record_failure(name, address, scheme_name(scheme), &error);
+            self.record_failure(name, source.address, scheme_name(scheme), &error);
             return Err(error);
         }
         Ok(())
@@ -224,9 +238,9 @@ impl Logins {
         self: &Arc<Self>,
         id: LoginId,
         credentials: Credentials,
-        address: IpAddr,
+        source: SignInSource,
     ) -> Result<Attempt, ServiceError> {
-        self.check_limit(address, credentials.scheme, &credentials.name)?;
+        self.check_limit(source, credentials.scheme, &credentials.name)?;
         let (now, mut table) = (Instant::now(), lock(&self.table));
         if let Some(attempt) = table.attempts.get(&id) {
             return Ok(attempt.clone());
@@ -254,18 +268,22 @@ impl Logins {
             };
             self.record_failure(
                 &credentials.name,
-                address,
+                source.address,
                 scheme_name(credentials.scheme),
                 &error,
             );
             return Err(error);
         }
-        let queue = table.queue_of(address, &credentials.name);
+        let queue = table.queue_of(
+            source.address,
+            &credentials.name,
+            self.limiter.is_suspicious(source, now),
+        );
         let permit = self.attempts.try_acquire(queue.clone());
         let permit = permit.ok_or(ServiceError::Busy("concurrent authentications"))?;
         let logins = Arc::clone(self);
         let task = tokio::spawn(async move {
-            let attempt = Box::pin(logins.attempt(id, credentials, address, &queue, is_repeat));
+            let attempt = Box::pin(logins.attempt(id, credentials, source, &queue, is_repeat));
             let outcome = std::panic::AssertUnwindSafe(attempt).catch_unwind().await;
             drop(permit);
             logins.finish(id, outcome.unwrap_or(Err(ServiceError::Internal)))
@@ -282,7 +300,7 @@ impl Logins {
         &self,
         id: LoginId,
         credentials: Credentials,
-        address: IpAddr,
+        source: SignInSource,
         queue: &str,
         is_repeat: bool,
     ) -> Result<Login, ServiceError> {
@@ -297,10 +315,10 @@ impl Logins {
         } = credentials;
         let limited = limiter_name(scheme, &name);
         let failed = |error: ServiceError| {
-            self.record_failure(&name, address, scheme_name(scheme), &error);
+            self.record_failure(&name, source.address, scheme_name(scheme), &error);
             error
         };
-        if !is_repeat && !self.limiter.admit(address, &limited, Instant::now()) {
+        if !is_repeat && !self.limiter.admit(source, &limited, Instant::now()) {
             return Err(failed(ServiceError::TooManyFailures));
         }
         let mut was_checked = is_repeat;
@@ -310,9 +328,9 @@ impl Logins {
             kafka.config.sasl = Some(sasl);
             match kafka.connect().await.map_err(ServiceError::unverified) {
                 Ok(client) => {
-                    self.limiter.succeeded(address, &limited);
+                    self.limiter.succeeded(source, &limited);
                     self.audit
-                        .authentication(&self.actor(&name, address), mechanism);
+                        .authentication(&self.actor(&name, source.address), mechanism);
                     let mut login = Login::new(id, name, kafka, self.verify_interval);
                     (login.authorization, login.expires_ms) = (Some(authorization), expires_ms);
                     if is_token {
@@ -323,7 +341,7 @@ impl Logins {
                 Err(ServiceError::Unauthenticated(_)) => was_checked = true,
                 Err(error) => {
                     if !was_checked {
-                        self.limiter.withdraw(address, &limited);
+                        self.limiter.withdraw(source, &limited);
                     }
                     return Err(error);
                 }
@@ -442,7 +460,11 @@ mod tests {
         let mut table = Table::default();
         table.insert(&login(0, "alice")).unwrap();
         table.logins.clear();
-        let queue = |host, name| table.queue_of([10, 0, 0, host].into(), name);
+        let queue = |host, name| table.queue_of([10, 0, 0, host].into(), name, true);
+        assert_ne!(
+            queue(1, "guess"),
+            table.queue_of([10, 0, 0, 1].into(), "new", false)
+        );
         assert_eq!(queue(1, "guess"), queue(1, "another"));
         assert_ne!(queue(1, "guess"), queue(1, "alice"));
         assert_ne!(queue(1, "guess"), queue(2, "guess"));

@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 /// The first bytes of versions 1 and 2 of the PROXY protocol.
 const SIGNATURES: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r"];
 const PROXY_HEADER_BYTES_MAX: usize = 1500;
+const FORWARDED_FOR: &str = "x-forwarded-for";
 
 /// The proxies that are believed when they name a client. Limits by address then tell their clients apart.
 #[derive(Debug, Clone, Default)]
@@ -78,23 +79,34 @@ impl TrustedProxies {
 
     /// Returns the client of a request from `peer`: the last address in `X-Forwarded-For` that is not a trusted proxy's.
     /// That client can have forged those before it.
-    pub(crate) fn client_of_request(&self, headers: &HeaderMap, peer: IpAddr) -> IpAddr {
-        let lines = headers.get_all("x-forwarded-for").iter();
-        let mut hops = lines
-            .rev()
-            .flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','));
-        let mut client = peer;
-        if self.0.is_empty() && hops.next().is_some() {
+    ///
+    /// Removes the header, unless no proxy is trusted. [`SignInSource`](crate::SignInSource) then uses it as a hint.
+    pub(crate) fn client_of_request(&self, headers: &mut HeaderMap, peer: IpAddr) -> IpAddr {
+        if self.0.is_empty() {
             static WARNING: Once = Once::new();
-            WARNING.call_once(|| tracing::warn!(%peer, "request came through a proxy, whose clients share its sign-in and connection limits; set --services-trusted-proxies"));
+            if headers.contains_key(FORWARDED_FOR) {
+                WARNING.call_once(|| tracing::warn!(%peer, "request came through a proxy, whose clients share the limits of one address; set --services-trusted-proxies"));
+            }
+            return peer;
         }
-        while self.contains(client)
-            && let Some(previous) = hops.next().and_then(parse_hop)
-        {
+        let mut client = peer;
+        for previous in forwarded_for(headers) {
+            if !self.contains(client) {
+                break;
+            }
             client = previous;
         }
+        headers.remove(FORWARDED_FOR);
         client
     }
+}
+
+/// Returns the addresses in `X-Forwarded-For` from the last, until an invalid one.
+pub(crate) fn forwarded_for(headers: &HeaderMap) -> impl Iterator<Item = IpAddr> {
+    let lines = headers.get_all(FORWARDED_FOR).iter().rev();
+    lines
+        .flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b','))
+        .map_while(parse_hop)
 }
 
 /// Parses an address, to which some proxies add the port.
@@ -130,7 +142,7 @@ mod tests {
             }
             assert_eq!(
                 proxies
-                    .client_of_request(&headers, peer.parse().unwrap())
+                    .client_of_request(&mut headers, peer.parse().unwrap())
                     .to_string(),
                 client
             );

@@ -195,7 +195,7 @@ impl Connection {
         let request_started = Notify::new();
         let service = service_fn(|mut request: Request<Incoming>| {
             request_started.notify_one();
-            let client = proxies.client_of_request(request.headers(), peer.0);
+            let client = proxies.client_of_request(request.headers_mut(), peer.0);
             if let Err(error) = permit.set_client(client) {
                 return std::future::ready(Err(error)).left_future();
             }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use maud::html;
 use tailwater_client::SaslCredentials;
 use tailwater_security::escape;
-use tailwater_service::{BEARER, Peer, header_text, sasl_credentials, token_subject};
+use tailwater_service::{BEARER, Peer, SignInSource, header_text, sasl_credentials, token_subject};
 use tokio::time::Instant;
 
 use crate::context::Console;
@@ -44,9 +44,10 @@ pub(crate) async fn submit(
             );
         }
     };
+    let source = SignInSource::new(client, &headers);
     if !console
         .sign_in_attempts
-        .admit(client, &user, Instant::now())
+        .admit(source, &user, Instant::now())
     {
         let message = "Too many failed attempts. Wait a minute and try again.";
         return page(
@@ -77,7 +78,7 @@ pub(crate) async fn submit(
         };
     }
     tracing::info!(user, %client, "console sign-in");
-    console.sign_in_attempts.succeeded(client, &user);
+    console.sign_in_attempts.succeeded(source, &user);
     let id = console.sessions.start(session, Instant::now());
     let is_https = header_text(&headers, header::ORIGIN).starts_with("https:");
     let cookie = format!(
