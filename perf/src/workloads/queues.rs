@@ -134,6 +134,11 @@ impl Member {
 
 /// Measures the rate at which `members` accept the first 80% of a backlog in ten partitions.
 pub(crate) fn throughput(deployment: &mut Deployment, members: i32) -> Result<Sample> {
+    // The common warm-up has no share groups.
+    super::traffic::until_compiled(deployment, |it| accept_backlog(it, members))
+}
+
+fn accept_backlog(deployment: &mut Deployment, members: i32) -> Result<Sample> {
     const PARTITIONS: i32 = 10;
     let (topic, mut batch) = (
         &deployment.create_topics(PARTITIONS as usize, &[])?[0].name,

@@ -416,11 +416,7 @@ pub(crate) fn warm_up(deployment: &mut Deployment) -> Result<()> {
 
 /// Repeats a load of about `duration` until the JIT compilers are mostly idle.
 fn warm_up_jvm(deployment: &mut Deployment, duration: Duration) -> Result<()> {
-    const PASSES_MAX: usize = 8;
-    const COMPILING_SHARE_MAX: f64 = 0.25;
-    let compilers = JitCompilers::unpin(deployment.pids())?;
-    for _ in 0..PASSES_MAX {
-        let (began, busy_before) = (Instant::now(), compilers.busy_time());
+    until_compiled(deployment, |deployment| {
         // Long polls, small requests, large requests and fetches.
         let topics = deployment.create_topics(6, &[])?;
         let followed = Traffic::closed(4, 4).parked().consumers(1);
@@ -430,6 +426,24 @@ fn warm_up_jvm(deployment: &mut Deployment, duration: Duration) -> Result<()> {
             traffic.saturate_topics(deployment, &topics, duration.mul_f64(share))?;
         }
         Consumer::REREADING.run(&topics, duration.mul_f64(0.1).max(STEP))?;
+        Ok(())
+    })
+}
+
+/// Repeats `pass` on Kafka until its JIT compilers are mostly idle, and returns the last result.
+pub(crate) fn until_compiled<T>(
+    deployment: &mut Deployment,
+    pass: impl Fn(&mut Deployment) -> Result<T>,
+) -> Result<T> {
+    const PASSES_MAX: usize = 8;
+    const COMPILING_SHARE_MAX: f64 = 0.25;
+    if !deployment.system.is_kafka() || deployment.testbed.settings.warm_up.is_zero() {
+        return pass(deployment);
+    }
+    let compilers = JitCompilers::unpin(deployment.pids())?;
+    for _ in 1..PASSES_MAX {
+        let (began, busy_before) = (Instant::now(), compilers.busy_time());
+        let result = pass(deployment)?;
         let share = compilers
             .busy_time()
             .saturating_sub(busy_before)
@@ -440,12 +454,12 @@ fn warm_up_jvm(deployment: &mut Deployment, duration: Duration) -> Result<()> {
             100.0 * share
         );
         if share <= COMPILING_SHARE_MAX {
-            return Ok(());
+            return Ok(result);
         }
         deployment.clean_up()?;
     }
     eprintln!("    warning: Kafka is not fully warmed up; raise --warm-up-seconds");
-    Ok(())
+    pass(deployment)
 }
 
 #[cfg(test)]
