@@ -109,7 +109,8 @@ def prometheus(work):
     clients = Clients(",".join(f"{pod.name}.tailwater-pods.{DOMAIN}:9092" for pod in release.pods))
     clients.create_topic("orders")
     Producer(clients, "orders", work / "producer.log")
-    subprocess.Popen([binary(), "consume", "orders", "--group", "billing", "--follow", *clients.options], stdout=subprocess.DEVNULL)
+    for group in ("--group=billing", "--share-group=workers"):
+        subprocess.Popen([binary(), "consume", "orders", group, "--follow", *clients.options], stdout=subprocess.DEVNULL)
     # A client that keeps causing errors, by asking for a topic that does not exist.
     missing = "while :; do kcat -L -t missing -X allow.auto.create.topics=false \"$@\"; sleep 1; done"
     subprocess.Popen(["sh", "-c", missing, "sh", *clients.options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
