@@ -2,8 +2,10 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
-use tailwater_client::{ConfigChange, ConfigResource, ConfigSource, DescribedConfigs, block_on};
-use tailwater_metadata::config::BrokerSettings;
+use tailwater_client::{
+    ConfigChange, ConfigResource, ConfigSource, DescribedConfigs, ErrorCode, block_on,
+};
+use tailwater_metadata::config::{BrokerSettings, DEAD_LETTER_TOPIC_CONFIG};
 use tailwater_settings::client::{BlockingClient, credentials};
 use tailwater_terminal::table::{Column, Row};
 use tailwater_terminal::{Usage, notice};
@@ -148,6 +150,18 @@ pub(crate) fn alter(
     is_dry_run: bool,
 ) -> anyhow::Result<bool> {
     block_on(client.alter_resource_configs(resource, changes, is_dry_run))?;
+    for change in changes {
+        if let ConfigChange::Set(key, topic) = change
+            && key == DEAD_LETTER_TOPIC_CONFIG
+            && !topic.is_empty()
+            && block_on(client.topic(topic))
+                .is_err_and(|it| it.error_code() == Some(ErrorCode::UnknownTopicOrPartition))
+        {
+            notice!(
+                "warning: dead letters will wait until you run `tailwater topics create {topic}`"
+            );
+        }
+    }
     let is_broker = matches!(
         resource,
         ConfigResource::ClusterDefault | ConfigResource::Broker(_)

@@ -308,7 +308,7 @@ fn member_rows(group: &Group) -> Vec<Row> {
 fn partition_rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result<Vec<Row>> {
     let committed = block_on(client.committed(&group.group))?;
     let mut share_lag = BTreeMap::new();
-    if group.is_share_group {
+    if group.is_share_group() {
         notice!(
             "{} is a share group; describe it alone to see its deliveries and dead letters",
             group.group
@@ -363,7 +363,7 @@ impl Describe {
             .groups
             .iter()
             .map(|name| {
-                block_on(client.describe_group(name)).map(|it| it.is_share_group.then_some(it))
+                block_on(client.describe_group(name)).map(|it| it.is_share_group().then_some(it))
             })
             .collect::<Result<_, _>>()?)
     }

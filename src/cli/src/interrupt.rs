@@ -16,11 +16,20 @@ pub(crate) struct Interrupt {
 impl Interrupt {
     /// Installs the handlers for the rest of the process's life.
     pub(crate) fn catch() -> std::io::Result<Self> {
+        Self::catch_signals(&[SIGINT, SIGTERM, SIGHUP, SIGQUIT])
+    }
+
+    /// Like [`Interrupt::catch`], for a command that may run under `nohup`.
+    pub(crate) fn catch_termination() -> std::io::Result<Self> {
+        Self::catch_signals(&[SIGINT, SIGTERM])
+    }
+
+    fn catch_signals(numbers: &[i32]) -> std::io::Result<Self> {
         let (signal, is_raised) = (
             Arc::new(AtomicUsize::new(0)),
             Arc::new(AtomicBool::new(false)),
         );
-        for number in [SIGINT, SIGTERM, SIGHUP, SIGQUIT] {
+        for &number in numbers {
             // A closed terminal may cause two SIGHUPs, from the kernel and from the shell.
             if number != SIGHUP {
                 flag::register_conditional_default(number, Arc::clone(&is_raised))?;

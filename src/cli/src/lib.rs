@@ -86,8 +86,6 @@ const USAGE_ERROR: u8 = 2;
 const NO_RESPONSE: u8 = 3;
 /// Exit code of `apply --diff` when the cluster differs from the file.
 const DIFFERS: u8 = 4;
-/// The exit status that shells report after SIGINT.
-const INTERRUPTED: i32 = 130;
 
 /// A Kafka-compatible broker with predictable tail latency
 #[derive(Debug, Subcommand)]

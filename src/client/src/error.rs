@@ -173,7 +173,14 @@ impl fmt::Display for ErrorResponse {
         write!(f, "{}: {}", self.what, code_name(self.code))?;
         match &self.message {
             Some(message) if !message.is_empty() => write!(f, " ({message})"),
-            _ => Ok(()),
+            // These come from APIs that have no error messages.
+            _ => f.write_str(match ErrorCode::try_from_code(self.code) {
+                Some(ErrorCode::NonEmptyGroup) => " (the group has members; stop them first)",
+                Some(ErrorCode::InconsistentGroupProtocol) => {
+                    " (the group is of another type, or its members use another assignor)"
+                }
+                _ => "",
+            }),
         }
     }
 }

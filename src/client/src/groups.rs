@@ -29,7 +29,7 @@ pub struct Listed {
     pub group: String,
     /// The group state, such as `Stable` or `Empty`. An empty string from old brokers.
     pub state: String,
-    /// The group type, `classic` or `consumer`. An empty string from old brokers.
+    /// The group type, `classic`, `consumer`, `share` or `streams`. An empty string from old brokers.
     pub kind: String,
 }
 
@@ -44,8 +44,30 @@ pub struct Group {
     pub assignor: String,
     /// The members.
     pub members: Vec<GroupMember>,
-    /// Whether its progress is in [`Client::share_offsets`].
-    pub is_share_group: bool,
+    /// The protocol of its members.
+    pub group_type: GroupType,
+}
+
+impl Group {
+    /// Returns whether its progress is in [`Client::share_offsets`] instead of committed offsets.
+    #[must_use]
+    pub fn is_share_group(&self) -> bool {
+        self.group_type == GroupType::Share
+    }
+}
+
+/// The protocol of a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum GroupType {
+    /// JoinGroup and SyncGroup.
+    Classic,
+    /// A consumer group of KIP-848.
+    Consumer,
+    /// A share group (KIP-932).
+    Share,
+    /// A streams group (KIP-1071).
+    Streams,
 }
 
 /// A member of a group.
@@ -201,7 +223,7 @@ impl<R: Runtime> Client<R> {
             state: found.group_state.to_string(),
             assignor: found.assignor_name.to_string(),
             members: members.collect(),
-            is_share_group: false,
+            group_type: GroupType::Consumer,
         })
     }
 
@@ -227,7 +249,7 @@ impl<R: Runtime> Client<R> {
             state: found.group_state.to_string(),
             assignor: found.protocol_data.to_string(),
             members: members.collect(),
-            is_share_group: false,
+            group_type: GroupType::Classic,
         })
     }
 

@@ -96,7 +96,7 @@ pub use connection::{Connection, frame_of, grown_capacity};
 pub use consumer::{Consumer, Fetched, OffsetReset, Position, Start};
 pub use error::{Error, ErrorResponse, code_name};
 pub use group_consumer::GroupConsumer;
-pub use groups::{Commit, Committed, Group, GroupMember, Lag, Listed};
+pub use groups::{Commit, Committed, Group, GroupMember, GroupType, Lag, Listed};
 pub use kafka_protocol;
 /// A Kafka error code. New codes may be added, so a `match` needs a wildcard.
 pub use kafka_protocol::error::ResponseError as ErrorCode;

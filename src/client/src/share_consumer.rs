@@ -154,7 +154,8 @@ impl<R: Runtime> ShareConsumer<R> {
     }
 
     /// Commits, and returns up to `records_max` records, or none after about `wait`. It asks the leaders in turn, and so never
-    /// acquires a record that it does not return, which would use up one of its deliveries.
+    /// acquires a record that it does not return, which would use up one of its deliveries. A leader that hangs therefore delays it
+    /// by up to the client's timeout.
     ///
     /// # Errors
     /// Like [`commit`](Self::commit), or access is denied, or no retry succeeded within the client's timeout.

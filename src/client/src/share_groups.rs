@@ -7,7 +7,7 @@ use tailwater_wire::Flexible;
 
 use crate::groups::partitions_of;
 use crate::retry::retry;
-use crate::{Client, Committed, Error, Group, GroupMember, Position, Runtime};
+use crate::{Client, Committed, Error, Group, GroupMember, GroupType, Position, Runtime};
 
 /// A share group's progress in each partition.
 pub type ShareOffsets = BTreeMap<Position, m::SharePartitionOffsets>;
@@ -45,7 +45,7 @@ impl<R: Runtime> Client<R> {
             state: found.group_state.to_string(),
             assignor: found.assignor_name.to_string(),
             members: members.collect(),
-            is_share_group: true,
+            group_type: GroupType::Share,
         })
     }
 
@@ -109,7 +109,7 @@ impl<R: Runtime> Client<R> {
             state: found.group_state.to_string(),
             assignor: "sticky".to_owned(),
             members: members.collect(),
-            is_share_group: false,
+            group_type: GroupType::Streams,
         })
     }
 

@@ -6,13 +6,11 @@ mod share;
 
 use std::io::{BufWriter, Write as _};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use jiff::Zoned;
-use signal_hook::consts::SIGINT;
 use tailwater_client::{
     Error, Fetched, GroupConfig, Member, OffsetQuery, Record, Thread, block_on,
 };
@@ -21,10 +19,11 @@ use tailwater_settings::client::Target;
 use tailwater_terminal::table::Column;
 use tailwater_terminal::{TerminalSafe, Usage, counted, notice};
 
+use super::interrupt::Interrupt;
 use super::offset_range::{RangeReader, WAIT, report_reset};
 use super::offsets::{OffsetSpec, Range};
 use super::registry::RegistryArgs;
-use super::{INTERRUPTED, completions, json, times};
+use super::{completions, json, times};
 use filter::{Filter, Filters};
 use format::Template;
 
@@ -408,7 +407,7 @@ impl Consume {
         Ok(())
     }
 
-    /// Consumes as a group member. On exit, including Ctrl-C, commits the offsets of everything printed.
+    /// Consumes as a group member. On exit, also by SIGINT or SIGTERM, commits the offsets of everything printed.
     fn read_as_member(
         &self,
         group: &str,
@@ -424,16 +423,14 @@ impl Consume {
                 return Err(Usage(text.to_owned()).into());
             }
         };
-        // Ctrl-C exits immediately while there is nothing to commit, or when pressed a second time.
-        let interrupted = catch_interrupt()?;
         let reader = RangeReader::begin(self.target.connect()?, &self.topic, &[], true)?;
         let topics = [Arc::from(self.topic.as_str())];
         let client = self.target.connect()?;
         let mut config = GroupConfig::new(group);
         config.start = start;
         let mut member = block_on(Member::join_with(client, config, &topics))?;
-        interrupted.store(false, Ordering::Relaxed);
-        let read = self.poll_as_member(&mut member, &reader, &interrupted, printer);
+        let interrupt = Interrupt::catch_termination()?;
+        let read = self.poll_as_member(&mut member, &reader, &interrupt, printer);
         if let Err(error) = read {
             // The last output may have been lost, so leave without committing; those records are consumed again.
             let _ = block_on(member.abandon());
@@ -445,9 +442,7 @@ impl Consume {
             format!("the final commit failed, so group {group} will consume the last records again")
         })?;
         left?;
-        if interrupted.load(Ordering::Relaxed) {
-            signal_hook::low_level::emulate_default_handler(SIGINT)?;
-        }
+        interrupt.terminate_if_raised();
         Ok(())
     }
 
@@ -455,11 +450,11 @@ impl Consume {
         &self,
         member: &mut Member<Thread>,
         reader: &RangeReader,
-        interrupted: &AtomicBool,
+        interrupt: &Interrupt,
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
         let (mut keep_going, mut committed) = (true, Instant::now());
-        while keep_going && !interrupted.load(Ordering::Relaxed) {
+        while keep_going && !interrupt.is_raised() {
             let polled = block_on(member.poll(WAIT))?;
             if let Some(error) = member.rejected_commit() {
                 report_rejected_commit(error);
@@ -491,13 +486,4 @@ impl Consume {
         }
         Ok(())
     }
-}
-
-/// Returns a flag that SIGINT sets. While it is set, as it is at first, SIGINT ends the process.
-fn catch_interrupt() -> std::io::Result<Arc<AtomicBool>> {
-    let interrupted = Arc::new(AtomicBool::new(true));
-    let ends_at_once = Arc::clone(&interrupted);
-    signal_hook::flag::register_conditional_shutdown(SIGINT, INTERRUPTED, ends_at_once)?;
-    signal_hook::flag::register(SIGINT, Arc::clone(&interrupted))?;
-    Ok(interrupted)
 }

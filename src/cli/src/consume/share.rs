@@ -1,16 +1,15 @@
 //! `consume --share-group`: one worker on a queue.
 
 use std::io::Write as _;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use signal_hook::consts::SIGINT;
 use tailwater_client::{
     AcknowledgeType, ConfigChange, ConfigResource, ShareConsumer, Thread, block_on,
 };
 use tailwater_terminal::notice;
 
-use super::{Consume, Printer, catch_interrupt};
+use super::{Consume, Printer};
+use crate::interrupt::Interrupt;
 
 const RECORDS_MAX: u64 = 500;
 /// The time without a record after which the queue counts as empty.
@@ -28,7 +27,7 @@ impl Consume {
             ConfigResource::Group(group.to_owned()),
         );
         block_on(client.topic(&self.topic))?;
-        if block_on(client.describe_group(group)).is_ok_and(|it| !it.is_share_group) {
+        if block_on(client.describe_group(group)).is_ok_and(|it| !it.is_share_group()) {
             anyhow::bail!("{group} is not a share group; use --group, or choose another name");
         }
         let configs = block_on(client.resource_configs(&resource)).unwrap_or_default();
@@ -58,16 +57,11 @@ impl Consume {
                 "share group {group} continues where it stopped; to start again, run `tailwater groups reset {group} --to start`"
             );
         }
-        let (mut consumer, interrupted) = (
-            ShareConsumer::new(client, group, &[&self.topic]),
-            catch_interrupt()?,
-        );
-        interrupted.store(false, Ordering::Relaxed);
-        let read = self.poll_queue(&mut consumer, &interrupted, printer);
+        let mut consumer = ShareConsumer::new(client, group, &[&self.topic]);
+        let interrupt = Interrupt::catch_termination()?;
+        let read = self.poll_queue(&mut consumer, &interrupt, printer);
         read.and(block_on(consumer.close()).map_err(Into::into))?;
-        if interrupted.load(Ordering::Relaxed) {
-            signal_hook::low_level::emulate_default_handler(SIGINT)?;
-        }
+        interrupt.terminate_if_raised();
         match printer.left == Some(0) || printer.has_stopped_at_failure() {
             true => Ok(()),
             false => self.report_unfinished(group),
@@ -104,14 +98,12 @@ impl Consume {
     fn poll_queue(
         &self,
         consumer: &mut ShareConsumer<Thread>,
-        interrupted: &AtomicBool,
+        interrupt: &Interrupt,
         printer: &mut Printer,
     ) -> anyhow::Result<()> {
         let mut held = Vec::new();
         let mut idle_since = None;
-        while printer.left != Some(0)
-            && !printer.has_stopped_at_failure()
-            && !interrupted.load(Ordering::Relaxed)
+        while printer.left != Some(0) && !printer.has_stopped_at_failure() && !interrupt.is_raised()
         {
             let records = block_on(consumer.poll(
                 printer.left.unwrap_or(RECORDS_MAX).min(RECORDS_MAX) as usize,

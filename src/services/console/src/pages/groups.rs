@@ -177,7 +177,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let name = cx.location.required("name")?.to_owned();
     let group = cx.client.describe_group(&name).await?;
     // The broker omits the topics that the user may not describe.
-    let committed = match group.is_share_group {
+    let committed = match group.is_share_group() {
         true => share_positions(&mut cx.client, &name).await?,
         false => cx.client.committed(&name).await?,
     };
@@ -228,13 +228,14 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         order: "Topic",
         if_empty: "The group has no committed offsets.",
     };
-    let offsets = match group.is_share_group {
+    let offsets = match group.is_share_group() {
         true => share_offsets(cx.client.share_offsets(&name).await?, &cx.location),
         false => offsets.render(&cx.location, rows.collect()),
     };
     let (period, topics) = (Period::of(&cx.location), topics_of(committed.keys()));
     let body = html! {
         (stats(&[
+            ("Type", format!("{:?}", group.group_type)),
             ("State", group.state.clone()),
             ("Members", format::count(group.members.len())),
             ("Assignor", if group.assignor.is_empty() { format::UNKNOWN.to_owned() } else { group.assignor.clone() }),
