@@ -309,6 +309,18 @@ BypassReleaseNotCheckpointed,
     /// Injected bug (shadow topics): a batch fetched from the source cluster is accepted without verifying its
     /// checksum.
     CorruptBatchCopied,
+    /// Injected bug (share groups): an acknowledgement succeeds before it is committed.
+    ShareAckBeforeCommit,
+    /// Injected bug (share groups): a leader delivers records after its lease has expired.
+    ShareLeaseIgnored,
+    /// Injected bug (share groups): a new leader does not wait for the previous leader's lease to expire.
+    ShareLeaseNotAwaited,
+    /// Injected bug (share groups): a leader ignores the stored delivery state.
+    ShareStateNotRestored,
+    /// Injected bug (share groups): a fetch acquires records that another member holds.
+    ShareLockIgnored,
+    /// Injected bug (share groups): a dead letter counts as written without being appended.
+    DeadLetterNotWritten,
 }
 
 impl Mutant {

@@ -216,10 +216,10 @@ def flexible(schema):
 class Connection:
     """A connection that sends one request at a time."""
 
-    def __init__(self, address, apis, timeout=20):
+    def __init__(self, address, apis, timeout=20, source_address=None):
         host, port = address.rsplit(":", 1)
         self.apis, self.timeout = apis, timeout
-        self.socket = socket.create_connection((host, int(port)), timeout)
+        self.socket = socket.create_connection((host, int(port)), timeout, source_address)
         self.correlation = 0
 
     def close(self):

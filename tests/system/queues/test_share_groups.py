@@ -1,6 +1,8 @@
 """Share groups on one broker: deliveries, dead letters, and the kinds of topics. Each group has the name of its topic."""
 import contextlib
+import itertools
 import os
+import signal
 
 import pytest
 from clients.diff import protocol
@@ -99,23 +101,45 @@ def test_a_refused_dead_letter_does_not_hold_up_others(broker):
     assert len(broker.consume(target)) == 301
 
 
-def test_one_user_cannot_take_all_sessions(broker):
-    with contextlib.closing(protocol.Connection(broker.sasl_bootstrap, APIS)) as connection:
-        Login(*broker.root.split(":")).authenticate(connection)
+@pytest.mark.parametrize("is_anonymous", [False, True])
+def test_one_user_cannot_take_all_sessions(broker, is_anonymous):
+    address = broker.bootstrap if is_anonymous else broker.sasl_bootstrap
+    with contextlib.closing(protocol.Connection(address, APIS, source_address=("127.0.0.9", 0))) as connection:
+        if not is_anonymous:
+            Login(*broker.root.split(":")).authenticate(connection)
         codes = [connection.call(78, 2, {"group_id": "idle", "member_id": str(n)})["error_code"] for n in range(21)]
         assert codes == [0] * 20 + [133]
         assert take(broker, queue(broker, "a"), 1) == ["a"]
 
 
-def test_a_restarted_session_sees_a_reset(broker):
+@pytest.mark.parametrize("epoch_step", [0, 1], ids=["restarted", "continued"])
+def test_a_session_sees_a_reset(broker, epoch_step):
     topic = queue(broker, "a")
     take(broker, topic, 1)
     topics = [{"topic_id": it["topic_id"], "partitions": [{}]} for it in broker.node.metadata()["topics"] if it["name"] == topic]
     request = {"group_id": topic, "member_id": "a", "max_wait_ms": 300, "max_records": 1, "topics": topics}
     with contextlib.closing(protocol.Connection(broker.bootstrap, APIS)) as connection:
-        connection.call(78, 2, request)
+        responses = (connection.call(78, 2, {**request, "share_session_epoch": epoch}) for epoch in itertools.count(0, epoch_step))
+        next(responses)
         broker.cli.run("groups", "reset", topic, "--to", "start", "--yes")
-        broker.wait("the record returns", lambda: connection.call(78, 2, request)["responses"][0]["partitions"][0]["acquired_records"])
+        broker.wait("the record returns", lambda: next(responses)["responses"][0]["partitions"][0]["acquired_records"])
+
+
+@pytest.mark.parametrize("flag", ["--share-group", "--group"])
+def test_a_terminated_member_leaves_its_group(broker, flag):
+    topic = queue(broker, "a")
+    with broker.cli.start("consume", topic, flag, topic, "--from-beginning", "--follow") as member:
+        try:
+            assert member.stdout.readline() == b"a\n"
+            broker.cli.run("groups", "delete", topic, "--yes", status=1, says="stop them first")
+        finally:
+            member.terminate()
+    assert member.returncode == -signal.SIGTERM
+    assert status(broker, topic).items() >= {"state": "Empty", "lag": 0}.items()
+
+
+def test_a_missing_dead_letter_topic_is_reported(broker):
+    broker.cli.run("configs", "set", "--group", "early", f"{DEAD_LETTER_TOPIC}=absent", says="topics create absent")
 
 
 def test_the_command_acquires_only_what_it_prints(deploy):

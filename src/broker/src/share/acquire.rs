@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tailwater_group::{Acquisition, DeliveryRules, DeliveryWindow};
 use tailwater_record::{BatchHeader, HEADER_BYTES};
-use tailwater_shards::{ReadyMarker, now};
+use tailwater_shards::mutant::{self, Mutant};
+use tailwater_shards::{Instant, ReadyMarker, now};
 
 use super::partition::SharePartition;
 use super::{ShareError, ShareKey};
@@ -27,6 +28,8 @@ pub(super) struct AcquireRequest {
     /// Whether the session has just added the partition.
     pub(super) is_added: bool,
     pub(super) marker: ReadyMarker,
+    /// A time during the fetch, which the lease must cover.
+    pub(super) as_of: Instant,
     pub(super) fetch: Acquisition,
     pub(super) bytes_max: usize,
     pub(super) first_batch_bytes_max: usize,
@@ -40,6 +43,21 @@ pub(super) struct Acquired {
     pub(super) oversized_batch_bytes: usize,
     /// Whether to ask again without waiting for the marker.
     pub(super) has_more: bool,
+    /// Whether the state must be written first. The marker is set after that.
+    pub(super) awaits_write: bool,
+}
+
+impl Acquired {
+    fn traffic(&self) -> Traffic {
+        let ranges = self.fetch.acquired.iter();
+        Traffic {
+            bytes_out: self.records.iter().map(|it| it.len() as u64).sum(),
+            records_out: ranges
+                .map(|it| it.last_offset.abs_diff(it.first_offset) + 1)
+                .sum(),
+            ..Traffic::default()
+        }
+    }
 }
 
 pub(super) async fn acquire(
@@ -56,9 +74,16 @@ pub(super) async fn acquire(
         retained_bytes: 0,
         oversized_batch_bytes: 0,
         has_more: false,
+        awaits_write: false,
     };
     if !share.attach(broker, holder, request.marker, request.is_added)? {
-        return Ok(result);
+        return Ok(Acquired {
+            awaits_write: true,
+            ..result
+        });
+    }
+    if mutant::is(Mutant::ShareLockIgnored) {
+        share.change(broker, |window, rules| window.release(rules, |_, _| true));
     }
     let (settings, log_start) = (share.settings(broker), share.log.log_start());
     if share.window.borrow().start() < log_start {
@@ -81,6 +106,12 @@ pub(super) async fn acquire(
     if let Some(error) = read.error {
         return Err(error.into());
     }
+    if read.bytes > 0 && !share.check_lease(broker, holder, request.as_of) {
+        return Ok(Acquired {
+            awaits_write: true,
+            ..result
+        });
+    }
     // Without `starved`, an empty read is at the end of the log, or waits for tiered storage.
     (result.has_more, result.oversized_batch_bytes) =
         (read.bytes > 0 || read.starved, read.oversized_batch_bytes);
@@ -92,17 +123,7 @@ pub(super) async fn acquire(
     });
     if !result.records.is_empty() {
         result.retained_bytes = read.retained_bytes.max(read.bytes);
-        let traffic = Traffic {
-            bytes_out: result.records.iter().map(|it| it.len() as u64).sum(),
-            records_out: result
-                .fetch
-                .acquired
-                .iter()
-                .map(|it| it.last_offset.abs_diff(it.first_offset) + 1)
-                .sum(),
-            ..Traffic::default()
-        };
-        broker.count_traffic(request.key.1.topic, traffic);
+        broker.count_traffic(request.key.1.topic, result.traffic());
     }
     Ok(result)
 }

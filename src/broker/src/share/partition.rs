@@ -3,8 +3,11 @@
 //! Its task loads the state, expires locks, and keeps one write in flight, which covers all changes before it. A failed write is
 //! repeated until it succeeds or is fenced. The task ends when no session is attached and everything is stored.
 //!
-//! Invariant: a session gets records only after a write that began after it attached. That proves that the offsets have not been
-//! reset, and makes the group's first start offset durable.
+//! Invariants:
+//! - A session gets records only after a write that began after it attached. That proves that the offsets have not been reset, and
+//!   makes the group's first start offset durable.
+//! - In a cluster, records are delivered only under a lease, which each successful write renews. A new leader fences the writes of
+//!   earlier ones, and waits for their leases to expire before its own first write.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -18,8 +21,9 @@ use tailwater_metadata::TopicTarget;
 use tailwater_metadata::config::ShareStart;
 use tailwater_metadata::error_code::{FENCED_LEADER_EPOCH, UNKNOWN_TOPIC_OR_PARTITION};
 use tailwater_partition::{FetchPosition, FetchStart, Isolation, Partition};
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{ReadyMarker, now, sleep, spawn, timeout, wall_clock_ms};
+use tailwater_shards::{Instant, ReadyMarker, now, sleep, spawn, timeout, wall_clock_ms};
 
 use super::peer::{self, PeerCall};
 use super::{
@@ -30,8 +34,12 @@ use crate::coordinator::since_start;
 use crate::offsets::OffsetQuery;
 use crate::{Broker, BrokerError};
 
-/// The longest wait of an acknowledgement for its commit, which covers a coordinator's failover.
-const COMMIT_WAIT_MAX: Duration = Duration::from_secs(15);
+/// The longest wait of a request for a commit, which covers a coordinator's failover.
+pub(super) const COMMIT_WAIT_MAX: Duration = Duration::from_secs(15);
+/// The time from the start of a successful write during which no later leader accepts a record.
+const LEASE: Duration = Duration::from_secs(1);
+/// What a new leader adds to [`LEASE`], because the nodes' clocks may run at different rates.
+const LEASE_MARGIN: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The estimated memory of a share partition with its task, and of each attached session.
 const PARTITION_BYTES: usize = 1400;
@@ -53,6 +61,7 @@ pub(super) struct SharePartition {
     /// Why the coordinator has no state to load.
     failure: RefCell<Option<ShareError>>,
     stored_version: Cell<u64>,
+    lease_end: Cell<Instant>,
     holders: RefCell<BTreeMap<HolderId, Holder>>,
     is_closed: Cell<bool>,
     pub(super) is_writing_dead_letters: Cell<bool>,
@@ -96,6 +105,7 @@ impl SharePartition {
             state_epoch: Cell::new(None),
             failure: RefCell::default(),
             stored_version: Cell::new(0),
+            lease_end: Cell::new(now()),
             holders: RefCell::default(),
             is_closed: Cell::new(false),
             is_writing_dead_letters: Cell::new(false),
@@ -145,13 +155,7 @@ impl SharePartition {
             self.log.watch(id.0, marker.clone(), true);
         }
         if is_new || is_added {
-            let version = self.change(broker, |window, _| {
-                if self.state_epoch.get().is_some() {
-                    window.touch()
-                } else {
-                    1
-                }
-            });
+            let version = self.request_write(broker);
             self.holders
                 .borrow_mut()
                 .insert(id, Holder { marker, version });
@@ -161,6 +165,30 @@ impl SharePartition {
             .clone()
             .inspect(|_| self.changed.notify_one())
             .map_or(Ok(self.is_ready_for(id)), Err)
+    }
+
+    /// Makes the task write the state even if it is unchanged, to learn whether it has been fenced. Returns that write's version.
+    pub(super) fn request_write(&self, broker: &BrokerShard) -> u64 {
+        self.change(broker, |window, _| match self.state_epoch.get() {
+            Some(_) => window.touch(),
+            None => 1,
+        })
+    }
+
+    /// Returns whether the lease covers `at`. Otherwise renews it, and the session's marker is set when that is done.
+    pub(super) fn check_lease(&self, broker: &BrokerShard, id: HolderId, at: Instant) -> bool {
+        if !broker.is_cluster_node
+            || at < self.lease_end.get()
+            || mutant::is(Mutant::ShareLeaseIgnored)
+        {
+            return true;
+        }
+        let version = self.request_write(broker);
+        self.holders
+            .borrow_mut()
+            .entry(id)
+            .and_modify(|it| it.version = version);
+        false
     }
 
     pub(super) fn is_ready_for(&self, id: HolderId) -> bool {
@@ -228,6 +256,7 @@ impl SharePartition {
             if !is_plain && broker.coordinator_memory.room(1).old == 0 { return Err(GroupError::CoordinatorNotAvailable); }
             window.acknowledge(id, batches, may_renew, since_start(now()), rules).map(|()| window.version())
         })?;
+        let version = mutant::mutate(Mutant::ShareAckBeforeCommit, version, |_| 0);
         let stored = async {
             while self.stored_version.get() < version {
                 if self.is_closed.get() {
@@ -335,6 +364,7 @@ impl SharePartition {
     }
 
     async fn store(&self, broker: &Rc<BrokerShard>, state_epoch: i32) -> Result<(), ShareError> {
+        let began = now();
         let (state, version) = {
             let window = self.window.borrow();
             (window.to_state(), window.version())
@@ -348,6 +378,7 @@ impl SharePartition {
             },
         )
         .await?;
+        self.lease_end.set(began + LEASE);
         self.wake_holders(self.stored_version.replace(version) + 1);
         self.stored.notify_all();
         Ok(())
@@ -359,6 +390,14 @@ impl SharePartition {
         let mut state = self
             .call_coordinator(broker, peer::READ_STATE, ShareState::default())
             .await?;
+        let has_earlier_writer = (0..self.leader_epoch).contains(&state.log_epoch);
+        if broker.is_cluster_node && has_earlier_writer && !mutant::is(Mutant::ShareLeaseNotAwaited)
+        {
+            sleep(LEASE + LEASE_MARGIN).await;
+        }
+        state = mutant::mutate(Mutant::ShareStateNotRestored, state, |it| {
+            ShareState::new(it.state_epoch, 0)
+        });
         if state.start_offset < 0 {
             state.start_offset =
                 match group_value(&broker.image(), &self.key.0, "share.auto.offset.reset") {

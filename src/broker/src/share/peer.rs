@@ -15,6 +15,7 @@ use tailwater_group::{
     GroupCoordinatorShard, GroupError, Reply, Request, ShareState, StateOperation, StateRequest,
 };
 use tailwater_metadata::TopicTarget;
+use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
 use tailwater_shards::{spawn, timeout};
 use tailwater_storage::TopicPartition;
@@ -27,7 +28,7 @@ use crate::cross_shard::CallKind;
 use crate::produce::ProduceParams;
 use crate::{Broker, BrokerError};
 
-/// The kinds of call: three to the coordinator, and two to a leader.
+/// The kinds of call: three to the coordinator, and the rest to a leader.
 pub(super) const READ_STATE: i8 = 0;
 pub(super) const WRITE_STATE: i8 = 1;
 pub(super) const LIST_TOPICS: i8 = 2;
@@ -35,6 +36,8 @@ pub(super) const APPEND: i8 = 3;
 pub(super) const STATUS: i8 = 4;
 /// Like `STATUS`, for a partition whose dead letters a former leader may have left unwritten.
 pub(super) const RESUME: i8 = 5;
+/// Like `STATUS`, for a partition whose offsets may have been reset.
+pub(super) const REFRESH: i8 = 6;
 
 /// The limits of one request, which only its first call may exceed.
 const REQUEST_CALLS_MAX: usize = 64;
@@ -166,7 +169,7 @@ pub(super) async fn call(
     };
     let (node, lane) = match call.kind {
         APPEND => (leader(), ShareLane::DeadLetters),
-        STATUS | RESUME => (leader(), ShareLane::Status),
+        STATUS | RESUME | REFRESH => (leader(), ShareLane::Status),
         _ => (
             leader_of::<GroupCoordinatorShard>(broker, &call.group).map(|it| it.0),
             ShareLane::State,
@@ -268,6 +271,7 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
         )),
         WRITE_STATE => access(StateOperation::Write(call.state)),
         LIST_TOPICS => Request::ShareOffsets(call.group.clone()),
+        APPEND if mutant::is(Mutant::DeadLetterNotWritten) => return Ok(PeerResult::default()),
         APPEND => {
             let batch = (
                 TopicTarget::Known(tp.topic),
@@ -284,13 +288,13 @@ async fn handle(shard: &Rc<BrokerShard>, mut call: PeerCall) -> Result<PeerResul
                 .map_err(|it| it.error)?;
             return Ok(PeerResult::default());
         }
-        STATUS | RESUME => {
-            let (key, resumes) = ((call.group, tp), call.kind == RESUME);
+        STATUS | RESUME | REFRESH => {
+            let (key, kind) = ((call.group, tp), call.kind);
             return shard
                 .invoke_on(
                     shard.owner(tp),
                     CallKind::Internal,
-                    async move |shard: &Rc<BrokerShard>| status::of_leader(shard, &key, resumes),
+                    async move |shard: &Rc<BrokerShard>| status::of_leader(shard, &key, kind),
                 )
                 .await?;
         }

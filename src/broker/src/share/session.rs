@@ -13,11 +13,14 @@ use tailwater_codec::messages::{
 };
 use tailwater_group::{Acquisition, GroupError, HolderId};
 use tailwater_metadata::TopicTarget;
-use tailwater_shards::{ReadySet, ShardId, YieldBudget, now, sleep, spawn, timeout, yield_now};
+use tailwater_shards::{
+    Instant, ReadySet, ShardId, YieldBudget, now, sleep, spawn, timeout, yield_now,
+};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
 use super::acquire::{AcquireRequest, acquire};
+use super::partition::COMMIT_WAIT_MAX;
 use super::{SettingsCache, ShareError, ShareKey, ShareMemory};
 use crate::broker::BrokerShard;
 use crate::cross_shard::{CallKind, scatter_gather};
@@ -77,6 +80,8 @@ struct ShareSession {
     ready: BTreeSet<usize>,
     /// The slots that have not been asked since they were added.
     added: BTreeSet<usize>,
+    /// The slots for whose state to be written the current fetch waits.
+    awaiting_write: BTreeSet<usize>,
     /// Where the next fetch starts, so that all partitions take turns.
     next_slot: usize,
     settings: SettingsCache,
@@ -202,6 +207,7 @@ impl ShareSession {
             group: group.clone(),
             principal: principal.clone(),
             added: BTreeSet::new(),
+            awaiting_write: BTreeSet::new(),
             id: HolderId(shard.fetches.next_watch_set()),
             next_epoch: 0,
             slots: Vec::new(),
@@ -312,6 +318,9 @@ impl ShareSession {
     }
 
     /// Reads and waits until there are records or an error. It holds no memory while it waits.
+    ///
+    /// It waits beyond `max_wait` for a write that it has caused, and then uses the lease as of the time before that write. Otherwise
+    /// nothing would be delivered while a commit takes longer than the lease.
     async fn fetch(
         &mut self,
         request: &ShareFetchRequest,
@@ -320,14 +329,19 @@ impl ShareSession {
         lags: &dyn Fn() -> bool,
         outcome: &mut ShareOutcome,
     ) {
-        let (broker, deadline) = (self.broker.inner.clone(), now() + max_wait);
+        let (broker, began) = (self.broker.inner.clone(), now());
         let (memory, bytes_max) = (
             broker.fetches.memory(),
             (request.max_bytes.max(1) as usize).min(broker.settings().fetch_bytes_max),
         );
         let mut needed = memory.reservation(bytes_max);
         self.signals.set_needed(request.min_bytes.max(1) as u64);
+        self.awaiting_write.clear();
+        let mut as_of = began;
         loop {
+            if self.awaiting_write.is_empty() {
+                as_of = now();
+            }
             self.signals.take(|slot| _ = self.ready.insert(slot));
             self.signals.reset_total();
             self.ready.retain(|slot| self.slots[*slot].1);
@@ -344,7 +358,7 @@ impl ShareSession {
                     },
                 );
                 let (retained, oversized) = self
-                    .acquire_round(request, limits, authorize, outcome)
+                    .acquire_round(request, limits, as_of, authorize, outcome)
                     .await;
                 if retained > 0 {
                     reservation.shrink_to(retained as u64);
@@ -354,6 +368,10 @@ impl ShareSession {
                     continue;
                 }
             }
+            let deadline = match self.awaiting_write.is_empty() {
+                true => began + max_wait,
+                false => began + max_wait.max(COMMIT_WAIT_MAX),
+            };
             if now() >= deadline
                 || broker.is_stopping()
                 || outcome.partitions.values().any(|it| it.error_code != 0)
@@ -379,24 +397,11 @@ impl ShareSession {
         &mut self,
         request: &ShareFetchRequest,
         limits: (usize, usize),
+        as_of: Instant,
         authorize: Authorize<'_>,
         outcome: &mut ShareOutcome,
     ) -> (usize, usize) {
-        let is_strict = request.share_acquire_mode == 1;
-        let batch_size = if is_strict {
-            request.max_records
-        } else {
-            request.batch_size
-        }
-        .into();
-        let mut fetch = Acquisition {
-            holder: self.id,
-            records_left: request.max_records.into(),
-            is_strict,
-            batch_size,
-            has_records: false,
-            acquired: Vec::new(),
-        };
+        let mut fetch = new_acquisition(self.id, request);
         let (mut retained, mut work) = (0, YieldBudget::default());
         for slot in Vec::from_iter(
             self.ready
@@ -413,6 +418,7 @@ impl ShareSession {
                 principal: self.principal.clone(),
                 is_added: self.added.remove(&slot),
                 marker: self.signals.marker(slot),
+                as_of,
                 fetch: fetch.clone(),
                 bytes_max: limits.0 - retained,
                 first_batch_bytes_max: if retained == 0 { limits.1 } else { 0 },
@@ -434,6 +440,10 @@ impl ShareSession {
                     return (0, found.oversized_batch_bytes);
                 }
                 Ok(found) if found.records.is_empty() => {
+                    match found.awaits_write {
+                        true => self.awaiting_write.insert(slot),
+                        false => self.awaiting_write.remove(&slot),
+                    };
                     if !found.has_more {
                         self.ready.remove(&slot);
                     }
@@ -483,6 +493,21 @@ impl Drop for ShareSession {
         if !self.slots.is_empty() && !self.broker.inner.is_stopping() {
             spawn("share session end", self.detach()).detach();
         }
+    }
+}
+
+fn new_acquisition(holder: HolderId, request: &ShareFetchRequest) -> Acquisition {
+    let is_strict = request.share_acquire_mode == 1;
+    Acquisition {
+        holder,
+        records_left: request.max_records.into(),
+        is_strict,
+        batch_size: match is_strict {
+            true => request.max_records.into(),
+            false => request.batch_size.into(),
+        },
+        has_records: false,
+        acquired: Vec::new(),
     }
 }
 

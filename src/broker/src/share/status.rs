@@ -19,14 +19,19 @@ use crate::cross_shard::CallKind;
 use crate::{Broker, BrokerError};
 
 const CONCURRENT_CALLS_MAX: usize = 64;
+const REFRESH_WAIT_MAX: Duration = Duration::from_secs(2);
 
 pub(super) fn of_leader(
     broker: &Rc<BrokerShard>,
     key: &ShareKey,
-    resumes: bool,
+    kind: i8,
 ) -> Result<PeerResult, ShareError> {
-    if resumes {
+    if kind == peer::RESUME {
         super::partition::SharePartition::open(broker, key, &Arc::default())?;
+    } else if kind == peer::REFRESH
+        && let Some(share) = broker.shares.find(key)
+    {
+        share.request_write(broker);
     }
     let log = broker
         .partitions
@@ -104,6 +109,21 @@ impl Broker {
             .buffered(CONCURRENT_CALLS_MAX)
             .collect()
             .await
+    }
+
+    /// Tells the leaders that these offsets may have been replaced, in case a removed member still has its session. A leader that
+    /// does not respond finds out when it next has a record to deliver.
+    pub async fn refresh_share_partitions(&self, group: &Arc<str>, offsets: &[ShareOffset]) {
+        let calls =
+            stream::iter(offsets).for_each_concurrent(CONCURRENT_CALLS_MAX, async |stored| {
+                let key = (
+                    group.clone(),
+                    TopicPartition::new(stored.partition.0, stored.partition.1),
+                );
+                _ = peer::call(&self.inner, PeerCall::new(peer::REFRESH, &key)).await;
+                yield_now().await;
+            });
+        _ = timeout(REFRESH_WAIT_MAX, calls).await;
     }
 
     /// Returns the IDs of the topics that a share group reads, from its coordinator on any node.

@@ -152,7 +152,7 @@ async fn run(
             .authorizer(shard)
             .topic(Operation::Read, &TopicRef::Id(id))
     };
-    let principal = context.session.access.principal().full().clone();
+    let principal = context.session.access.limit_key();
     Box::pin(shard.broker.share_fetch(
         &context.session.share_sessions,
         &principal,

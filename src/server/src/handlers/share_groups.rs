@@ -241,15 +241,17 @@ async fn change_offsets(
     if !(1..=1024).contains(&group.len()) {
         return Err(GroupError::InvalidGroupId);
     }
-    offsets_of(
-        shard
-            .broker
-            .call_group_coordinator(
-                group.clone(),
-                Request::ChangeShareOffsets(group.clone(), change),
-            )
+    let (broker, request) = (
+        &shard.broker,
+        Request::ChangeShareOffsets(group.clone(), change),
+    );
+    let before = offsets_of(
+        broker
+            .call_group_coordinator(group.clone(), request)
             .await?,
-    )
+    )?;
+    broker.refresh_share_partitions(group, &before).await;
+    Ok(before)
 }
 
 pub(crate) async fn alter_offsets(

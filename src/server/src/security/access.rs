@@ -43,6 +43,14 @@ impl Access {
         !self.decisions.borrow().principal().is_anonymous()
     }
 
+    /// Returns the name to which limits per user apply: the principal, or the address of an anonymous client.
+    pub(crate) fn limit_key(&self) -> std::sync::Arc<str> {
+        match self.is_known() {
+            true => self.principal().full().clone(),
+            false => self.host.to_string().into(),
+        }
+    }
+
     /// Sets the principal after a successful authentication.
     pub(crate) fn set_principal(&self, principal: Principal) {
         self.decisions

@@ -36,6 +36,7 @@ mod node;
 mod operator;
 mod replicas;
 mod requests;
+mod share_session;
 pub(crate) mod trace;
 
 pub use admin::Election;
@@ -46,6 +47,7 @@ pub use history::{HistoryStats, run_history};
 pub use node::{CLIENT_PORT, CLUSTER_PORT};
 pub use replicas::ReplicaView;
 pub use requests::{FetchFrom, Fetched, PartitionName, ProducerSession};
+pub use share_session::ShareSession;
 pub use tailwater_client::kafka_protocol::{ResponseError, messages};
 pub use tailwater_partition::Isolation;
 pub use trace::LOG_VARIABLE;

@@ -1,5 +1,6 @@
 //! A few random histories. `tailwater-sim --cluster` runs many more.
 
+use tailwater_shards::mutant::Mutant;
 use tailwater_sim::Features;
 use tailwater_sim::cluster::run_history;
 
@@ -14,4 +15,24 @@ fn random_histories_violate_no_property() {
 fn same_seed_gives_the_same_history() {
     let run = || run_history(0, Features::default(), None).unwrap();
     assert_eq!(run(), run());
+}
+
+#[test]
+#[ignore = "takes minutes; run by `.ci/nightly mutants`"]
+fn share_group_mutants_violate_each_property() {
+    for (bug, violation) in [
+        (
+            Mutant::ShareStateNotRestored,
+            "returned the finished offset",
+        ),
+        (Mutant::ShareLockIgnored, "two members held"),
+        (Mutant::DeadLetterNotWritten, "(share consumer of"),
+    ] {
+        let report =
+            (1..10).find_map(|seed| run_history(seed, Features::default(), Some(bug)).err());
+        assert!(
+            report.as_ref().is_some_and(|it| it.contains(violation)),
+            "{bug:?}: {report:?}"
+        );
+    }
 }

@@ -24,6 +24,7 @@ mod scenario;
 mod scenario_mutants;
 mod schema_validation;
 mod shards;
+mod share_groups;
 mod steady_producer;
 mod wal_bypass;
 mod write_caching;

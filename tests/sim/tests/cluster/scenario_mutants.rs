@@ -4,7 +4,10 @@ use std::panic::catch_unwind;
 
 use tailwater_shards::mutant::{self, Mutant};
 
-use crate::{coordinators, damaged_nodes, isr, log_divergence, nodes, wal_bypass, write_caching};
+use crate::{
+    coordinators, damaged_nodes, isr, log_divergence, nodes, share_groups, wal_bypass,
+    write_caching,
+};
 
 /// Requires that a scenario, which passes as a test of its own, fails when `bug` is injected: with `message`, or
 /// because the fixture notices first that a replica lacks committed records.
@@ -181,4 +184,20 @@ fn large_batches_are_durable_when_acknowledged() {
             "cannot read events-0",
         );
     }
+}
+
+#[test]
+fn accepted_records_do_not_return() {
+    for bug in [Mutant::ShareLeaseIgnored, Mutant::ShareLeaseNotAwaited] {
+        assert_caught(
+            bug,
+            share_groups::deposed_leader_does_not_deliver_what_its_successor_accepted,
+            "A is fenced",
+        );
+    }
+    assert_caught(
+        Mutant::ShareAckBeforeCommit,
+        share_groups::accepted_records_stay_accepted_after_a_power_cut,
+        "only the unfinished record returns",
+    );
 }

@@ -2,25 +2,22 @@
 //!
 //! - A record is delivered until a member accepts it or it reaches the dead-letter topic.
 //! - Within a leader epoch, one member holds it at a time.
-//! - After a successful accept or reject, neither that leader nor a later one delivers it.
+//! - After a successful accept or reject, no new fetch returns it, not even from a deposed leader.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use tailwater_client::AcknowledgeType::{self, Accept, Reject, Release};
-use tailwater_codec::messages as m;
+use tailwater_client::AcknowledgeType::{Accept, Reject, Release};
 use tailwater_metadata::config::ResourceKind;
 use tailwater_shards::{Instant, now, sleep};
-use tailwater_wire::Flexible;
-use uuid::Uuid;
 
 use super::{Context, Outcome, Spawner, Workload};
 use crate::cluster::history::ledger::{Decision, RecordId};
 use crate::cluster::history::topics::{DEAD_LETTERS, PLAIN, TRANSACTIONAL, Tp};
 use crate::cluster::{
-    Batch, CoordinatorKey, Isolation, Leader, RequestError, ResponseError, SimCluster,
+    CoordinatorKey, Isolation, Leader, RequestError, ResponseError, ShareSession, SimCluster,
 };
 
 /// Each group has the name of its topic.
@@ -35,16 +32,16 @@ struct Deliveries {
     /// The leader epoch of each fetch that returned it, and when the fetch began and ended.
     fetches: Vec<(i32, Instant, Instant)>,
     may_be_accepted: bool,
-    /// The leader epoch and time of a successful accept or reject.
-    finished: Option<(i32, Instant)>,
+    /// The time of the first successful accept or reject.
+    finished: Option<Instant>,
 }
 
 struct ShareMember {
     tp: Tp,
     isolation: Isolation,
     deliveries: Rc<RefCell<BTreeMap<i64, Deliveries>>>,
-    topic_id: Option<Uuid>,
-    session_epoch: i32,
+    /// `None` after an error.
+    session: Option<ShareSession>,
 }
 
 pub(super) fn configure(cluster: &mut SimCluster) {
@@ -75,51 +72,14 @@ pub(super) fn spawn(clients: &mut Spawner<'_>) {
                 tp,
                 isolation,
                 deliveries: Rc::clone(&deliveries),
-                topic_id: None,
-                session_epoch: 0,
+                session: None,
             };
             clients.spawn(&format!("share consumer of {tp:?}"), member);
         }
     }
 }
 
-fn member_id(context: &Context) -> std::sync::Arc<str> {
-    format!("member-{}", context.next_record.writer).into()
-}
-
 impl ShareMember {
-    fn topics(
-        &self,
-        acknowledgement_batches: Vec<m::AcknowledgementBatch>,
-    ) -> Vec<m::AcknowledgeTopic> {
-        vec![m::AcknowledgeTopic {
-            topic_id: self.topic_id.unwrap_or_default(),
-            partitions: vec![m::AcknowledgePartition {
-                partition_index: self.tp.1,
-                acknowledgement_batches,
-            }],
-        }]
-    }
-
-    async fn join(&mut self, context: &mut Context) -> Outcome {
-        let node = context
-            .coordinator(CoordinatorKey::Group(self.tp.0))
-            .await?;
-        let request = Flexible(m::ShareGroupHeartbeatRequest {
-            group_id: self.tp.0.into(),
-            member_id: member_id(context),
-            subscribed_topic_names: Some(vec![self.tp.0.into()]),
-            ..Default::default()
-        });
-        let response = context.client.call(node, 1, &request).await?.0;
-        RequestError::check(response.error_code)?;
-        self.topic_id = response
-            .assignment
-            .and_then(|mut it| it.topic_partitions.pop())
-            .map(|it| it.topic_id);
-        Ok(())
-    }
-
     /// Fails unless the node leads in this epoch, which share requests do not state.
     async fn confirm(&self, context: &mut Context, leader: Leader) -> Outcome {
         context
@@ -130,88 +90,38 @@ impl ShareMember {
     }
 
     /// Returns the acquired offsets.
-    async fn fetch(&mut self, context: &mut Context, leader: Leader) -> Outcome<BTreeSet<i64>> {
-        let request = Flexible(m::ShareFetchRequest {
-            group_id: Some(self.tp.0.into()),
-            member_id: Some(member_id(context)),
-            share_session_epoch: self.session_epoch,
-            max_wait_ms: 100,
-            min_bytes: 1,
-            max_bytes: context.rng.pick(&[1, 1 << 20, 1 << 20]),
-            max_records: context.rng.pick(&[1, 7, 500]),
-            batch_size: 500,
-            share_acquire_mode: context.rng.pick(&[0, 1]),
-            topics: self.topics(Vec::new()),
-            ..Default::default()
-        });
-        let response = context.client.call(leader.node, 2, &request).await?.0;
-        RequestError::check(response.error_code)?;
-        self.session_epoch += 1;
-        let mut offsets = BTreeSet::new();
-        for found in response.responses.iter().flat_map(|it| &it.partitions) {
-            RequestError::check(found.error_code)?;
-            offsets.extend(
-                found
-                    .acquired_records
-                    .iter()
-                    .flat_map(|it| it.first_offset..=it.last_offset),
-            );
-            let batches =
-                Batch::parse_all(&found.records.0.concat().into()).expect("the batches are valid");
-            let records = batches
-                .iter()
-                .flat_map(|it| &it.records)
-                .filter(|it| offsets.contains(&it.offset));
-            if records
-                .inspect(|it| context.ledger().show(self.tp, self.isolation, it))
-                .count()
-                != offsets.len()
+    async fn fetch(
+        &self,
+        context: &mut Context,
+        session: &mut ShareSession,
+        node: i32,
+    ) -> Outcome<Vec<i64>> {
+        session.request.max_bytes = context.rng.pick(&[1, 1 << 20, 1 << 20]);
+        session.request.max_records = context.rng.pick(&[1, 7, 500]);
+        session.request.share_acquire_mode = context.rng.pick(&[0, 1]);
+        let began = now();
+        let records = session.fetch(&mut context.client, node).await?;
+        for record in &records {
+            context.ledger().show(self.tp, self.isolation, record);
+            if let Some(seen) = self.deliveries.borrow().get(&record.offset)
+                && seen.finished.is_some_and(|at| at < began)
             {
                 context.ledger().violate(format!(
-                    "share groups: not all of {offsets:?} in {:?} came with a record",
-                    self.tp
+                    "share groups: node {node} returned the finished offset {} of {:?}: {seen:?}",
+                    record.offset, self.tp
                 ));
             }
         }
-        Ok(offsets)
+        Ok(records.iter().map(|it| it.offset).collect())
     }
 
-    async fn acknowledge(
-        &mut self,
-        context: &mut Context,
-        leader: Leader,
-        outcomes: &[(i64, AcknowledgeType)],
-    ) -> Outcome {
-        let batches = outcomes
-            .iter()
-            .map(|&(offset, outcome)| m::AcknowledgementBatch {
-                first_offset: offset,
-                last_offset: offset,
-                acknowledge_types: vec![outcome as i8],
-            });
-        let request = Flexible(m::ShareAcknowledgeRequest {
-            group_id: Some(self.tp.0.into()),
-            member_id: Some(member_id(context)),
-            share_session_epoch: self.session_epoch,
-            is_renew_ack: false,
-            topics: self.topics(batches.collect()),
-        });
-        let response = context.client.call(leader.node, 2, &request).await?.0;
-        RequestError::check(response.error_code)?;
-        self.session_epoch += 1;
-        RequestError::check(response.responses[0].partitions[0].error_code)
-    }
-
-    async fn process(&mut self, context: &mut Context) -> Outcome {
+    async fn process(&self, context: &mut Context, session: &mut ShareSession) -> Outcome {
         let leader = context.leader(self.tp).await?;
-        if self.topic_id.is_none() {
-            self.join(context).await?;
-        }
-        if self.session_epoch == 0 {
+        if session.request.share_session_epoch == 0 {
             self.confirm(context, leader).await?;
         }
         let began = now();
-        let (offsets, received) = (self.fetch(context, leader).await?, now());
+        let (offsets, received) = (self.fetch(context, session, leader.node).await?, now());
         if offsets.is_empty() {
             return Ok(());
         }
@@ -225,19 +135,15 @@ impl ShareMember {
                     .rng
                     .pick(&[Accept, Accept, Accept, Accept, Release, Release, Reject]),
             );
-            if seen
-                .finished
-                .is_some_and(|(epoch, at)| epoch <= leader.epoch && at < began)
-            {
-                context.ledger().violate(format!("share groups: {leader:?} returned the finished offset {offset} of {:?}: {seen:?}", self.tp));
-            }
             seen.fetches.push((leader.epoch, began, received));
             seen.may_be_accepted |= outcome == Accept;
             outcomes.push((offset, outcome));
         }
         sleep(Duration::from_millis(context.rng.pick(&[0, 0, 100]))).await;
         let held_until = now();
-        self.acknowledge(context, leader, &outcomes).await?;
+        session
+            .acknowledge(&mut context.client, leader.node, &outcomes)
+            .await?;
         for (offset, outcome) in outcomes {
             let mut all = self.deliveries.borrow_mut();
             let seen = all.entry(offset).or_default();
@@ -250,7 +156,7 @@ impl ShareMember {
                 ));
             }
             if outcome != Release {
-                seen.finished = Some((leader.epoch, now()));
+                seen.finished.get_or_insert(now());
             }
         }
         Ok(())
@@ -283,14 +189,21 @@ impl ShareMember {
 
 impl Workload for ShareMember {
     async fn step(&mut self, context: &mut Context) -> Outcome {
-        self.process(context)
-            .await
-            .inspect_err(|_| self.session_epoch = 0)?;
+        let mut session = match self.session.take() {
+            Some(session) => session,
+            None => {
+                let node = context
+                    .coordinator(CoordinatorKey::Group(self.tp.0))
+                    .await?;
+                let member = format!("member-{}", context.next_record.writer);
+                ShareSession::join(&mut context.client, node, self.tp, &member).await?
+            }
+        };
+        self.process(context, &mut session).await?;
         if context.ledger().is_ending {
-            self.check_all_finished(context)
-                .await
-                .inspect_err(|_| self.session_epoch = 0)?;
+            self.check_all_finished(context).await?;
         }
+        self.session = Some(session);
         Ok(())
     }
 }

@@ -1,0 +1,93 @@
+//! Deliveries of a share group across changes of the leader.
+
+use tailwater_client::AcknowledgeType::Accept;
+use tailwater_metadata::config::ResourceKind;
+use tailwater_shards::sleep;
+use tailwater_sim::cluster::{KafkaClient, ShareSession, SimCluster};
+
+use crate::coordinators::move_coordinators_to_a;
+use crate::scenario::*;
+
+/// Starts a cluster in which A leads a partition with two records, and C is the group's coordinator.
+fn start_with_group() -> SimCluster {
+    // A leader stops serving by itself after a session without the controller.
+    let mut cluster = start_with(spec().with("broker.session.timeout.ms", "18000"), &[]);
+    cluster.retry("configure the group", async |client| {
+        let configs = [("share.auto.offset.reset", "earliest")];
+        client
+            .alter_configs(A, (ResourceKind::GROUP, TOPIC), &configs)
+            .await
+    });
+    move_coordinators_to_a(&mut cluster);
+    cluster.move_leader("__consumer_offsets", 0, C);
+    cluster.produce(TOPIC, 0, "second");
+    cluster.run_for(ms(1000));
+    cluster
+}
+
+async fn join(client: &mut KafkaClient, member: &str) -> ShareSession {
+    client.timeout = ms(20_000);
+    ShareSession::join(client, C, PARTITION, member)
+        .await
+        .unwrap()
+}
+
+#[test]
+pub(crate) fn deposed_leader_does_not_deliver_what_its_successor_accepted() {
+    let mut cluster = start_with_group();
+    cluster.partition(A, CONTROLLER);
+    cluster.move_leader(TOPIC, 0, B);
+    let late = cluster.run(async |client| {
+        let (mut old, mut new) = (join(client, "old").await, join(client, "new").await);
+        old.request.max_records = 1;
+        assert_eq!(old.fetch(client, A).await.unwrap().len(), 1);
+        assert_eq!(new.fetch(client, B).await.unwrap().len(), 2);
+        new.acknowledge(client, B, &[(0, Accept), (1, Accept)])
+            .await
+            .unwrap();
+        old.fetch(client, A).await
+    });
+    cluster.require(late.is_err(), "A is fenced");
+}
+
+#[test]
+pub(crate) fn accepted_records_stay_accepted_after_a_power_cut() {
+    let mut cluster = start_with_group();
+    cluster.delay_links(C, Some(ms(50)..ms(60)));
+    cluster.run(async |client| {
+        let mut member = join(client, "first").await;
+        member.fetch(client, A).await.unwrap();
+        member.acknowledge(client, A, &[(0, Accept)]).await.unwrap();
+    });
+    cluster.power_off_all();
+    cluster.end_faults();
+    cluster.wait_until_in_sync();
+    cluster.move_leader("__consumer_offsets", 0, C);
+    cluster.run_for(ms(2000));
+    let leader = cluster.wait_for_leader(TOPIC, 0, &[]);
+    let records = cluster.run(async move |client| {
+        join(client, "second")
+            .await
+            .fetch(client, leader)
+            .await
+            .unwrap()
+    });
+    cluster.require(
+        records.iter().map(|it| it.offset).eq([1]),
+        "only the unfinished record returns",
+    );
+}
+
+#[test]
+fn records_are_delivered_while_a_commit_takes_longer_than_the_lease() {
+    let mut cluster = start_with_group();
+    cluster.delay_links(C, Some(ms(300)..ms(320)));
+    cluster.run(async |client| {
+        let mut member = join(client, "member").await;
+        member.request.max_records = 1;
+        for offset in 0..2 {
+            assert_eq!(member.fetch(client, A).await.unwrap()[0].offset, offset);
+            sleep(ms(100)).await;
+        }
+    });
+}
