@@ -33,7 +33,7 @@ const ADDRESSES_MAX: usize = 4096;
 pub struct SignInSource {
     pub(crate) address: IpAddr,
     /// The client that a proxy which is not trusted has named. It can be forged, so it only divides the address's limit.
-    forwarded_for: Option<IpAddr>,
+    pub(crate) forwarded_for: Option<IpAddr>,
 }
 
 impl SignInSource {
@@ -68,12 +68,8 @@ fn count_recent(
         .count()
 }
 
-fn is_suspicious(attempts: &[Attempt], client: u64, now: Instant) -> bool {
-    count_recent(attempts, now, |it| it.1 == client) >= SUSPICIOUS_FAILURES_MIN
-}
-
 fn is_at_limit(attempts: &[Attempt], (user, client): (u64, u64), now: Instant) -> bool {
-    let limit = match is_suspicious(attempts, client, now) {
+    let limit = match count_recent(attempts, now, |it| it.1 == client) >= SUSPICIOUS_FAILURES_MIN {
         true => 1,
         false => FAILURES_PER_USER_MAX,
     };
@@ -87,13 +83,6 @@ impl SignInAttempts {
             self.hasher.hash_one(user),
             self.hasher.hash_one(source.forwarded_for),
         )
-    }
-
-    /// Returns whether a source has had many failures, for any user names.
-    pub(crate) fn is_suspicious(&self, source: SignInSource, now: Instant) -> bool {
-        let all = lock(&self.by_address);
-        let attempts = all.get(&limit_key(source.address));
-        attempts.is_some_and(|it| is_suspicious(it, self.key(source, "").1, now))
     }
 
     /// Counts an attempt before its result is known, so that concurrent attempts are limited too. Returns `false` if

@@ -57,6 +57,7 @@ mod process;
 mod proxies;
 mod quota;
 mod server;
+mod sign_in_queue;
 mod state_topic;
 #[cfg(test)]
 mod tests;

@@ -13,32 +13,22 @@ use prometheus_client::metrics::gauge::Gauge;
 use ring::hmac;
 use tailwater_client::SaslCredentials;
 use tailwater_security::{ANONYMOUS, random_bytes};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::attempts::FAILURE_WINDOW;
 use crate::audit::Actor;
-use crate::connections::limit_key;
 use crate::connector::Connector;
 use crate::credentials::{self, Credentials, Scheme};
 use crate::login::{EXPIRED, Login, VERIFY_INTERVAL};
-use crate::{
-    AuditLog, Budget, LoginId, Quota, ServiceError, SignInAttempts, SignInSource, lock, now_ms,
-};
+use crate::sign_in_queue::{QueuedAttempt, SignInQueues};
+use crate::{AuditLog, LoginId, ServiceError, SignInAttempts, SignInSource, lock, now_ms};
 
 /// Maximum logins, in total and of one principal. At a limit, the longest-idle one that is not in use is evicted.
 const LOGINS_MAX: usize = 1024;
 const LOGINS_PER_NAME_MAX: usize = 256;
 const IDLE_MAX: Duration = Duration::from_mins(15);
-/// Maximum attempts at the broker at once, in total and from one queue. They count as failures until they succeed, so the
-/// latter must be less than the limit of failures for one user. Others wait for up to [`QUEUE_TIMEOUT`].
-const RUNNING_ATTEMPTS_MAX: usize = 16;
-const RUNNING_ATTEMPTS_PER_QUEUE_MAX: usize = 4;
 /// Maximum remembered names of users that have signed in. At the limit, the oldest is forgotten.
 const KNOWN_NAMES_MAX: usize = 4096;
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum running and waiting attempts, in total and in one queue.
-const ATTEMPTS_MAX: usize = 1024;
-const ATTEMPTS_PER_QUEUE_MAX: usize = 256;
 /// Maximum remembered rejections. Further credentials count as a new failure each time.
 const REJECTIONS_MAX: usize = 4096;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -65,15 +55,11 @@ struct Table {
 }
 
 impl Table {
-    /// Returns the queue of an attempt. Each address has three, so that guesses at names through a proxy delay neither its other
-    /// clients nor the users who have signed in before. Guesses at their names soon reach the limit of failures.
-    fn queue_of(&self, address: IpAddr, name: &str, is_suspicious: bool) -> String {
-        let class = match self.known_names.iter().any(|it| it == name) {
-            true => "known",
-            false if is_suspicious => "suspicious",
-            false => "new",
-        };
-        format!("{} {class}", limit_key(address))
+    /// Returns whether credentials that are not in the cache have thereby been tested as a guess at a password.
+    fn has_other_password(&self, credentials: &Credentials) -> bool {
+        let mut logins = self.logins.values();
+        credentials.scheme == Scheme::Basic
+            && logins.any(|(it, _)| it.name == credentials.name && it.check().is_ok())
     }
 
     fn insert(&mut self, login: &Arc<Login>) -> Result<(), ServiceError> {
@@ -121,8 +107,7 @@ pub(crate) struct Logins {
     key: hmac::Key,
     table: Mutex<Table>,
     limiter: SignInAttempts,
-    attempts: Quota<String>,
-    running_attempts: Budget,
+    queues: SignInQueues,
 }
 
 impl Logins {
@@ -150,11 +135,7 @@ impl Logins {
             key: hmac::Key::new(hmac::HMAC_SHA256, &random_bytes::<32>()),
             table: Mutex::default(),
             limiter: SignInAttempts::default(),
-            attempts: Quota::new(ATTEMPTS_MAX, ATTEMPTS_PER_QUEUE_MAX),
-            running_attempts: Budget::with_share(
-                RUNNING_ATTEMPTS_MAX,
-                RUNNING_ATTEMPTS_PER_QUEUE_MAX,
-            ),
+            queues: SignInQueues::new(),
         }
     }
 
@@ -259,33 +240,27 @@ impl Logins {
             rejection.is_some_and(|rejection| now < rejection.retry),
         );
         let is_expired = credentials.expires_ms.is_some_and(|at| at <= now_ms());
-        if is_expired || is_early {
+        // Such a guess counts even if the broker never sees it.
+        let is_tested = !is_repeat && table.has_other_password(&credentials);
+        let (scheme, name) = (credentials.scheme, &credentials.name);
+        let error = if is_tested && !self.limiter.admit(source, &limiter_name(scheme, name), now) {
+            Some(ServiceError::TooManyFailures)
+        } else if is_expired {
+            Some(EXPIRED)
+        } else {
+            is_early.then_some(ServiceError::REJECTED)
+        };
+        if let Some(error) = error {
             drop(table);
-            let error = if is_expired {
-                EXPIRED
-            } else {
-                ServiceError::REJECTED
-            };
-            self.record_failure(
-                &credentials.name,
-                source.address,
-                scheme_name(credentials.scheme),
-                &error,
-            );
+            self.record_failure(name, source.address, scheme_name(scheme), &error);
             return Err(error);
         }
-        let queue = table.queue_of(
-            source.address,
-            &credentials.name,
-            self.limiter.is_suspicious(source, now),
-        );
-        let permit = self.attempts.try_acquire(queue.clone());
-        let permit = permit.ok_or(ServiceError::Busy("concurrent authentications"))?;
+        let queued = self.queues.push(source, table.known_names.contains(name))?;
         let logins = Arc::clone(self);
         let task = tokio::spawn(async move {
-            let attempt = Box::pin(logins.attempt(id, credentials, source, &queue, is_repeat));
+            let attempt =
+                Box::pin(logins.attempt(id, credentials, source, queued, is_repeat || is_tested));
             let outcome = std::panic::AssertUnwindSafe(attempt).catch_unwind().await;
-            drop(permit);
             logins.finish(id, outcome.unwrap_or(Err(ServiceError::Internal)))
         });
         let attempt = task.map(|joined| joined.unwrap_or(Err(ServiceError::Internal)));
@@ -301,11 +276,10 @@ impl Logins {
         id: LoginId,
         credentials: Credentials,
         source: SignInSource,
-        queue: &str,
-        is_repeat: bool,
+        queued: QueuedAttempt,
+        is_counted: bool,
     ) -> Result<Login, ServiceError> {
-        let running = timeout(QUEUE_TIMEOUT, self.running_attempts.acquire(queue, 1)).await;
-        let _running = running.map_err(|_| ServiceError::Busy("concurrent authentications"))?;
+        let _running = self.queues.wait_for_turn(&queued).await?;
         let Credentials {
             scheme,
             name,
@@ -318,10 +292,10 @@ impl Logins {
             self.record_failure(&name, source.address, scheme_name(scheme), &error);
             error
         };
-        if !is_repeat && !self.limiter.admit(source, &limited, Instant::now()) {
+        if !is_counted && !self.limiter.admit(source, &limited, Instant::now()) {
             return Err(failed(ServiceError::TooManyFailures));
         }
-        let mut was_checked = is_repeat;
+        let mut was_checked = is_counted;
         for (mechanism, sasl) in candidates {
             let is_token = matches!(sasl, SaslCredentials::Scram { by_token: true, .. });
             let mut kafka = self.kafka.clone();
@@ -455,19 +429,28 @@ mod tests {
         assert_eq!(table.logins.len(), LOGINS_MAX);
     }
 
-    #[test]
-    fn guessed_names_do_not_share_a_queue_with_known_users_or_other_addresses() {
-        let mut table = Table::default();
-        table.insert(&login(0, "alice")).unwrap();
-        table.logins.clear();
-        let queue = |host, name| table.queue_of([10, 0, 0, host].into(), name, true);
-        assert_ne!(
-            queue(1, "guess"),
-            table.queue_of([10, 0, 0, 1].into(), "new", false)
-        );
-        assert_eq!(queue(1, "guess"), queue(1, "another"));
-        assert_ne!(queue(1, "guess"), queue(1, "alice"));
-        assert_ne!(queue(1, "guess"), queue(2, "guess"));
+    #[tokio::test]
+    async fn guesses_at_a_cached_password_count_before_the_broker_sees_them() {
+        let kafka = Connector::new(tailwater_client::Config::new(Vec::new()));
+        let logins = Arc::new(Logins::new(
+            "test",
+            kafka,
+            vec!["PLAIN"],
+            AuditLog::default(),
+        ));
+        lock(&logins.table).insert(&login(0, "alice")).unwrap();
+        let source = SignInSource::new([10, 0, 0, 1].into(), &HeaderMap::new());
+        for guess in 1..=5 {
+            // This is `alice:x`.
+            let credentials =
+                Credentials::parse(Scheme::Basic, "YWxpY2U6eA==", &logins.mechanisms).unwrap();
+            assert!(
+                logins
+                    .join_attempt(login(guess, "").id, credentials, source)
+                    .is_ok()
+            );
+        }
+        assert!(logins.check_limit(source, Scheme::Basic, "alice").is_err());
     }
 
     #[test]

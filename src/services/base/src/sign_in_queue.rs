@@ -1,0 +1,109 @@
+//! The order in which the broker checks credentials. Each address takes its turn, and so does each client behind it.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::{Budget, Quota, QuotaPermit, ServiceError, SignInSource, limit_key};
+
+/// Maximum attempts at the broker at once, in total and from one queue. They count as failures until they succeed, so the
+/// latter must be less than the limit of failures for one user. Others wait for up to [`WAIT_MAX`].
+const RUNNING_MAX: usize = 16;
+const RUNNING_PER_QUEUE_MAX: usize = 4;
+const WAIT_MAX: Duration = Duration::from_secs(10);
+/// Maximum running and waiting attempts: in total, in one queue, and of one forwarded client in it.
+const ATTEMPTS_MAX: usize = 1024;
+const ATTEMPTS_PER_QUEUE_MAX: usize = 256;
+const ATTEMPTS_PER_CLIENT_MAX: usize = 32;
+/// Further attempts, of which a queue gets only as many as it can run, so that a few full queues do not exclude the others.
+const RESERVED_MAX: usize = 1024;
+const BUSY: ServiceError = ServiceError::Busy("concurrent authentications");
+
+/// The running and waiting attempts of one service.
+pub(crate) struct SignInQueues {
+    attempts: Quota<String>,
+    reserved: Quota<String>,
+    attempts_by_client: Quota<String>,
+    running: Budget,
+    running_by_client: Budget,
+}
+
+/// An attempt's place in a queue.
+pub(crate) struct QueuedAttempt {
+    queue: String,
+    client: String,
+    _permits: (QuotaPermit<String>, Option<QuotaPermit<String>>),
+}
+
+impl SignInQueues {
+    pub(crate) fn new() -> Self {
+        let all = ATTEMPTS_MAX + RESERVED_MAX;
+        Self {
+            attempts: Quota::new(ATTEMPTS_MAX, ATTEMPTS_PER_QUEUE_MAX),
+            reserved: Quota::new(RESERVED_MAX, RUNNING_PER_QUEUE_MAX),
+            attempts_by_client: Quota::new(all, ATTEMPTS_PER_CLIENT_MAX),
+            running: Budget::with_share(RUNNING_MAX, RUNNING_PER_QUEUE_MAX),
+            running_by_client: Budget::with_share(all, RUNNING_PER_QUEUE_MAX),
+        }
+    }
+
+    /// Adds an attempt, unless its queue is full. Each address has two, so that guesses at names through a proxy do not delay the
+    /// users who have signed in before. Guesses at their names soon reach the limit of failures.
+    pub(crate) fn push(
+        &self,
+        source: SignInSource,
+        is_known_name: bool,
+    ) -> Result<QueuedAttempt, ServiceError> {
+        let queue = format!("{} {is_known_name}", limit_key(source.address));
+        let client = format!("{queue} {:?}", source.forwarded_for);
+        let of_client = source.forwarded_for.map(|_| {
+            self.attempts_by_client
+                .try_acquire(client.clone())
+                .ok_or(BUSY)
+        });
+        let of_queue = [&self.attempts, &self.reserved]
+            .into_iter()
+            .find_map(|it| it.try_acquire(queue.clone()));
+        Ok(QueuedAttempt {
+            queue,
+            client,
+            _permits: (of_queue.ok_or(BUSY)?, of_client.transpose()?),
+        })
+    }
+
+    /// Waits until an attempt may run, and returns what it must hold meanwhile.
+    pub(crate) async fn wait_for_turn(
+        &self,
+        attempt: &QueuedAttempt,
+    ) -> Result<impl Send, ServiceError> {
+        let turn = async {
+            (
+                self.running_by_client.acquire(&attempt.client, 1).await,
+                self.running.acquire(&attempt.queue, 1).await,
+            )
+        };
+        timeout(WAIT_MAX, turn).await.map_err(|_| BUSY)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_queues_leave_room_for_other_clients_addresses_and_known_users() {
+        let queues = SignInQueues::new();
+        let push = |host, client: Option<u8>, is_known_name| {
+            let source = SignInSource {
+                address: [10, 0, 0, host].into(),
+                forwarded_for: client.map(|it| [192, 0, 2, it].into()),
+            };
+            queues.push(source, is_known_name).ok()
+        };
+        let fill = |host, client| Vec::from_iter(std::iter::from_fn(|| push(host, client, false)));
+        let _of_client = fill(0, Some(1));
+        assert!(push(0, Some(2), false).is_some());
+        let _of_addresses = Vec::from_iter((1..100).map(|host| fill(host, None)));
+        assert!(push(100, None, false).is_some() && push(1, None, true).is_some());
+    }
+}
