@@ -1,20 +1,18 @@
 //! Conversion of a record to a Tantivy document.
 
-use jiter::{Jiter, Peek};
 use tailwater_analytics_api::IndexSpec;
 use tailwater_embeddings::{TEXT_BYTES_MAX, normalize};
 use tailwater_source::Record;
 use tantivy::TantivyDocument;
 
 use crate::decoder::display;
+use crate::json::{JsonVisitor, is_vector_field};
 use crate::schema::{
     FIELDS, HEADERS, KEY, ValueKind, encode_date, encode_number, is_selected, key_term,
     signed_word_terms, value_term,
 };
 use crate::tokenizer::PATH_END;
 
-/// JSON that is nested deeper is indexed as plain text.
-const DEPTH_MAX: usize = 64;
 /// A field with a longer path is found only by words without a field name.
 const PATH_BYTES_MAX: usize = 200;
 /// The limit of [`RecordDocument::size_bytes`].
@@ -92,7 +90,6 @@ impl RecordDocument {
 struct Builder<'a> {
     /// `None` for the key and the headers, which are always indexed and never embedded.
     spec: Option<&'a IndexSpec>,
-    /// The current field's names, joined with dots. Array elements have the path of their array.
     path: String,
     buffer: String,
     output: RecordDocument,
@@ -115,59 +112,21 @@ impl Builder<'_> {
             self.add_string(&text);
         }
     }
+}
 
-    /// Returns `None` if `json` is invalid, possibly after adding a part of it.
-    fn add_json(&mut self, json: &[u8]) -> Option<()> {
-        let mut parser = Jiter::new(json);
-        let first = parser.peek().ok()?;
-        self.add_json_value(&mut parser, first, DEPTH_MAX)?;
-        parser.finish().ok()
+impl JsonVisitor for Builder<'_> {
+    fn path(&mut self) -> &mut String {
+        &mut self.path
     }
 
-    fn add_json_value(&mut self, parser: &mut Jiter, peek: Peek, depth_left: usize) -> Option<()> {
-        let depth_left = depth_left.checked_sub(1)?;
-        let is_vector = self
-            .spec
-            .and_then(|spec| spec.vectors.as_ref()?.field.as_ref())
-            == Some(&self.path);
-        match peek {
-            Peek::Null => parser.known_null().ok()?,
-            _ if is_vector => {
-                let start = parser.current_index();
-                parser.known_skip(peek).ok()?;
-                // NaN makes the vector invalid, while the value remains JSON.
-                self.output.vector = serde_json::from_slice(parser.slice_to_current(start))
-                    .unwrap_or_else(|_| vec![f32::NAN]);
-            }
-            Peek::String => self.add_string(parser.known_str().ok()?),
-            Peek::True | Peek::False => {
-                self.add_scalar(&parser.known_bool(peek).ok()?.to_string(), false)
-            }
-            Peek::Array => {
-                let mut next = parser.known_array().ok()?;
-                while let Some(element) = next {
-                    self.add_json_value(parser, element, depth_left)?;
-                    next = parser.array_step().ok()?;
-                }
-            }
-            Peek::Object => {
-                let parent_bytes = self.path.len();
-                let mut next = parser.known_object().ok()?;
-                while let Some(name) = next {
-                    self.path
-                        .extend([if parent_bytes == 0 { "" } else { "." }, name]);
-                    let value = parser.peek().ok()?;
-                    self.add_json_value(parser, value, depth_left)?;
-                    self.path.truncate(parent_bytes);
-                    next = parser.next_key().ok()?;
-                }
-            }
-            _ => self.add_scalar(
-                str::from_utf8(parser.known_number_bytes(peek).ok()?).ok()?,
-                true,
-            ),
-        }
-        Some(())
+    fn is_at_vector(&self) -> bool {
+        self.spec
+            .is_some_and(|spec| is_vector_field(spec, &self.path))
+    }
+
+    fn add_vector(&mut self, json: &[u8]) {
+        // NaN makes the vector invalid, while the value remains JSON.
+        self.output.vector = serde_json::from_slice(json).unwrap_or_else(|_| vec![f32::NAN]);
     }
 
     fn add_string(&mut self, text: &str) {

@@ -29,6 +29,7 @@ mod fetch;
 mod index;
 mod indexer;
 mod job_type;
+mod json;
 mod plain_text;
 mod query;
 mod ranking;

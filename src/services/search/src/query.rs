@@ -2,7 +2,6 @@
 
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
-use serde_json::Value;
 use tailwater_analytics_api::IndexSpec;
 use tantivy::Term;
 use tantivy::query::{
@@ -16,6 +15,7 @@ use tantivy::schema::{Field, IndexRecordOption};
 
 use crate::document::is_indexed_path;
 use crate::error::{Result, invalid};
+use crate::json::JsonQuery;
 use crate::plain_text::has_syntax;
 use crate::schema::{
     FIELDS, HEADERS, KEY, OFFSET, PARTITION, TIMESTAMP, ValueKind, encode_date, encode_number,
@@ -34,8 +34,12 @@ const BOOST_MAX: f64 = 1000.0;
 
 pub(crate) type BoxQuery = Box<dyn Query>;
 
-/// Compiles a query for an index of these fields. An empty query matches all records.
-pub(crate) fn compile(text: &str, indexed_fields: &[String]) -> Result<BoxQuery> {
+/// Compiles a query for an index. An empty query matches all records.
+pub(crate) fn compile(text: &str, spec: &IndexSpec) -> Result<BoxQuery> {
+    let indexed_fields = &spec.fields;
+    if let Some(json) = JsonQuery::parse(text, spec) {
+        return compile_json(json, indexed_fields);
+    }
     if text.trim().is_empty() || has_syntax(text) {
         return compile_syntax(text, indexed_fields);
     }
@@ -51,19 +55,13 @@ pub(crate) fn compile(text: &str, indexed_fields: &[String]) -> Result<BoxQuery>
 }
 
 /// Compiles a query like [`compile`], but finds a text that only looks like syntax, such as `localhost:9092`, if a
-/// record has exactly its words. A JSON object finds the records with its values.
-/// `has_matches` tells whether a query matches any record.
+/// record has exactly its words. `has_matches` tells whether a query matches any record.
 pub(crate) fn compile_or_quote(
     text: &str,
     spec: &IndexSpec,
     has_matches: impl Fn(&dyn Query) -> Result<bool>,
 ) -> Result<BoxQuery> {
-    let example = serde_json::from_str(text).ok().filter(Value::is_object);
-    let query = match &example {
-        Some(object) => compile_example(object, spec),
-        None => compile(text, &spec.fields),
-    };
-    let words = tokenize("", text);
+    let (query, words) = (compile(text, spec), tokenize("", text));
     if !has_syntax(text) || !(2..=TERMS_MAX).contains(&words.len()) {
         return query;
     }
@@ -73,7 +71,7 @@ pub(crate) fn compile_or_quote(
     match query {
         _ if !has_matches(&*quoted)? => query,
         // Other records may have the JSON in a string.
-        Ok(query) if example.is_some() => Ok(any_of(vec![query, quoted])),
+        Ok(query) if JsonQuery::parse(text, spec).is_some() => Ok(any_of(vec![query, quoted])),
         // As syntax, `404 NOT FOUND` and `java -jar` exclude the very records that they are from.
         Ok(query) if text.contains("NOT ") || !signs.is_empty() => Ok(any_of(vec![query, quoted])),
         Ok(query) if has_matches(&*query)? => Ok(query),
@@ -81,42 +79,27 @@ pub(crate) fn compile_or_quote(
     }
 }
 
-/// Returns a query for the records that have all indexed values of a JSON object in the same fields.
-fn compile_example(object: &Value, spec: &IndexSpec) -> Result<BoxQuery> {
+/// Returns a query for the records that have the words and numbers of `json` in the same fields.
+fn compile_json(json: JsonQuery<'_>, indexed_fields: &[String]) -> Result<BoxQuery> {
     let mut compiler = Compiler {
-        indexed_fields: &spec.fields,
+        indexed_fields,
         has_or: false,
         terms: 0,
         scans: 0,
     };
-    let vector_field = spec.vectors.as_ref().and_then(|it| it.field.as_ref());
-    let (mut pending, mut conditions) = (vec![(String::new(), object)], Vec::new());
-    while let Some((path, value)) = pending.pop() {
-        match value {
-            _ if value.is_null() || vector_field == Some(&path) => {}
-            Value::Array(items) => pending.extend(items.iter().map(|it| (path.clone(), it))),
-            Value::Object(members) => {
-                let dot = if path.is_empty() { "" } else { "." };
-                pending.extend(
-                    members
-                        .iter()
-                        .map(|(name, it)| (format!("{path}{dot}{name}"), it)),
-                );
-            }
-            _ => {
-                let text = value
-                    .as_str()
-                    .map_or_else(|| value.to_string(), str::to_owned);
-                if is_selected(&path, &spec.fields) && !tokenize("", &text).is_empty() {
-                    let has_name = is_indexed_path(&path) && path != KEY && column(&path).is_none();
-                    conditions
-                        .push(compiler.literal(&quoted_literal(has_name.then_some(path), text))?);
-                }
-            }
+    let mut conditions = Vec::new();
+    for (path, text, is_number) in json.values {
+        compiler.admit(&path, 0, 0)?;
+        let is_reserved = path == KEY || column(&path).is_some();
+        let has_name = is_indexed_path(&path)
+            && !is_reserved
+            && (!is_number || encode_number(&text).is_some());
+        if !tokenize("", &text).is_empty() {
+            conditions.push(compiler.literal(&quoted_literal(has_name.then_some(path), text))?);
         }
     }
     match conditions.is_empty() {
-        true => invalid("the JSON object has no word or number in an indexed field"),
+        true => invalid("the JSON has no value with letters or digits, and only those are indexed"),
         false => Ok(Box::new(BooleanQuery::intersection(conditions))),
     }
 }

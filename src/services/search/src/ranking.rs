@@ -84,7 +84,7 @@ impl Ranker<'_> {
     fn filters(&self, request: &SearchRequest, log_start: &Offsets) -> Result<Vec<BoxQuery>> {
         let mut filters = Vec::new();
         if let Some(filter) = &request.filter {
-            filters.push(compile(filter, &self.commit.identity.spec.fields)?);
+            filters.push(compile(filter, &self.commit.identity.spec)?);
         }
         if request.from_ms.or(request.to_ms).is_some() {
             filters.push(column_range(

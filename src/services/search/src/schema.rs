@@ -13,7 +13,7 @@ use crate::plain_text::signed_tokens;
 use crate::tokenizer::{PATH_END, tokenize};
 
 /// The version of the schema, the tokenizer and the term encoding. An index of another version is rebuilt.
-pub(crate) const FORMAT_VERSION: u32 = 3;
+pub(crate) const FORMAT_VERSION: u32 = 4;
 pub(crate) const TOKENIZER: &str = "path";
 pub(crate) const STEM_TOKENIZER: &str = "stem";
 

@@ -168,12 +168,18 @@ fn json_object_matches_its_values_by_field() {
     let values = [
         r#"{"a": {"n": -1.50, "tags": ["x y", true, null, ""]}, "_offset": "seven"}"#,
         r#"{"a": {"n": 1.5}, "tags": "x y"}"#,
+        r#"{"wei": 25000000000000000001}"#,
+        r#"[{"wei": 25000000000000000000, "f": 1E400}]"#,
     ];
     let mut index = Fixture::new(json!({}), false);
     index.write(0, values.map(Record::new));
-    index.assert_matches(values[0], &[0]);
+    for (offset, value) in (0..).zip(values) {
+        index.assert_matches(value, &[offset]);
+    }
     index.assert_matches(r#"{"tags": "x y"}"#, &[1]);
     index.assert_matches(r#"{"a": {"n": -1.5}, "tags": "x y"}"#, &[]);
+    let partial = Fixture::new(json!({"fields": ["a"]}), false);
+    assert!(partial.search(json!({"query": values[1]})).is_err());
 }
 
 #[test]
@@ -181,9 +187,9 @@ fn ignores_case_accents_and_unicode_forms() {
     let mut index = Fixture::new(json!({}), false);
     index.write(
         0,
-        ["José Straße", "Jose\u{301}s", "ＡＢＣ ﬁle ｶﾞｽ ΟΔΌΣ"].map(Record::new),
+        ["José Straße Łódź", "Jose\u{301}s", "ＡＢＣ ﬁle ｶﾞｽ ΟΔΌΣ"].map(Record::new),
     );
-    index.assert_matches("jose STRASSE", &[0]);
+    index.assert_matches("jose STRASSE lodz", &[0]);
     index.assert_matches("josés", &[1]);
     index.assert_matches("JOSÉ*", &[0, 1]);
     index.assert_matches("abc file ガス οδος", &[2]);

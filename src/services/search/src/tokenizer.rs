@@ -104,7 +104,16 @@ fn push_normalized(term: &mut String, word: &str) {
     let folded = composed
         .flat_map(char::to_uppercase)
         .flat_map(char::to_lowercase);
-    term.extend(folded.take(WORD_CHARS_MAX));
+    // Unicode does not decompose letters with a stroke.
+    let without_stroke = |c| match c {
+        'đ' => 'd',
+        'ħ' => 'h',
+        'ł' => 'l',
+        'ø' => 'o',
+        'ŧ' => 't',
+        other => other,
+    };
+    term.extend(folded.map(without_stroke).take(WORD_CHARS_MAX));
 }
 
 /// Returns the analyzer that turns `PATH\0Some texts` into the English stems `some` and `text`.
