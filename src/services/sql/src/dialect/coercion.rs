@@ -120,6 +120,8 @@ fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
             .clone(),
         Type::Int | Type::Text if families.len() == 1 => return None,
         Type::Int if has_text_column => Type::Numeric.data_type(),
+        // The text may have a time and a UTC offset.
+        Type::Date | Type::Timestamp if has_text_column => Type::Timestamptz.data_type(),
         Type::Numeric if families[0] >= Type::Int => DataType::Decimal128(38, scales.max()?),
         other => other.data_type(),
     })

@@ -95,7 +95,9 @@ impl ScalarUDFImpl for Conversion {
             (SUMMAND | AVERAGED | ORDERED, [Interval(_)]) => Duration(TimeUnit::Microsecond),
             (SUMMAND, [Int64 | UInt64]) => Decimal128(20, 0),
             (SUMMAND, [Decimal128(_, scale)]) => Decimal256(WIDE_PRECISION, *scale),
-            (SUMMAND | AVERAGED, [JSON]) => Decimal256(WIDE_PRECISION, FREE_SCALE),
+            (SUMMAND | AVERAGED, [from]) if from.is_string() => {
+                Decimal256(WIDE_PRECISION, FREE_SCALE)
+            }
             (AVERAGED, [from]) if from.is_integer() || from.is_decimal() => {
                 Decimal256(WIDE_PRECISION, FREE_SCALE)
             }
@@ -184,6 +186,7 @@ impl Quantifier {
         };
         match common {
             Some(Type::Json) => unordered_json(),
+            Some(Type::Date | Type::Timestamp) if types[0].is_string() => Ok(Type::Timestamptz),
             Some(common) => Ok(common),
             None => {
                 plan_err!("ANY and ALL need an array whose elements can be compared with the value")

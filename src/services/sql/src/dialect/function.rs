@@ -292,7 +292,14 @@ impl ScalarUDFImpl for Function {
         Ok(match overload.result {
             Type::Int | Type::Numeric => numbers::result_type(self.name, overload.result, types),
             // The session's zone is UTC, so a function of timestamps serves both types.
-            Type::Timestamp if bound.any(|pair| pair == (Type::Timestamptz, &Type::Timestamp)) => {
+            Type::Timestamp
+                if bound.any(|pair| {
+                    matches!(
+                        pair,
+                        (Type::Timestamptz | Type::Text | Type::Json, Type::Timestamp)
+                    )
+                }) =>
+            {
                 Type::Timestamptz.data_type()
             }
             Type::Array if Type::of(&types[0]) == Type::Array => types[0].clone(),
@@ -303,9 +310,21 @@ impl ScalarUDFImpl for Function {
     fn invoke_with_args(&self, call: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let types = Vec::from_iter(call.args.iter().map(ColumnarValue::data_type));
         let (overload, result) = (self.resolve(&types)?, call.return_type());
-        let prepare = |index: usize, value| {
-            convert(value, *overload.parameters.get(index).unwrap_or(&Type::Any))
+        // The UTC offset in text counts, except where PostgreSQL ignores it: in a cast, and in a literal beside a time without a zone.
+        let has_local_time = types
+            .iter()
+            .any(|it| matches!(Type::of(it), Type::Date | Type::Timestamp));
+        let has_offset = |index: usize| {
+            let is_literal = matches!(call.args[index], ColumnarValue::Scalar(_));
+            types[index].is_string() && self.name != "date" && !(is_literal && has_local_time)
         };
+        let prepare =
+            |index: usize, value| match *overload.parameters.get(index).unwrap_or(&Type::Any) {
+                to @ (Type::Date | Type::Timestamp) if has_offset(index) => {
+                    convert(convert(value, Type::Timestamptz)?, to)
+                }
+                to => convert(value, to),
+            };
         map_rows(&call, prepare, |row| {
             match !overload.is_variadic && row.contains(&Value::Null) {
                 true => Ok(Value::Null),
