@@ -189,6 +189,21 @@ def test_lists_can_be_indexed_and_unnested(broker, queries):
     assert queries.column(f"SELECT h.text FROM {topic} CROSS JOIN unnest(post.hashtags) h") == ["x", "y"]
 
 
+def test_text_keeps_its_utc_offset_where_a_time_is_needed(broker, queries):
+    topic = broker.topic()
+    broker.produce(topic, [{"at": "2024-03-01T23:00:00-05:00", "n": "1.5"}])
+    conditions = [
+        "extract(epoch FROM at) = 1709352000",
+        "date_trunc('day', at) = date '2024-03-02'",
+        "at + interval '1 hour' = timestamptz '2024-03-02 05:00Z'",
+        "at > date '2024-03-02'",
+        "at = timestamp '2024-03-02 04:00'",
+        "at = ANY(ARRAY[timestamp '2024-03-02 04:00'])",
+    ]
+    assert queries.rows(f"SELECT {', '.join(conditions)} FROM {topic}") == [[True] * len(conditions)]
+    assert queries.column(f"SELECT sum(n) + avg(n) = 3 FROM {topic}") == [True]
+
+
 def write_in_turn(broker, lake, values, **settings):
     """Sinks each value in a commit of its own, in all formats."""
     topic = broker.topic()
@@ -240,6 +255,12 @@ def test_sink_partitions_by_event_time_and_a_value(broker, lake):
     assert all(table.column("event") == [{"at": moment}] * 3 for table in tables)
     assert [str(field.transform) for field in iceberg.load().spec().fields] == ["day", "identity"]
     assert all(len(list(table.directory.glob("*=2024-02-29/region=eu/*.parquet"))) == 3 for table in (delta, parquet))
+
+
+def test_sink_does_not_guess_an_implausible_unit_of_time(broker, lake):
+    value = {"guessed": 31_536_000_000, "named": 31_536_000_000}
+    for table in write_in_turn(broker, lake, [value], types=["guessed=timestamp", "named=timestamp(ms)"]):
+        assert [table.column(name)[0] for name in (*value, "_overflow")] == [None, datetime(1971, 1, 1, tzinfo=UTC), '{"/guessed":31536000000}']
 
 
 def test_one_sink_reads_several_topics(broker, lake):

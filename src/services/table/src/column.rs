@@ -117,6 +117,8 @@ pub(crate) struct Column {
     pub(crate) fixed_bytes: usize,
     /// Whether a sink's text column has strings as JSON too.
     is_json: bool,
+    /// The unit of Unix times, if a hint names it.
+    time_unit: Option<TimeUnit>,
     validity: Vec<bool>,
     values: Values,
 }
@@ -170,14 +172,16 @@ impl Column {
             path,
             fixed_bytes: 1 + value_bytes,
             is_json: false,
+            time_unit: None,
             validity: Vec::new(),
             values,
         })
     }
 
-    /// Marks the columns that have the hint `json`. `path` is this one's name in hints.
+    /// Marks the columns that have the hint `json`, or a unit of time. `path` is this one's name in hints.
     pub(crate) fn apply_hints(&mut self, rules: &SinkRules, path: &str) {
         self.is_json = rules.hints.get(path) == Some(&ValueType::Any);
+        self.time_unit = rules.time_units.get(path).copied();
         match &mut self.values {
             Values::List { item, .. } => item.apply_hints(rules, path),
             Values::Struct(fields) => fields.apply_hints(rules, &format!("{path}.")),
@@ -378,7 +382,8 @@ impl Column {
         let (start, data_type) = (json.current_index(), self.field.data_type());
         let converted = match (&mut self.values, peek) {
             (Values::Integer(values), _) => {
-                scalar::integer(json, peek, data_type, context).map(|value| values.push(value))
+                scalar::integer(json, peek, data_type, self.time_unit, context)
+                    .map(|value| values.push(value))
             }
             (Values::Float(values), _) => {
                 scalar::float(json, peek, context.is_sink || context.has_schema)
@@ -460,7 +465,7 @@ impl Column {
             (Values::Bytes { .. }, _) => {
                 !self.is_json && !matches!(original[0], b'"' | b'[' | b'{')
             }
-            (_, DataType::Timestamp(..)) => scalar::has_nanoseconds(original),
+            (_, DataType::Timestamp(..)) => scalar::has_nanoseconds(original, self.time_unit),
             _ => false,
         }
     }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+use arrow::datatypes::TimeUnit;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use tailwater_schema::ValueType;
@@ -16,6 +17,8 @@ const FILTER_DEPTH_MAX: usize = 200;
 pub struct SinkRules {
     /// The types of new columns, by path. [`ValueType::Any`] is JSON text.
     pub hints: BTreeMap<String, ValueType>,
+    /// The units of Unix times, by path. Elsewhere their size decides.
+    pub time_units: BTreeMap<String, TimeUnit>,
     /// The paths that are removed from every record, ignoring case.
     pub excluded: Vec<String>,
     /// The paths whose time the table is partitioned by. Strings and numbers there become timestamps.
@@ -32,6 +35,16 @@ pub struct SinkRules {
     pub has_topic: bool,
 }
 
+fn parse_time_unit(type_name: &str) -> Option<TimeUnit> {
+    Some(match type_name.to_ascii_lowercase().as_str() {
+        "timestamp(s)" => TimeUnit::Second,
+        "timestamp(ms)" => TimeUnit::Millisecond,
+        "timestamp(us)" => TimeUnit::Microsecond,
+        "timestamp(ns)" => TimeUnit::Nanosecond,
+        _ => return None,
+    })
+}
+
 impl SinkRules {
     /// Adds a hint of the form `PATH=TYPE`.
     ///
@@ -39,14 +52,17 @@ impl SinkRules {
     /// The hint is malformed. The error is a message for the user.
     pub fn add_hint(&mut self, text: &str) -> Result<(), String> {
         let hint = text.rsplit_once('=');
-        let hint = hint.and_then(|(path, name)| Some((path.trim(), parse_type(name.trim())?)));
+        let unit = hint.and_then(|(_, name)| parse_time_unit(name.trim()));
+        let type_of = |name: &str| parse_type(name.trim()).or(unit.map(|_| ValueType::Timestamp));
+        let hint = hint.and_then(|(path, name)| Some((path.trim(), type_of(name)?)));
         let (path, hint) = hint.filter(|(path, _)| !path.is_empty()).ok_or_else(|| {
             format!(
                 "invalid type hint {text:?}: expected FIELD=TYPE with boolean, int, long, float, double, decimal(P,S), \
-                 string, json, binary, date or timestamp"
+                 string, json, binary, date, timestamp or timestamp(s|ms|us|ns)"
             )
         })?;
         self.hints.insert(path.to_owned(), hint);
+        self.time_units.extend(unit.map(|it| (path.to_owned(), it)));
         Ok(())
     }
 

@@ -1,10 +1,11 @@
 //! Conversions of JSON scalars. Each returns `None` if the value is malformed, has another type, or would change.
 
+use std::ops::Range;
 use std::sync::LazyLock;
 
 use arrow::array::timezone::Tz;
 use arrow::compute::kernels::cast_utils::{Parser, string_to_datetime};
-use arrow::datatypes::{DataType, Date32Type};
+use arrow::datatypes::{DataType, Date32Type, TimeUnit};
 use jiter::{Jiter, NumberAny, NumberInt, Peek};
 
 use crate::column::RowContext;
@@ -12,6 +13,9 @@ use crate::metadata::UTC;
 
 /// The fewest digits of a Unix time, so that `20240301` is not taken for one.
 const EPOCH_DIGITS_MIN: u32 = 9;
+/// The years 1 to 9999, and 1900 to 2099, in Unix seconds.
+const VALID_SECONDS: Range<i64> = -62_135_596_800..253_402_300_800;
+const PLAUSIBLE_SECONDS: Range<i64> = -2_208_988_800..4_102_444_800;
 
 static UTC_ZONE: LazyLock<Tz> = LazyLock::new(|| UTC.parse().expect("the offset is valid"));
 
@@ -21,6 +25,7 @@ pub(crate) fn integer(
     json: &mut Jiter<'_>,
     peek: Peek,
     data_type: &DataType,
+    unit: Option<TimeUnit>,
     context: &RowContext,
 ) -> Option<i64> {
     let mut number = || {
@@ -51,11 +56,15 @@ pub(crate) fn integer(
             let text = json.known_str().ok()?;
             match string_to_datetime(&*UTC_ZONE, text) {
                 Ok(time) => Some(time.timestamp_micros()),
-                Err(_) if context.is_sink => epoch(text.as_bytes()).or_else(|| iso_variant(text)),
+                Err(_) if context.is_sink => {
+                    epoch(text.as_bytes(), unit).or_else(|| iso_variant(text))
+                }
                 Err(_) => None,
             }
         }
-        DataType::Timestamp(..) if context.is_sink => epoch(json.known_number_bytes(peek).ok()?),
+        DataType::Timestamp(..) if context.is_sink => {
+            epoch(json.known_number_bytes(peek).ok()?, unit)
+        }
         DataType::Timestamp(..) => None,
         DataType::Int8 => i8::try_from(number()?).ok().map(i64::from),
         DataType::Int16 => i16::try_from(number()?).ok().map(i64::from),
@@ -79,9 +88,9 @@ fn iso_variant(text: &str) -> Option<i64> {
 }
 
 /// Returns whether the JSON of a timestamp or a Unix time has digits below the microsecond.
-pub(crate) fn has_nanoseconds(json: &[u8]) -> bool {
+pub(crate) fn has_nanoseconds(json: &[u8], unit: Option<TimeUnit>) -> bool {
     let text = str::from_utf8(json).unwrap_or_default().trim_matches('"');
-    match epoch(text.as_bytes()) {
+    match epoch(text.as_bytes(), unit) {
         Some(micros) => significant_digits(text) != significant_digits(&micros.to_string()),
         None => {
             let fraction = text.split(['.', ',']).nth(1).unwrap_or_default();
@@ -115,20 +124,24 @@ fn significant_digits(number: &str) -> String {
         .to_owned()
 }
 
-/// Converts a Unix time to microseconds. Its size tells whether it is in seconds, milliseconds, microseconds or nanoseconds,
-/// which is right from March 1973 to the year 5138.
-fn epoch(text: &[u8]) -> Option<i64> {
-    let (nanos, mut per_micro) = (parse_decimal(text, 9)?, 1000);
-    if nanos.unsigned_abs() < 10_u128.pow(EPOCH_DIGITS_MIN - 1 + 9) {
-        return None;
-    }
-    while per_micro <= 1000_i128.pow(4) {
-        if (nanos / per_micro).unsigned_abs() < 10_u128.pow(17) {
-            return nanos.div_euclid(per_micro).try_into().ok();
-        }
-        per_micro *= 1000;
-    }
-    None
+/// Converts a Unix time to microseconds. Without a unit its size decides, unless that gives an implausible year.
+fn epoch(text: &[u8], unit: Option<TimeUnit>) -> Option<i64> {
+    let billionths = parse_decimal(text, 9)?;
+    let digits = (billionths.unsigned_abs() / 1_000_000_000)
+        .checked_ilog10()
+        .map_or(0, |it| it + 1);
+    let divisor = 1000_i128.pow(match (unit, digits) {
+        (None, ..EPOCH_DIGITS_MIN) => return None,
+        (Some(TimeUnit::Second), _) | (None, ..12) => 1,
+        (Some(TimeUnit::Millisecond), _) | (None, ..15) => 2,
+        (Some(TimeUnit::Microsecond), _) | (None, ..18) => 3,
+        _ => 4,
+    });
+    let micros = i64::try_from(billionths.div_euclid(divisor)).ok()?;
+    let seconds = unit.map_or(PLAUSIBLE_SECONDS, |_| VALID_SECONDS);
+    seconds
+        .contains(&micros.div_euclid(1_000_000))
+        .then_some(micros)
 }
 
 /// Reads a double. A fraction is rounded to the nearest one, but an integer must keep its digits. Without
