@@ -151,7 +151,10 @@ impl Check {
                     .into_values()
                     .find_map(|it| it.status?.dead_letter_error)
                 {
-                    anyhow::bail!("group {group} cannot write its dead letters: {error}");
+                    return Ok((
+                        CRITICAL,
+                        format!("group {group} cannot write its dead letters: {error}"),
+                    ));
                 }
                 let lag: i64 = lag.values().map(|lag| lag.offsets()).sum();
                 Ok((

@@ -548,6 +548,7 @@ impl Reset {
             return Ok(());
         };
         self.warn_if_active(&mut client);
+        crate::share_groups::warn_of_pending_dead_letters(&mut client, &self.group);
         if self.execute.is_confirmed() {
             let offsets: Committed = changes
                 .into_iter()
@@ -584,6 +585,7 @@ impl Delete {
         let rows = |client: &mut BlockingClient| {
             let row = |name: &String| {
                 let state = block_on(client.describe_group(name))?.state;
+                crate::share_groups::warn_of_pending_dead_letters(client, name);
                 let committed = block_on(client.committed(name))?;
                 Ok(vec![json!(name), json!(state), json!(committed.len())])
             };

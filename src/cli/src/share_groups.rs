@@ -1,4 +1,4 @@
-//! `groups describe` for share groups.
+//! The parts of `groups` for share groups.
 
 use serde_json::json;
 use tailwater_client::{Group, block_on};
@@ -59,4 +59,16 @@ pub(crate) fn rows(client: &mut BlockingClient, group: &Group) -> anyhow::Result
         row.resize(COLUMNS.len(), json!(null));
     }
     Ok(rows)
+}
+
+/// Warns if resetting or deleting a group would discard dead letters. Other kinds of group have none.
+pub(crate) fn warn_of_pending_dead_letters(client: &mut BlockingClient, group: &str) {
+    for ((topic, index), it) in block_on(client.share_offsets(group)).unwrap_or_default() {
+        if let Some(count @ 1..) = it.status.map(|it| it.pending_dead_letters) {
+            notice!(
+                "warning: group {group} has {} in {topic}-{index}; resetting or deleting that offset discards them",
+                tailwater_terminal::counted(count, "pending dead letter")
+            );
+        }
+    }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use tailwater_client::{
     AcknowledgeType, ConfigChange, ConfigResource, ShareConsumer, Thread, block_on,
 };
+use tailwater_metadata::config::DEAD_LETTER_TOPIC_CONFIG;
 use tailwater_terminal::notice;
 
 use super::{Consume, Printer};
@@ -31,6 +32,18 @@ impl Consume {
             anyhow::bail!("{group} is not a share group; use --group, or choose another name");
         }
         let configs = block_on(client.resource_configs(&resource)).unwrap_or_default();
+        let dead_letter_topic = configs.get(DEAD_LETTER_TOPIC_CONFIG);
+        if self.reject
+            && dead_letter_topic.is_some_and(|it| it.value.as_ref().is_none_or(String::is_empty))
+        {
+            notice!(
+                "warning: share group {group} has no {DEAD_LETTER_TOPIC_CONFIG}, so rejected records are skipped"
+            );
+        }
+        let reset = format!(
+            "tailwater groups reset {group} --topic {} --to start --yes",
+            self.topic
+        );
         let start = configs.get(RESET_CONFIG).and_then(|it| it.value.as_deref());
         if !block_on(client.share_offsets(group))?
             .keys()
@@ -48,13 +61,13 @@ impl Consume {
                 )?;
             } else if start == Some("latest") {
                 notice!(
-                    "share group {group} starts at the end of {}; for older records, run `tailwater groups reset {group} --to start`",
+                    "share group {group} starts at the end of {}; for older records, run `{reset}`",
                     self.topic
                 );
             }
         } else if self.from_beginning {
             notice!(
-                "share group {group} continues where it stopped; to start again, run `tailwater groups reset {group} --to start`"
+                "share group {group} continues where it stopped; to start again, run `{reset}`"
             );
         }
         let mut consumer = ShareConsumer::new(client, group, &[&self.topic]);

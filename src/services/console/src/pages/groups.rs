@@ -74,34 +74,35 @@ pub(super) struct GroupLags {
 }
 
 /// Returns the offsets whose distance from the end is a share group's lag.
-async fn share_positions(client: &mut Kafka, group: &str) -> Result<tailwater_client::Committed> {
-    let offsets = client
-        .share_offsets(group)
-        .await?
-        .into_iter()
-        .filter(|it| it.1.start_offset >= 0);
-    Ok(offsets
+fn share_positions(offsets: &ShareOffsets) -> Committed {
+    let started = offsets.iter().filter(|it| it.1.start_offset >= 0);
+    started
         .map(|(at, it)| {
             (
-                at,
-                it.start_offset + it.status.map_or(0, |status| status.finished),
+                at.clone(),
+                it.start_offset + it.status.as_ref().map_or(0, |it| it.finished),
             )
         })
-        .collect())
+        .collect()
 }
 
 impl GroupLags {
     pub(super) async fn load(client: &mut Kafka) -> Result<Self> {
-        let (groups, cluster) = (client.list_groups().await?, client.describe(None).await?);
+        let (mut groups, cluster) = (client.list_groups().await?, client.describe(None).await?);
         let names: Vec<_> = groups.iter().map(|listed| listed.group.clone()).collect();
         let mut committed = kafka::committed(client, &cluster, &names).await;
-        for listed in groups.iter().filter(|it| it.kind == "share") {
-            committed.extend(
-                share_positions(client, &listed.group)
-                    .await
-                    .ok()
-                    .map(|it| (listed.group.clone(), it)),
-            );
+        for listed in groups.iter_mut().filter(|it| it.kind == "share") {
+            let Ok(offsets) = client.share_offsets(&listed.group).await else {
+                continue;
+            };
+            committed.insert(listed.group.clone(), share_positions(&offsets));
+            if offsets
+                .values()
+                .flat_map(|it| &it.status)
+                .any(|it| it.dead_letter_error.is_some())
+            {
+                listed.state.push_str(", dead letters failing");
+            }
         }
         let partitions = committed
             .values()
@@ -178,7 +179,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let group = cx.client.describe_group(&name).await?;
     // The broker omits the topics that the user may not describe.
     let committed = match group.is_share_group() {
-        true => share_positions(&mut cx.client, &name).await?,
+        true => share_positions(&cx.client.share_offsets(&name).await?),
         false => cx.client.committed(&name).await?,
     };
     let assigned = group.members.iter().flat_map(|member| &member.assigned);
