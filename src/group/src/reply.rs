@@ -58,6 +58,24 @@ pub enum Reply {
 /// and the Kafka response built from that reply.
 const ENTRY_BYTES: usize = 160;
 
+fn streams_group_bytes(group: &DescribedStreamsGroup) -> usize {
+    let parts = group
+        .topology
+        .iter()
+        .flat_map(|it| &it.subtopologies)
+        .flatten();
+    let topics = parts.flat_map(|it| {
+        it.state_changelog_topics
+            .iter()
+            .chain(&it.repartition_source_topics)
+    });
+    // An empty pair of strings takes far more memory than its three encoded bytes.
+    let entries = topics
+        .map(|it| 1 + it.topic_configs.len())
+        .chain(group.members.iter().map(|it| 1 + it.client_tags.len()));
+    4 * group.encoded(0).len() + ENTRY_BYTES * entries.sum::<usize>()
+}
+
 impl Reply {
     /// Estimates the memory taken by the group state that is copied into a read-only reply and into the Kafka response
     /// built from it.
@@ -72,7 +90,7 @@ impl Reply {
                 group.members.iter().map(ConsumerMember::bytes).sum()
             }
             Reply::ShareDescribed(group) => group.iter().map(|it| 4 * it.encoded(0).len()).sum(),
-            Reply::StreamsDescribed(group) => group.iter().map(|it| 4 * it.encoded(0).len()).sum(),
+            Reply::StreamsDescribed(group) => group.iter().map(streams_group_bytes).sum(),
             Reply::ShareOffsets(offsets) => 2 * ENTRY_BYTES * offsets.iter().flatten().count(),
             Reply::ShareState(state) => state
                 .iter()

@@ -3,6 +3,7 @@ import contextlib
 import itertools
 import os
 import signal
+import time
 
 import pytest
 from clients.diff import protocol
@@ -150,6 +151,35 @@ def test_the_command_acquires_only_what_it_prints(deploy):
             cluster.produce("jobs", "abc", partition=partition)
         assert sorted(value for _ in range(9) for value in take(cluster, "jobs", 1)) == list("aaabbbccc")
         assert [row["redeliveries"] for row in cluster.cli.rows("groups", "describe", "jobs")] == [0] * 3
+
+
+def test_a_slow_member_reads_all_partitions_of_a_leader(deploy):
+    with deploy("queue-turns", StableCluster) as cluster:
+        cluster.start().cli.run("configs", "set", "--group", "jobs", "share.auto.offset.reset=earliest")
+        unread, node = {0, 1}, cluster.running()[0]
+        assignments = [{"partition_index": index, "broker_ids": [1, 2, 3]} for index in unread]
+        topic = {"name": "jobs", "num_partitions": -1, "replication_factor": -1, "assignments": assignments}
+        assert node.call(19, 5, {"topics": [topic], "timeout_ms": 60_000})["topics"][0]["error_code"] == 0
+        cluster.wait("all nodes know the topic", lambda: all(it.partitions("jobs") for it in cluster.running()))
+        for partition in [*unread] * 10:
+            cluster.produce("jobs", "a", partition=partition)
+        with ShareConsumer({"bootstrap.servers": cluster.bootstrap, "group.id": "jobs", "max.poll.records": 1}) as member:
+            member.subscribe(["jobs"])
+            for _ in range(5):
+                unread -= {*cluster.wait("a record arrives", lambda: [it.partition() for it in member.poll(1)])}
+                # This outlasts the leader's lease.
+                time.sleep(1.3)
+        assert not unread
+
+
+def test_a_topic_cannot_take_its_own_dead_letters(broker):
+    topic = queue(broker, "ab")
+    broker.cli.run("consume", topic, "--share-group", topic, "--follow", "-n", 1, "--reject", says="rejected records are skipped")
+    broker.cli.run("configs", "set", "--group", topic, f"{DEAD_LETTER_TOPIC}={topic}")
+    take(broker, topic, 1, "--reject")
+    broker.wait("the status has the error", lambda: "would fail again" in (status(broker, topic)["error"] or ""))
+    broker.cli.run("check", "lag", topic, status=2)
+    broker.cli.run("groups", "delete", topic, "--yes", says="1 pending dead letter")
 
 
 def test_dead_letters_need_their_owners_permissions(broker):

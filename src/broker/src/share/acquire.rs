@@ -41,13 +41,25 @@ pub(super) struct Acquired {
     pub(super) retained_bytes: usize,
     /// The size of a first batch that needs a larger reservation, or 0.
     pub(super) oversized_batch_bytes: usize,
-    /// Whether to ask again without waiting for the marker.
-    pub(super) has_more: bool,
-    /// Whether the state must be written first. The marker is set after that.
-    pub(super) awaits_write: bool,
+    pub(super) readiness: Readiness,
+}
+
+/// When a session should ask a partition again: at once if it is `Ready`, and otherwise when the marker is set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Readiness {
+    Ready,
+    AwaitingRecords,
+    /// A write of the state must complete first.
+    AwaitingWrite,
+    /// There are records, and a write has just been requested to renew the lease.
+    RenewingLease,
 }
 
 impl Acquired {
+    fn with(self, readiness: Readiness) -> Self {
+        Self { readiness, ..self }
+    }
+
     fn traffic(&self) -> Traffic {
         let ranges = self.fetch.acquired.iter();
         Traffic {
@@ -73,14 +85,10 @@ pub(super) async fn acquire(
         records: Vec::new(),
         retained_bytes: 0,
         oversized_batch_bytes: 0,
-        has_more: false,
-        awaits_write: false,
+        readiness: Readiness::AwaitingRecords,
     };
     if !share.attach(broker, holder, request.marker, request.is_added)? {
-        return Ok(Acquired {
-            awaits_write: true,
-            ..result
-        });
+        return Ok(result.with(Readiness::AwaitingWrite));
     }
     if mutant::is(Mutant::ShareLockIgnored) {
         share.change(broker, |window, rules| window.release(rules, |_, _| true));
@@ -98,24 +106,17 @@ pub(super) async fn acquire(
     );
     let read = read_as_leader(broker, request.key.1, from, settings.isolation, limits).await;
     if from < share.log.log_start() || !share.is_ready_for(holder) {
-        return Ok(Acquired {
-            has_more: true,
-            ..result
-        });
+        return Ok(result.with(Readiness::Ready));
     }
     if let Some(error) = read.error {
         return Err(error.into());
     }
     if read.bytes > 0 && !share.check_lease(broker, holder, request.as_of) {
-        return Ok(Acquired {
-            awaits_write: true,
-            ..result
-        });
+        return Ok(result.with(Readiness::RenewingLease));
     }
+    result.oversized_batch_bytes = read.oversized_batch_bytes;
     // Without `starved`, an empty read is at the end of the log, or waits for tiered storage.
-    (result.has_more, result.oversized_batch_bytes) =
-        (read.bytes > 0 || read.starved, read.oversized_batch_bytes);
-    if !result.has_more {
+    if read.bytes == 0 && !read.starved {
         return Ok(result);
     }
     result.records = share.change(broker, |window, rules| {
@@ -125,7 +126,7 @@ pub(super) async fn acquire(
         result.retained_bytes = read.retained_bytes.max(read.bytes);
         broker.count_traffic(request.key.1.topic, result.traffic());
     }
-    Ok(result)
+    Ok(result.with(Readiness::Ready))
 }
 
 /// Acquires what is still available of a read that began at `from`, and returns the batches that contain it.

@@ -79,6 +79,17 @@ fn check_owner(
     })
 }
 
+fn check_target(name: &str, source: &str, is_compacted: bool) -> Result<(), BrokerError> {
+    let rule = if name == source {
+        "must not be read by the group, where a copy would fail again"
+    } else if is_compacted {
+        "must not be compacted, which would delete records with the same key"
+    } else {
+        return Ok(());
+    };
+    Err(MetadataError::InvalidConfig(format!("The dead-letter topic {name} {rule}.")).into())
+}
+
 /// Writes until no dead letter is left. One that the topic refuses does not hold up the others, and is tried again when the
 /// metadata changes.
 pub(super) async fn write_all(broker: Rc<BrokerShard>, share: Rc<SharePartition>) {
@@ -154,20 +165,14 @@ async fn write(
     let _permit = broker.shares.dead_letter_batches.acquire(1).await;
     let (image, (group, tp), source) = (broker.image(), &share.key, share.log.topic().name.clone());
     let name: String = group_value(&image, group, DEAD_LETTER_TOPIC_CONFIG);
-    // A copy in the same topic would be delivered and fail again, forever.
-    if name.is_empty() || *name == *source {
+    if name.is_empty() {
         return Ok(letters.len());
     }
     check_owner(&image, group, &source, &name)?;
     let target = image
         .topic(&name)
         .ok_or_else(|| BrokerError::from(MetadataError::NoSuchTopic(name.clone())))?;
-    if target.config.compact {
-        let reason = format!(
-            "The dead-letter topic {name} must not be compacted, which would delete records with the same key."
-        );
-        return Err(BrokerError::from(MetadataError::InvalidConfig(reason)).into());
-    }
+    check_target(&name, &source, target.config.compact)?;
     let (mut slices, mut end) = (Vec::new(), share.log.log_start());
     if !group_value::<bool>(&image, group, DEAD_LETTER_COPY_CONFIG) {
         end = i64::MAX;

@@ -17,7 +17,7 @@ use tailwater_group::{
 use tailwater_metadata::TopicTarget;
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::sync::Notify;
-use tailwater_shards::{spawn, timeout};
+use tailwater_shards::{now, spawn, timeout};
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
@@ -46,6 +46,8 @@ const REQUEST_BYTES_MAX: usize = 1 << 20;
 const QUEUED_MAX: usize = 16_384;
 const DECODED_BYTES_MAX: usize = 48 << 20;
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+/// How often a call checks that its node has not been replaced, as when it hangs.
+const FAILOVER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 tailwater_codec::flexible_structs! {
@@ -158,24 +160,17 @@ pub(super) async fn call(
     broker: &Rc<BrokerShard>,
     call: PeerCall,
 ) -> Result<PeerResult, ShareError> {
-    let leader = || {
-        Some(
-            broker
-                .image()
-                .topic_by_id(call.topic)?
-                .state(call.partition)?
-                .leader,
-        )
+    let (group, topic, partition) = (call.group.clone(), call.topic, call.partition);
+    let lane = match call.kind {
+        APPEND => ShareLane::DeadLetters,
+        STATUS | RESUME | REFRESH => ShareLane::Status,
+        _ => ShareLane::State,
     };
-    let (node, lane) = match call.kind {
-        APPEND => (leader(), ShareLane::DeadLetters),
-        STATUS | RESUME | REFRESH => (leader(), ShareLane::Status),
-        _ => (
-            leader_of::<GroupCoordinatorShard>(broker, &call.group).map(|it| it.0),
-            ShareLane::State,
-        ),
+    let find_node = || match lane {
+        ShareLane::State => leader_of::<GroupCoordinatorShard>(broker, &group).map(|it| it.0),
+        _ => Some(broker.image().topic_by_id(topic)?.state(partition)?.leader),
     };
-    let Some(node) = node.filter(|it| *it >= 0 && *it != broker.broker_id()) else {
+    let Some(node) = find_node().filter(|it| *it >= 0 && *it != broker.broker_id()) else {
         return Box::pin(handle(broker, call)).await;
     };
     let pending = Rc::new(PendingCall {
@@ -197,7 +192,15 @@ pub(super) async fn call(
         }
         queue.push_back(Rc::downgrade(&pending));
     }
-    _ = timeout(CALL_TIMEOUT, pending.done.notified()).await;
+    let deadline = now() + CALL_TIMEOUT;
+    while timeout(FAILOVER_CHECK_INTERVAL, pending.done.notified())
+        .await
+        .is_err()
+    {
+        if now() >= deadline || find_node() != Some(node) {
+            break;
+        }
+    }
     match pending.result.take().filter(|it| it.state.is_valid()) {
         Some(result) if result.error_code == 0 => Ok(result),
         Some(result) => Err(ShareError {

@@ -19,7 +19,7 @@ use tailwater_shards::{
 use tailwater_storage::TopicPartition;
 use uuid::Uuid;
 
-use super::acquire::{AcquireRequest, acquire};
+use super::acquire::{AcquireRequest, Acquired, Readiness, acquire};
 use super::partition::COMMIT_WAIT_MAX;
 use super::{SettingsCache, ShareError, ShareKey, ShareMemory};
 use crate::broker::BrokerShard;
@@ -80,8 +80,10 @@ struct ShareSession {
     ready: BTreeSet<usize>,
     /// The slots that have not been asked since they were added.
     added: BTreeSet<usize>,
-    /// The slots for whose state to be written the current fetch waits.
-    awaiting_write: BTreeSet<usize>,
+    /// When the current request arrived.
+    request_start: Instant,
+    /// Since when the current fetch has waited for the lease of `next_slot`.
+    renewing_since: Option<Instant>,
     /// Where the next fetch starts, so that all partitions take turns.
     next_slot: usize,
     settings: SettingsCache,
@@ -181,6 +183,7 @@ impl Broker {
         let mut session = sessions
             .remove(key)
             .map_or_else(|| ShareSession::new(self, &key.0, principal), Ok)?;
+        (session.request_start, session.renewing_since) = (now(), None);
         if is_fetch {
             session.update(request)?;
         }
@@ -207,7 +210,8 @@ impl ShareSession {
             group: group.clone(),
             principal: principal.clone(),
             added: BTreeSet::new(),
-            awaiting_write: BTreeSet::new(),
+            request_start: now(),
+            renewing_since: None,
             id: HolderId(shard.fetches.next_watch_set()),
             next_epoch: 0,
             slots: Vec::new(),
@@ -319,8 +323,8 @@ impl ShareSession {
 
     /// Reads and waits until there are records or an error. It holds no memory while it waits.
     ///
-    /// It waits beyond `max_wait` for a write that it has caused, and then uses the lease as of the time before that write. Otherwise
-    /// nothing would be delivered while a commit takes longer than the lease.
+    /// A partition keeps its turn while its lease is renewed, or a slow member would read only those that it acknowledges. That may
+    /// exceed `max_wait`, or nothing would be delivered while a commit takes longer than the lease.
     async fn fetch(
         &mut self,
         request: &ShareFetchRequest,
@@ -329,23 +333,18 @@ impl ShareSession {
         lags: &dyn Fn() -> bool,
         outcome: &mut ShareOutcome,
     ) {
-        let (broker, began) = (self.broker.inner.clone(), now());
+        let (broker, deadline) = (self.broker.inner.clone(), now() + max_wait);
         let (memory, bytes_max) = (
             broker.fetches.memory(),
             (request.max_bytes.max(1) as usize).min(broker.settings().fetch_bytes_max),
         );
         let mut needed = memory.reservation(bytes_max);
         self.signals.set_needed(request.min_bytes.max(1) as u64);
-        self.awaiting_write.clear();
-        let mut as_of = began;
         loop {
-            if self.awaiting_write.is_empty() {
-                as_of = now();
-            }
             self.signals.take(|slot| _ = self.ready.insert(slot));
             self.signals.reset_total();
             self.ready.retain(|slot| self.slots[*slot].1);
-            if !self.ready.is_empty() {
+            if self.can_acquire() {
                 let mut reservation = memory
                     .reserve(needed, lags() || memory.needs_lagging_half(needed))
                     .await;
@@ -358,7 +357,7 @@ impl ShareSession {
                     },
                 );
                 let (retained, oversized) = self
-                    .acquire_round(request, limits, as_of, authorize, outcome)
+                    .acquire_round(request, limits, authorize, outcome)
                     .await;
                 if retained > 0 {
                     reservation.shrink_to(retained as u64);
@@ -368,9 +367,9 @@ impl ShareSession {
                     continue;
                 }
             }
-            let deadline = match self.awaiting_write.is_empty() {
-                true => began + max_wait,
-                false => began + max_wait.max(COMMIT_WAIT_MAX),
+            let deadline = match self.renewing_since {
+                Some(_) => deadline.max(self.request_start + COMMIT_WAIT_MAX),
+                None => deadline,
             };
             if now() >= deadline
                 || broker.is_stopping()
@@ -378,16 +377,23 @@ impl ShareSession {
             {
                 return;
             }
-            match self.ready.is_empty() {
-                true => {
+            match self.can_acquire() {
+                false => {
                     _ = timeout(
                         deadline - now(),
                         select(pin!(self.signals.wait()), pin!(broker.stopping.notified())),
                     )
                     .await
                 }
-                false => yield_now().await,
+                true => yield_now().await,
             }
+        }
+    }
+
+    fn can_acquire(&self) -> bool {
+        match self.renewing_since {
+            Some(_) => self.ready.contains(&self.next_slot),
+            None => !self.ready.is_empty(),
         }
     }
 
@@ -397,7 +403,6 @@ impl ShareSession {
         &mut self,
         request: &ShareFetchRequest,
         limits: (usize, usize),
-        as_of: Instant,
         authorize: Authorize<'_>,
         outcome: &mut ShareOutcome,
     ) -> (usize, usize) {
@@ -412,7 +417,8 @@ impl ShareSession {
             if fetch.records_left <= 0 || retained >= limits.0 {
                 break;
             }
-            let tp = self.slots[slot].0;
+            let (tp, renewing_since) = (self.slots[slot].0, self.renewing_since.take());
+            let as_of = renewing_since.unwrap_or_else(now);
             let part = AcquireRequest {
                 key: (self.group.clone(), tp),
                 principal: self.principal.clone(),
@@ -423,15 +429,7 @@ impl ShareSession {
                 bytes_max: limits.0 - retained,
                 first_batch_bytes_max: if retained == 0 { limits.1 } else { 0 },
             };
-            let call = async move |broker: &Rc<BrokerShard>| acquire(broker, part).await;
-            match async {
-                self.broker
-                    .inner
-                    .invoke_on(self.route(tp, authorize)?, CallKind::Client, call)
-                    .await?
-            }
-            .await
-            {
+            match self.acquire_from(part, authorize).await {
                 Err(ShareError { code, message }) => {
                     let partition = outcome.of(tp);
                     (partition.error_code, partition.error_message) = (code, Some(message));
@@ -440,12 +438,16 @@ impl ShareSession {
                     return (0, found.oversized_batch_bytes);
                 }
                 Ok(found) if found.records.is_empty() => {
-                    match found.awaits_write {
-                        true => self.awaiting_write.insert(slot),
-                        false => self.awaiting_write.remove(&slot),
-                    };
-                    if !found.has_more {
+                    if found.readiness != Readiness::Ready {
                         self.ready.remove(&slot);
+                    }
+                    let is_still_renewing =
+                        found.readiness == Readiness::AwaitingWrite && renewing_since.is_some();
+                    if retained == 0
+                        && (found.readiness == Readiness::RenewingLease || is_still_renewing)
+                    {
+                        (self.next_slot, self.renewing_since) = (slot, Some(as_of));
+                        break;
                     }
                 }
                 Ok(found) => {
@@ -461,6 +463,19 @@ impl ShareSession {
             work.spend(8).await;
         }
         (retained, 0)
+    }
+
+    async fn acquire_from(
+        &self,
+        part: AcquireRequest,
+        authorize: Authorize<'_>,
+    ) -> Result<Acquired, ShareError> {
+        let owner = self.route(part.key.1, authorize)?;
+        let call = async move |broker: &Rc<BrokerShard>| acquire(broker, part).await;
+        self.broker
+            .inner
+            .invoke_on(owner, CallKind::Client, call)
+            .await?
     }
 
     /// Returns a future that releases the session's locks.

@@ -111,18 +111,17 @@ impl Broker {
             .await
     }
 
-    /// Tells the leaders that these offsets may have been replaced, in case a removed member still has its session. A leader that
+    /// Tells the leaders that a group's offsets have been replaced, in case a removed member still has its session. A leader that
     /// does not respond finds out when it next has a record to deliver.
-    pub async fn refresh_share_partitions(&self, group: &Arc<str>, offsets: &[ShareOffset]) {
-        let calls =
-            stream::iter(offsets).for_each_concurrent(CONCURRENT_CALLS_MAX, async |stored| {
-                let key = (
-                    group.clone(),
-                    TopicPartition::new(stored.partition.0, stored.partition.1),
-                );
+    pub async fn refresh_share_partitions(&self, group: &Arc<str>, partitions: Vec<(Uuid, i32)>) {
+        let calls = stream::iter(partitions).for_each_concurrent(
+            CONCURRENT_CALLS_MAX,
+            async |(topic, index)| {
+                let key = (group.clone(), TopicPartition::new(topic, index));
                 _ = peer::call(&self.inner, PeerCall::new(peer::REFRESH, &key)).await;
                 yield_now().await;
-            });
+            },
+        );
         _ = timeout(REFRESH_WAIT_MAX, calls).await;
     }
 

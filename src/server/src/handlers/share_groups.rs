@@ -243,14 +243,18 @@ async fn change_offsets(
     }
     let (broker, request) = (
         &shard.broker,
-        Request::ChangeShareOffsets(group.clone(), change),
+        Request::ChangeShareOffsets(group.clone(), change.clone()),
     );
     let before = offsets_of(
         broker
             .call_group_coordinator(group.clone(), request)
             .await?,
     )?;
-    broker.refresh_share_partitions(group, &before).await;
+    let changed = match change {
+        OffsetsChange::Reset(offsets) => offsets.into_keys().collect(),
+        OffsetsChange::Delete(_) => before.iter().map(|it| it.partition).collect(),
+    };
+    broker.refresh_share_partitions(group, changed).await;
     Ok(before)
 }
 

@@ -9,9 +9,11 @@ use crate::coordinators::move_coordinators_to_a;
 use crate::scenario::*;
 
 /// Starts a cluster in which A leads a partition with two records, and C is the group's coordinator.
-fn start_with_group() -> SimCluster {
-    // A leader stops serving by itself after a session without the controller.
-    let mut cluster = start_with(spec().with("broker.session.timeout.ms", "18000"), &[]);
+fn start_with_group(session_timeout_ms: &str) -> SimCluster {
+    let mut cluster = start_with(
+        spec().with("broker.session.timeout.ms", session_timeout_ms),
+        &[],
+    );
     cluster.retry("configure the group", async |client| {
         let configs = [("share.auto.offset.reset", "earliest")];
         client
@@ -27,14 +29,17 @@ fn start_with_group() -> SimCluster {
 
 async fn join(client: &mut KafkaClient, member: &str) -> ShareSession {
     client.timeout = ms(20_000);
-    ShareSession::join(client, C, PARTITION, member)
+    let mut session = ShareSession::join(client, C, PARTITION, member)
         .await
-        .unwrap()
+        .unwrap();
+    session.request.max_wait_ms = 15_000;
+    session
 }
 
 #[test]
 pub(crate) fn deposed_leader_does_not_deliver_what_its_successor_accepted() {
-    let mut cluster = start_with_group();
+    // A leader stops serving by itself after a session without the controller.
+    let mut cluster = start_with_group("18000");
     cluster.partition(A, CONTROLLER);
     cluster.move_leader(TOPIC, 0, B);
     let late = cluster.run(async |client| {
@@ -52,7 +57,7 @@ pub(crate) fn deposed_leader_does_not_deliver_what_its_successor_accepted() {
 
 #[test]
 pub(crate) fn accepted_records_stay_accepted_after_a_power_cut() {
-    let mut cluster = start_with_group();
+    let mut cluster = start_with_group("18000");
     cluster.delay_links(C, Some(ms(50)..ms(60)));
     cluster.run(async |client| {
         let mut member = join(client, "first").await;
@@ -80,14 +85,28 @@ pub(crate) fn accepted_records_stay_accepted_after_a_power_cut() {
 
 #[test]
 fn records_are_delivered_while_a_commit_takes_longer_than_the_lease() {
-    let mut cluster = start_with_group();
+    let mut cluster = start_with_group("18000");
     cluster.delay_links(C, Some(ms(300)..ms(320)));
     cluster.run(async |client| {
         let mut member = join(client, "member").await;
         member.request.max_records = 1;
         for offset in 0..2 {
             assert_eq!(member.fetch(client, A).await.unwrap()[0].offset, offset);
+            member.request.max_wait_ms = 0;
             sleep(ms(100)).await;
         }
     });
+}
+
+#[test]
+fn delivery_resumes_when_a_suspended_coordinator_is_replaced() {
+    let mut cluster = start_with_group("1000");
+    let mut member = cluster.run(async |client| join(client, "member").await);
+    cluster.pause(C);
+    let records = cluster.run(async move |client| {
+        // This is less than the timeout of a call to the coordinator.
+        client.timeout = ms(4000);
+        member.fetch(client, A).await.unwrap()
+    });
+    cluster.require(records.len() == 2, "the records are delivered");
 }
