@@ -85,6 +85,13 @@ impl SignInAttempts {
         )
     }
 
+    /// Returns whether a source has had several failures, for any user names.
+    pub(crate) fn is_failing(&self, source: SignInSource, now: Instant) -> bool {
+        let (all, (_, client)) = (lock(&self.by_address), self.key(source, ""));
+        all.get(&limit_key(source.address))
+            .is_some_and(|it| count_recent(it, now, |it| it.1 == client) >= FAILURES_PER_USER_MAX)
+    }
+
     /// Counts an attempt before its result is known, so that concurrent attempts are limited too. Returns `false` if
     /// the attempt must be rejected.
     pub fn admit(&self, source: SignInSource, user: &str, now: Instant) -> bool {

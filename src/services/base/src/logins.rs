@@ -20,7 +20,7 @@ use crate::audit::Actor;
 use crate::connector::Connector;
 use crate::credentials::{self, Credentials, Scheme};
 use crate::login::{EXPIRED, Login, VERIFY_INTERVAL};
-use crate::sign_in_queue::{QueuedAttempt, SignInQueues};
+use crate::sign_in_queue::{QueueKind, QueuedAttempt, SignInQueues};
 use crate::{AuditLog, LoginId, ServiceError, SignInAttempts, SignInSource, lock, now_ms};
 
 /// Maximum logins, in total and of one principal. At a limit, the longest-idle one that is not in use is evicted.
@@ -255,7 +255,12 @@ impl Logins {
             self.record_failure(name, source.address, scheme_name(scheme), &error);
             return Err(error);
         }
-        let queued = self.queues.push(source, table.known_names.contains(name))?;
+        let kind = match table.known_names.contains(name) {
+            true => QueueKind::KnownName,
+            false if self.limiter.is_failing(source, now) => QueueKind::FailingSource,
+            false => QueueKind::NewName,
+        };
+        let queued = self.queues.push(source, kind)?;
         let logins = Arc::clone(self);
         let task = tokio::spawn(async move {
             let attempt =

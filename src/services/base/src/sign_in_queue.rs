@@ -19,6 +19,15 @@ const ATTEMPTS_PER_CLIENT_MAX: usize = 32;
 const RESERVED_MAX: usize = 1024;
 const BUSY: ServiceError = ServiceError::Busy("concurrent authentications");
 
+/// The queues of one address. Guesses at names through a proxy thus delay neither its other clients nor the users who have signed
+/// in before. Guesses at their names soon reach the limit of failures.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum QueueKind {
+    KnownName,
+    NewName,
+    FailingSource,
+}
+
 /// The running and waiting attempts of one service.
 pub(crate) struct SignInQueues {
     attempts: Quota<String>,
@@ -47,14 +56,13 @@ impl SignInQueues {
         }
     }
 
-    /// Adds an attempt, unless its queue is full. Each address has two, so that guesses at names through a proxy do not delay the
-    /// users who have signed in before. Guesses at their names soon reach the limit of failures.
+    /// Adds an attempt, unless its queue is full.
     pub(crate) fn push(
         &self,
         source: SignInSource,
-        is_known_name: bool,
+        kind: QueueKind,
     ) -> Result<QueuedAttempt, ServiceError> {
-        let queue = format!("{} {is_known_name}", limit_key(source.address));
+        let queue = format!("{} {kind:?}", limit_key(source.address));
         let client = format!("{queue} {:?}", source.forwarded_for);
         let of_client = source.forwarded_for.map(|_| {
             self.attempts_by_client
@@ -93,17 +101,24 @@ mod tests {
     #[test]
     fn full_queues_leave_room_for_other_clients_addresses_and_known_users() {
         let queues = SignInQueues::new();
-        let push = |host, client: Option<u8>, is_known_name| {
+        let push = |host, client: Option<u8>, kind| {
             let source = SignInSource {
                 address: [10, 0, 0, host].into(),
                 forwarded_for: client.map(|it| [192, 0, 2, it].into()),
             };
-            queues.push(source, is_known_name).ok()
+            queues.push(source, kind).ok()
         };
-        let fill = |host, client| Vec::from_iter(std::iter::from_fn(|| push(host, client, false)));
+        let fill = |host, client| {
+            Vec::from_iter(std::iter::from_fn(|| {
+                push(host, client, QueueKind::NewName)
+            }))
+        };
         let _of_client = fill(0, Some(1));
-        assert!(push(0, Some(2), false).is_some());
+        assert!(push(0, Some(2), QueueKind::NewName).is_some());
         let _of_addresses = Vec::from_iter((1..100).map(|host| fill(host, None)));
-        assert!(push(100, None, false).is_some() && push(1, None, true).is_some());
+        assert!(
+            push(100, None, QueueKind::NewName).is_some()
+                && push(1, None, QueueKind::KnownName).is_some()
+        );
     }
 }
