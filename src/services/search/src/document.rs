@@ -177,7 +177,8 @@ impl JsonVisitor for Builder<'_> {
         if !has_path {
             return;
         }
-        if !is_number {
+        let number = encode_number(text);
+        if !is_number || number.is_none() {
             document.add_text(FIELDS.words, &self.buffer);
         }
         let kind = if is_number {
@@ -185,7 +186,7 @@ impl JsonVisitor for Builder<'_> {
         } else {
             ValueKind::QuotedNumber
         };
-        let number = encode_number(text).map(|number| (kind, number));
+        let number = number.map(|number| (kind, number));
         if let Some((kind, value)) = number.or_else(|| Some((ValueKind::Date, encode_date(text)?)))
         {
             document.add_bytes(FIELDS.values, &value_term(path, kind, &value));

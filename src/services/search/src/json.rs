@@ -78,8 +78,8 @@ pub(crate) trait JsonVisitor {
 pub(crate) struct JsonQuery<'a> {
     spec: &'a IndexSpec,
     path: String,
-    /// The path and text of each value, and whether it is a number.
-    pub(crate) values: Vec<(String, String, bool)>,
+    /// The path and text of each value.
+    pub(crate) values: Vec<(String, String)>,
 }
 
 impl<'a> JsonQuery<'a> {
@@ -105,8 +105,7 @@ impl JsonVisitor for JsonQuery<'_> {
         is_vector_field(self.spec, &self.path)
     }
 
-    fn add_scalar(&mut self, text: &str, is_number: bool) {
-        self.values
-            .push((self.path.clone(), text.to_owned(), is_number));
+    fn add_scalar(&mut self, text: &str, _is_number: bool) {
+        self.values.push((self.path.clone(), text.to_owned()));
     }
 }

@@ -88,12 +88,10 @@ fn compile_json(json: JsonQuery<'_>, indexed_fields: &[String]) -> Result<BoxQue
         scans: 0,
     };
     let mut conditions = Vec::new();
-    for (path, text, is_number) in json.values {
+    for (path, text) in json.values {
         compiler.admit(&path, 0, 0)?;
         let is_reserved = path == KEY || column(&path).is_some();
-        let has_name = is_indexed_path(&path)
-            && !is_reserved
-            && (!is_number || encode_number(&text).is_some());
+        let has_name = is_indexed_path(&path) && !is_reserved;
         if !tokenize("", &text).is_empty() {
             conditions.push(compiler.literal(&quoted_literal(has_name.then_some(path), text))?);
         }

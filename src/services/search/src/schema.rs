@@ -118,17 +118,19 @@ pub(crate) fn encode_number(text: &str) -> Option<Vec<u8>> {
         .ok()
         .filter(|number| number.is_finite())?
         + 0.0;
-    let distance = text
+    let exact = text
         .parse::<i128>()
         .map_or(0, |exact| exact - nearest as i128);
-    let distance = (distance + 0x8000).clamp(0, 0xffff) as u16;
-    Some(
-        [
-            &tantivy::f64_to_u64(nearest).to_be_bytes()[..],
-            &distance.to_be_bytes(),
-        ]
-        .concat(),
-    )
+    let distance = (exact + 0x8000).clamp(0, 0xffff) as u16;
+    let mut encoded = [
+        &tantivy::f64_to_u64(nearest).to_be_bytes()[..],
+        &distance.to_be_bytes(),
+    ]
+    .concat();
+    if matches!(distance, 0 | 0xffff) {
+        encoded.extend(exact.to_be_bytes());
+    }
+    Some(encoded)
 }
 
 /// Encodes an ISO 8601 date or time so that byte order is chronological order.

@@ -168,8 +168,8 @@ fn json_object_matches_its_values_by_field() {
     let values = [
         r#"{"a": {"n": -1.50, "tags": ["x y", true, null, ""]}, "_offset": "seven"}"#,
         r#"{"a": {"n": 1.5}, "tags": "x y"}"#,
-        r#"{"wei": 25000000000000000001}"#,
-        r#"[{"wei": 25000000000000000000, "f": 1E400}]"#,
+        r#"{"wei": 123456789012345678901234567891}"#,
+        r#"[{"wei": 123456789012345678901234567890, "f": 1E400}]"#,
     ];
     let mut index = Fixture::new(json!({}), false);
     index.write(0, values.map(Record::new));
@@ -178,6 +178,7 @@ fn json_object_matches_its_values_by_field() {
     }
     index.assert_matches(r#"{"tags": "x y"}"#, &[1]);
     index.assert_matches(r#"{"a": {"n": -1.5}, "tags": "x y"}"#, &[]);
+    index.assert_matches(r#"{"other": 1E400}"#, &[]);
     let partial = Fixture::new(json!({"fields": ["a"]}), false);
     assert!(partial.search(json!({"query": values[1]})).is_err());
 }
