@@ -181,7 +181,7 @@ impl Column {
     /// Marks the columns that have the hint `json`, or a unit of time. `path` is this one's name in hints.
     pub(crate) fn apply_hints(&mut self, rules: &SinkRules, path: &str) {
         self.is_json = rules.hints.get(path) == Some(&ValueType::Any);
-        self.time_unit = rules.time_units.get(path).copied();
+        self.time_unit = rules.time_unit(path);
         match &mut self.values {
             Values::List { item, .. } => item.apply_hints(rules, path),
             Values::Struct(fields) => fields.apply_hints(rules, &format!("{path}.")),

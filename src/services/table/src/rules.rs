@@ -106,6 +106,18 @@ impl SinkRules {
         paths
     }
 
+    /// Returns the unit for a column, which is also filled by fields whose names differ in case.
+    pub(crate) fn time_unit(&self, path: &str) -> Option<TimeUnit> {
+        let similar = self
+            .time_units
+            .iter()
+            .find(|it| it.0.eq_ignore_ascii_case(path));
+        self.time_units
+            .get(path)
+            .or(similar.map(|it| it.1))
+            .copied()
+    }
+
     pub(crate) fn excludes(&self, path: &str) -> bool {
         self.excluded.iter().any(|it| it.eq_ignore_ascii_case(path))
     }
