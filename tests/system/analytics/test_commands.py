@@ -82,7 +82,7 @@ def test_common_sql_mistakes_are_explained(cli):
     cli.run("query", "SELECT * FROM page-views", status=1, says="double quotes")
     cli.run("query", "SELECT * FROM web.views", status=1, says="double quotes")
     cli.run("query", 'SELECT userId FROM (SELECT 1 AS "userId")', status=1, says="double quotes")
-    cli.run("query", "SELECT sum(item) FROM orders", status=1, says="column 8: No function matches")
+    cli.run("query", "SELECT sum(_timestamp) FROM orders", status=1, says="column 8: No function matches")
 
 
 def test_incomplete_result_leaves_no_file_and_credentials_stay_confidential(broker, cli, cleanup):

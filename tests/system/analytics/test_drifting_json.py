@@ -199,6 +199,9 @@ def test_text_keeps_its_utc_offset_where_a_time_is_needed(broker, queries):
         "at > date '2024-03-02'",
         "at = timestamp '2024-03-02 04:00'",
         "at = ANY(ARRAY[timestamp '2024-03-02 04:00'])",
+        "timestamp '2024-03-02 04:00' = ANY(ARRAY[at])",
+        "'2024-03-01 23:00-05' = ANY(ARRAY[timestamp '2024-03-01 23:00'])",
+        f"(SELECT max(at) FROM {topic}) - timestamp '2024-03-02' = interval '4 hours'",
     ]
     assert queries.rows(f"SELECT {', '.join(conditions)} FROM {topic}") == [[True] * len(conditions)]
     assert queries.column(f"SELECT sum(n) + avg(n) = 3 FROM {topic}") == [True]
@@ -261,6 +264,11 @@ def test_sink_does_not_guess_an_implausible_unit_of_time(broker, lake):
     value = {"guessed": 31_536_000_000, "named": 31_536_000_000}
     for table in write_in_turn(broker, lake, [value], types=["guessed=timestamp", "named=timestamp(ms)"]):
         assert [table.column(name)[0] for name in (*value, "_overflow")] == [None, datetime(1971, 1, 1, tzinfo=UTC), '{"/guessed":31536000000}']
+
+
+def test_unit_of_time_applies_to_a_column_in_another_case(broker, lake):
+    for table in write_in_turn(broker, lake, [{"born": 864_000_000}, {"Born": 864_000_000}], types=["Born=timestamp(ms)"], partition_by="day(born)"):
+        assert table.column("born") == [datetime(1970, 1, 11, tzinfo=UTC)] * 2
 
 
 def test_one_sink_reads_several_topics(broker, lake):

@@ -191,7 +191,7 @@ def test_late_error_does_not_look_like_success(queries):
         ("SELECT prize FROM orders", 40010, 1, 8),
         ("SELECT item FROM orders WHERE prize > 1", 40010, 1, 31),
         ("SELECT nothing(1)", 40010, 1, 8),
-        ("SELECT 1 + 1, sum(item) FROM orders", 40010, 1, 15),
+        ("SELECT 1 + 1, sum(_timestamp) FROM orders", 40010, 1, 15),
         ("SELECT 1 FROM orders WHERE _offset > 0 AND _timestamp > 17", 40010, 1, 44),
         ("SELECT 1; SELECT 2", 40010, 1, 11),
         ("SELECT * FROM missing", 40401, 1, 15),

@@ -16,9 +16,11 @@ use datafusion::logical_expr::{
 };
 use tailwater_table::JSON;
 
-use super::conversions::{CAST, COERCE, TRY_CAST, common_type, holds_json, unordered_json};
+use super::conversions::{
+    ALL, ANY, CAST, COERCE, TRY_CAST, common_type, holds_json, unordered_json,
+};
 use super::explicit_json::{correct_subscript, is_explicit_json, mark_operand};
-use super::function::{find, invoke};
+use super::function::{Function, find, invoke};
 use super::value::Type;
 use super::{interval_keys, sliding};
 
@@ -127,6 +129,17 @@ fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
     })
 }
 
+/// Returns whether an expression depends on more than literals and parameters.
+fn reads_data(expr: &Expr) -> bool {
+    let is_data = |it: &Expr| {
+        Ok(matches!(
+            it,
+            Expr::Column(_) | Expr::OuterReferenceColumn(..) | Expr::ScalarSubquery(_)
+        ))
+    };
+    expr.exists(is_data).unwrap_or(true)
+}
+
 /// Rejects a recursive term whose numbers DataFusion would round to the types of the first term.
 fn check_recursive_term(term: &LogicalPlan) -> Result<()> {
     let scope = Scope(merge_schema(&term.inputs()));
@@ -215,7 +228,7 @@ impl Scope {
         let has_text_column = operands
             .iter()
             .zip(&types)
-            .any(|(it, of)| of.is_string() && it.any_column_refs());
+            .any(|(it, of)| of.is_string() && reads_data(it));
         // Beside JSON that the query has asked for, a literal is JSON too.
         let has_plain_text = operands
             .iter()
@@ -472,7 +485,40 @@ impl Scope {
         Ok(())
     }
 
+    /// Keeps the UTC offset of stored text that meets a time without a zone.
+    fn keep_offsets(&self, call: &mut ScalarFunction) -> Result<()> {
+        let types = Vec::from_iter(call.args.iter().map(|it| self.type_of(it)));
+        let is_local = |it: Type| matches!(it, Type::Date | Type::Timestamp);
+        let with_zone = Type::Timestamptz.data_type();
+        if let (ANY | ALL, [value, DataType::List(item), _]) = (call.func.name(), &types[..]) {
+            let sides = [value, item.data_type()];
+            if (0..2).any(|at| {
+                sides[at].is_string()
+                    && reads_data(&call.args[at])
+                    && is_local(Type::of(sides[1 - at]))
+            }) {
+                self.convert(&mut call.args[0], &with_zone)?;
+            }
+        } else if let Some(function) = call.func.inner().downcast_ref::<Function>()
+            && types.iter().map(Type::of).any(is_local)
+        {
+            for (index, argument) in call.args.iter_mut().enumerate() {
+                if types[index].is_string()
+                    && reads_data(argument)
+                    && let Some(to) = function
+                        .parameter_type(&types, index)
+                        .filter(|it| is_local(*it))
+                {
+                    self.convert(argument, &with_zone)?;
+                    self.convert(argument, &to.data_type())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn coerce_arguments(&self, call: &mut ScalarFunction) -> Result<()> {
+        self.keep_offsets(call)?;
         let name = call.func.name();
         if SORTING.contains(&name) && call.args.iter().any(|it| holds_json(&self.type_of(it))) {
             return unordered_json();

@@ -186,7 +186,6 @@ impl Quantifier {
         };
         match common {
             Some(Type::Json) => unordered_json(),
-            Some(Type::Date | Type::Timestamp) if types[0].is_string() => Ok(Type::Timestamptz),
             Some(common) => Ok(common),
             None => {
                 plan_err!("ANY and ALL need an array whose elements can be compared with the value")

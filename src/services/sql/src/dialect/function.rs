@@ -311,13 +311,12 @@ impl ScalarUDFImpl for Function {
         let types = Vec::from_iter(call.args.iter().map(ColumnarValue::data_type));
         let (overload, result) = (self.resolve(&types)?, call.return_type());
         // The UTC offset in text counts, except where PostgreSQL ignores it: in a cast, and in a literal beside a time without a zone.
+        // `coercion` has converted other text there.
         let has_local_time = types
             .iter()
             .any(|it| matches!(Type::of(it), Type::Date | Type::Timestamp));
-        let has_offset = |index: usize| {
-            let is_literal = matches!(call.args[index], ColumnarValue::Scalar(_));
-            types[index].is_string() && self.name != "date" && !(is_literal && has_local_time)
-        };
+        let has_offset =
+            |index: usize| types[index].is_string() && self.name != "date" && !has_local_time;
         let prepare =
             |index: usize, value| match *overload.parameters.get(index).unwrap_or(&Type::Any) {
                 to @ (Type::Date | Type::Timestamp) if has_offset(index) => {
