@@ -70,3 +70,4 @@ SELECT j[1] FROM (SELECT (array_agg(_value->'tags' ORDER BY id))[1] j FROM o) t
 WITH RECURSIVE r(j, n) AS (SELECT '[[1], [3, 4]]'::jsonb, 0 UNION ALL SELECT j[1], n + 1 FROM r WHERE n < 2) SELECT j FROM r ORDER BY n
 SELECT cid, lower(item), count(*) FROM o GROUP BY ROLLUP (1, 2) ORDER BY 1, 2, 3
 SELECT json_agg(_value ORDER BY id)->0->>'item', max(to_jsonb(o._value)->>'id'), max(json_build_object('v', _value)#>>'{v,id}') FROM o
+SELECT array_length(tags, 1) / 4, coalesce(cardinality(tags), 1) / 4, greatest(row_number() OVER (ORDER BY id), 2) / 4, CASE WHEN id > 1 THEN rank() OVER (ORDER BY id) ELSE -1 END / 4 FROM o ORDER BY id

@@ -120,6 +120,8 @@ fn target_type(types: &[DataType], has_text_column: bool) -> Option<DataType> {
             .find(|it| it.is_nested())
             .filter(|_| families.len() > 1)?
             .clone(),
+        // DataFusion's lengths and ranks are unsigned. Beside a signed integer it would make them decimals, which divide differently.
+        Type::Int if families.len() == 1 && types.contains(&DataType::UInt64) => DataType::Int64,
         Type::Int | Type::Text if families.len() == 1 => return None,
         Type::Int if has_text_column => Type::Numeric.data_type(),
         // The text may have a time and a UTC offset.
