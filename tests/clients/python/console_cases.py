@@ -247,11 +247,11 @@ def broker_authorizes_each_user(site):
     assert "alice" in applied and "127.0.0.1" in applied and "confidential" not in log and "secret" not in log, log
 
 
-def password_guessing_is_limited(site):
+def password_guessing_locks_nobody_out(site):
     site.add_user("bob")
     for _ in range(5):
         Visitor(site.secured).sign_in("bob", 401, "guess")
-    Visitor(site.secured).sign_in("bob", 429)
+    Visitor(site.secured).sign_in("bob")
 
 
 def plain_and_bearer_users_are_audited(site):
@@ -378,7 +378,7 @@ CASES = [
     settings_and_offsets_are_changed,
     forged_requests_are_rejected,
     broker_authorizes_each_user,
-    password_guessing_is_limited,
+    password_guessing_locks_nobody_out,
     plain_and_bearer_users_are_audited,
     secure_broker_serves_the_console_over_https,
     stalled_browsers_do_not_block_others,

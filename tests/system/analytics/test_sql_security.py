@@ -2,9 +2,11 @@
 import socket
 import struct
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
+from waiting import wait_until
 
 from system.analytics.queries import ENDLESS
 from system.services.schemas import caller, record
@@ -63,7 +65,8 @@ def test_limits_password_guesses(service, cleanup):
 
 @pytest.mark.parametrize("proxies", ["127.0.0.0/8", "10.0.0.1"])
 def test_only_a_trusted_proxy_can_name_its_clients(broker, start_service, proxies):
-    service = start_service("--services-trusted-proxies", proxies)
+    audit = broker.work / f"audit-{proxies[:2]}.jsonl"
+    service = start_service("--services-trusted-proxies", proxies, "--services-audit-log", audit)
     name, password = broker.user(f"behind-{proxies[:2]}").split(":")
 
     def status(client, password):
@@ -78,24 +81,22 @@ def test_only_a_trusted_proxy_can_name_its_clients(broker, start_service, proxie
             connection.sendall(header + framed(f"\0\3\0\0user\0{name}\0\0") + b"p" + framed(f"{password}\0") + b"X" + framed(""))
             return connection.makefile("rb").read()
 
-    assert [status("192.0.2.1", f"guess{n}") for n in range(6)] == [401] * 5 + [429]
-    if proxies == "10.0.0.1":
-        assert status("192.0.2.2", password) == 429
-    else:
-        assert [status("192.0.2.2", password), status("192.0.2.1", password)] == [200, 429]
-        assert b"too many failed" in postgres_reply("192.0.2.1") and b"server_version" in postgres_reply("192.0.2.2")
+    assert status("192.0.2.1", "guess") == 401
+    wait_until("the failure is audited", lambda: name in audit.read_text())
+    assert ("192.0.2.1" in audit.read_text()) == (proxies != "10.0.0.1")
+    if proxies != "10.0.0.1":
+        assert b"server_version" in postgres_reply("192.0.2.3")
+        wait_until("the sign-in is audited", lambda: "192.0.2.3" in audit.read_text())
 
 
-def test_an_undeclared_proxy_has_a_limit_for_each_client_and_one_for_all(broker, start_service):
-    service = start_service()
+def test_guesses_through_an_undeclared_proxy_lock_nobody_out(broker, service):
     name, password = broker.user("behind-undeclared").split(":")
 
-    def status(client, password):
-        return service.request("GET", "/v1/tables", user=f"{name}:{password}", headers={"X-Forwarded-For": f"192.0.2.{client}"}).status
+    def status(password):
+        return service.request("GET", "/v1/tables", user=f"{name}:{password}").status
 
-    assert [status(1, f"guess{n}") for n in range(30)] == [401] * 5 + [429] * 25
-    assert [status(2, password), status(1, password)] == [200, 429]
-    assert [status(n, f"forged{n}") for n in range(10, 31)] == [401] * 20 + [429]
+    with ThreadPoolExecutor(10) as clients:
+        assert list(clients.map(status, [*range(30), password])) == [401] * 30 + [200]
 
 
 def test_requires_tls_if_configured(broker, alice, start_service, cleanup):

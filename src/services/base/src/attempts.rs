@@ -1,4 +1,7 @@
-//! The limit on failed authentication attempts.
+//! The rate limit on password guesses.
+//!
+//! An address may be a proxy that many clients share, so failures never lock a user out. They make further attempts for that user
+//! name take turns.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -6,24 +9,21 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use axum::http::HeaderMap;
 
 use crate::connections::limit_key;
-use crate::lock;
 use crate::proxies::forwarded_for;
+use crate::{Budget, ServiceError, lock};
 
-/// Maximum failed attempts for one user name from one [`SignInSource`] per [`FAILURE_WINDOW`].
-const FAILURES_PER_USER_MAX: usize = 5;
-/// The same from one address, whichever clients it claims to forward for.
-const FORWARDED_FAILURES_PER_USER_MAX: usize = 25;
-/// The failures from one source from which each user name gets only one. The source is never blocked as a whole,
-/// because it may be a proxy that all users share.
-const SUSPICIOUS_FAILURES_MIN: usize = 30;
+/// The failures for one user name from one address per [`FAILURE_WINDOW`] after which guesses are [`GUESS_INTERVAL`] apart.
+const BURST_FAILURES: usize = 5;
+const GUESS_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest wait for a turn. Each waiting attempt has a connection, which limits their number.
+const WAIT_MAX: Duration = Duration::from_secs(40);
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum failures that are remembered of one address. It exceeds what the broker's delay after each failure allows
-/// in a window. At the limit no further attempt is admitted, because forgetting one would earn another guess.
+/// Maximum failures that are remembered of one address. At the limit, the oldest is forgotten.
 const FAILURES_PER_ADDRESS_MAX: usize = 16_384;
 /// Maximum addresses with recent failures. At the limit, the one whose last failure is oldest is evicted.
 const ADDRESSES_MAX: usize = 4096;
@@ -32,7 +32,7 @@ const ADDRESSES_MAX: usize = 4096;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SignInSource {
     pub(crate) address: IpAddr,
-    /// The client that a proxy which is not trusted has named. It can be forged, so it only divides the address's limit.
+    /// The client that a proxy which is not trusted has named. It can be forged, so it only divides the address's turns.
     pub(crate) forwarded_for: Option<IpAddr>,
 }
 
@@ -51,10 +51,20 @@ impl SignInSource {
 type Attempt = (Instant, (u64, u64));
 
 /// The recent sign-in attempts that have not succeeded, by client address.
-#[derive(Debug, Default)]
 pub struct SignInAttempts {
     by_address: Mutex<BTreeMap<IpAddr, Vec<Attempt>>>,
     hasher: RandomState,
+    turns: Budget,
+}
+
+impl Default for SignInAttempts {
+    fn default() -> Self {
+        Self {
+            by_address: Mutex::default(),
+            hasher: RandomState::new(),
+            turns: Budget::with_share(u32::MAX as usize, 1),
+        }
+    }
 }
 
 fn count_recent(
@@ -66,15 +76,6 @@ fn count_recent(
         .iter()
         .filter(|(at, key)| now < *at + FAILURE_WINDOW && is_counted(*key))
         .count()
-}
-
-fn is_at_limit(attempts: &[Attempt], (user, client): (u64, u64), now: Instant) -> bool {
-    let limit = match count_recent(attempts, now, |it| it.1 == client) >= SUSPICIOUS_FAILURES_MIN {
-        true => 1,
-        false => FAILURES_PER_USER_MAX,
-    };
-    count_recent(attempts, now, |it| it == (user, client)) >= limit
-        || count_recent(attempts, now, |it| it.0 == user) >= FORWARDED_FAILURES_PER_USER_MAX
 }
 
 impl SignInAttempts {
@@ -89,12 +90,47 @@ impl SignInAttempts {
     pub(crate) fn is_failing(&self, source: SignInSource, now: Instant) -> bool {
         let (all, (_, client)) = (lock(&self.by_address), self.key(source, ""));
         all.get(&limit_key(source.address))
-            .is_some_and(|it| count_recent(it, now, |it| it.1 == client) >= FAILURES_PER_USER_MAX)
+            .is_some_and(|it| count_recent(it, now, |it| it.1 == client) >= BURST_FAILURES)
     }
 
-    /// Counts an attempt before its result is known, so that concurrent attempts are limited too. Returns `false` if
-    /// the attempt must be rejected.
-    pub fn admit(&self, source: SignInSource, user: &str, now: Instant) -> bool {
+    /// Returns the earliest time of the next guess, if guesses are being limited.
+    fn next_guess(&self, source: SignInSource, user: &str) -> Option<Instant> {
+        let (all, (user, _)) = (lock(&self.by_address), self.key(source, user));
+        let attempts = all.get(&limit_key(source.address))?;
+        let (last, _) = attempts.iter().rfind(|(_, key)| key.0 == user)?;
+        (count_recent(attempts, Instant::now(), |it| it.0 == user) >= BURST_FAILURES)
+            .then(|| *last + GUESS_INTERVAL)
+    }
+
+    /// Waits until a password may be tested. Hold the result until it has proved right, or has been [counted](Self::count).
+    ///
+    /// # Errors
+    /// So many guesses are waiting that the turn did not come in time.
+    pub async fn wait_for_turn(
+        &self,
+        source: SignInSource,
+        user: &str,
+    ) -> Result<impl Send + use<>, ServiceError> {
+        if self.next_guess(source, user).is_none() {
+            return Ok(None);
+        }
+        let (address, (name, client)) = (limit_key(source.address), self.key(source, user));
+        let turn = async {
+            let of_client = self
+                .turns
+                .acquire(&format!("{address} {name} {client}"), 1)
+                .await;
+            let of_address = self.turns.acquire(&format!("{address} {name}"), 1).await;
+            sleep_until(self.next_guess(source, user).unwrap_or_else(Instant::now)).await;
+            Some((of_client, of_address))
+        };
+        timeout(WAIT_MAX, turn)
+            .await
+            .map_err(|_| ServiceError::TooManyFailures)
+    }
+
+    /// Counts an attempt before its result is known, so that concurrent attempts are limited too.
+    pub fn count(&self, source: SignInSource, user: &str, now: Instant) {
         let (client, user) = (limit_key(source.address), self.key(source, user));
         let mut all = lock(&self.by_address);
         all.retain(|_, attempts| {
@@ -110,30 +146,14 @@ impl SignInAttempts {
         }
         let attempts = all.entry(client).or_default();
         attempts.retain(|(at, _)| now < *at + FAILURE_WINDOW);
-        if is_at_limit(attempts, user, now) || attempts.len() >= FAILURES_PER_ADDRESS_MAX {
-            return false;
+        if attempts.len() >= FAILURES_PER_ADDRESS_MAX {
+            attempts.remove(0);
         }
         attempts.push((now, user));
-        true
     }
 
-    /// Forgets the attempts of this user from this source.
-    pub fn succeeded(&self, source: SignInSource, user: &str) {
-        let user = self.key(source, user);
-        if let Some(attempts) = lock(&self.by_address).get_mut(&limit_key(source.address)) {
-            attempts.retain(|(_, name)| *name != user);
-        }
-    }
-
-    /// Returns whether [`SignInAttempts::admit`] would reject an attempt.
-    pub(crate) fn is_blocked(&self, source: SignInSource, user: &str, now: Instant) -> bool {
-        let all = lock(&self.by_address);
-        let attempts = all.get(&limit_key(source.address));
-        attempts.is_some_and(|attempts| is_at_limit(attempts, self.key(source, user), now))
-    }
-
-    /// Forgets the latest attempt of this user from this source, because the broker did not check it.
-    pub(crate) fn withdraw(&self, source: SignInSource, user: &str) {
+    /// Forgets the latest attempt of this user from this source, because it succeeded or was not checked.
+    pub fn withdraw(&self, source: SignInSource, user: &str) {
         let user = self.key(source, user);
         if let Some(attempts) = lock(&self.by_address).get_mut(&limit_key(source.address))
             && let Some(index) = attempts.iter().rposition(|(_, name)| *name == user)
@@ -145,6 +165,8 @@ impl SignInAttempts {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
 
     fn source(host: u8, forwarded_for: Option<u8>) -> SignInSource {
@@ -154,41 +176,29 @@ mod tests {
         }
     }
 
-    #[test]
-    fn forwarded_clients_divide_the_limit_of_their_address() {
-        let (attempts, now) = (SignInAttempts::default(), Instant::now());
-        let admits = |client| attempts.admit(source(1, Some(client)), "admin", now);
-        assert_eq!(
-            (0..100).filter(|_| admits(0)).count(),
-            FAILURES_PER_USER_MAX
-        );
-        assert!(admits(1));
-        attempts.succeeded(source(1, Some(1)), "admin");
-        assert_eq!(
-            (0..100).filter(|it| admits(*it)).count(),
-            FORWARDED_FAILURES_PER_USER_MAX - FAILURES_PER_USER_MAX
-        );
-    }
-
-    #[test]
-    fn limits_failures_per_user_without_locking_out_the_address() {
-        let (attempts, client, now) = (SignInAttempts::default(), source(1, None), Instant::now());
-        let admitted = (0..100)
-            .filter(|_| attempts.admit(client, "admin", now))
-            .count();
-        assert_eq!(admitted, FAILURES_PER_USER_MAX);
-        attempts.succeeded(client, "other");
+    #[tokio::test]
+    async fn guesses_take_turns_and_delay_no_other_name_or_address() {
+        let (attempts, guesser) = (SignInAttempts::default(), source(1, Some(1)));
+        let waits = |source, user| {
+            attempts
+                .wait_for_turn(source, user)
+                .now_or_never()
+                .is_none()
+        };
+        let now = Instant::now();
+        for _ in 0..BURST_FAILURES {
+            assert!(!waits(guesser, "admin"));
+            attempts.count(guesser, "admin", now);
+        }
+        let turn = attempts.wait_for_turn(guesser, "admin").await.unwrap();
+        assert!(Instant::now() >= now + GUESS_INTERVAL);
         assert!(
-            !attempts.admit(client, "admin", now),
-            "another user's success resets nothing"
+            waits(source(1, Some(2)), "admin"),
+            "a forged header earns no guess"
         );
-        assert!((0..300).all(|user| attempts.admit(client, &user.to_string(), now)));
-        assert!(
-            !attempts.admit(client, "0", now),
-            "no name gets a second guess"
-        );
-        assert!(attempts.admit(source(2, None), "admin", now));
-        assert!(attempts.admit(client, "admin", now + FAILURE_WINDOW));
+        assert!(!waits(guesser, "other") && !waits(source(2, None), "admin"));
+        drop(turn);
+        assert!(attempts.wait_for_turn(guesser, "admin").await.is_ok());
     }
 
     #[test]
@@ -200,7 +210,7 @@ mod tests {
             let at = if index == 7 { start } else { later };
             (address(index), vec![(at, (0, 0))])
         }));
-        assert!(attempts.admit(source(1, None), "admin", later));
+        attempts.count(source(1, None), "admin", later);
         let all = lock(&attempts.by_address);
         assert!(all.len() == ADDRESSES_MAX && !all.contains_key(&address(7)));
     }

@@ -15,7 +15,7 @@ pub enum ServiceError {
     /// The credentials are missing, malformed, expired or rejected.
     #[error("authentication failed: {0}")]
     Unauthenticated(&'static str),
-    /// The user name has reached the limit of failed authentications from the client's address.
+    /// Too many guesses at the user's password are waiting at the client's address.
     #[error("too many failed authentications of this user from this address; retry in a minute")]
     TooManyFailures,
     /// The `Host` header may be the result of DNS rebinding.

@@ -38,7 +38,7 @@ const UNKNOWN_OWNER: &str = "delegation tokens";
 type Attempt = Shared<BoxFuture<'static, Result<Arc<Login>, ServiceError>>>;
 
 /// Credentials that were rejected within [`FAILURE_WINDOW`]. Repeating them is not a new guess, so a client with an old
-/// password does not lock out the others at its address.
+/// password does not delay the others at its address.
 struct Rejection {
     first: Instant,
     /// When the broker may be asked again. The delay doubles.
@@ -163,11 +163,23 @@ impl Logins {
         // connection that has already presented the password keeps working.
         let is_exempt = cached.is_some()
             && (scheme == Scheme::Bearer || *lock(&connection.last) == Some((source, id)));
+        let mut turn = None;
+        if !is_exempt {
+            let name = match &cached {
+                Some(login) => login.name.clone(),
+                None => parse()?.name,
+            };
+            let waited = self
+                .limiter
+                .wait_for_turn(source, &limiter_name(scheme, &name))
+                .await;
+            turn = Some(waited.inspect_err(|error| {
+                self.record_failure(&name, address, scheme_name(scheme), error)
+            })?);
+        }
         let login = match cached {
             Some(login) => {
-                if !is_exempt {
-                    self.check_limit(source, scheme, &login.name)?;
-                }
+                drop(turn);
                 login.verify().await.inspect_err(|error| {
                     if let ServiceError::Unauthenticated(_) = error {
                         self.record_failure(&login.name, address, scheme_name(scheme), error);
@@ -175,7 +187,11 @@ impl Logins {
                 })?;
                 login
             }
-            None => self.join_attempt(id, parse()?, source)?.await?,
+            None => {
+                let attempt = self.join_attempt(id, parse()?, source)?;
+                drop(turn);
+                attempt.await?
+            }
         };
         *lock(&connection.last) = Some((source, id));
         Ok(login)
@@ -196,23 +212,6 @@ impl Logins {
         login.check().is_ok().then(|| Arc::clone(login))
     }
 
-    fn check_limit(
-        &self,
-        source: SignInSource,
-        scheme: Scheme,
-        name: &str,
-    ) -> Result<(), ServiceError> {
-        if self
-            .limiter
-            .is_blocked(source, &limiter_name(scheme, name), Instant::now())
-        {
-            let error = ServiceError::TooManyFailures;
-            self.record_failure(name, source.address, scheme_name(scheme), &error);
-            return Err(error);
-        }
-        Ok(())
-    }
-
     /// Returns the running attempt with these credentials, or starts one. It outlives its requests, so that a client
     /// cannot avoid the accounting by disconnecting.
     fn join_attempt(
@@ -221,7 +220,6 @@ impl Logins {
         credentials: Credentials,
         source: SignInSource,
     ) -> Result<Attempt, ServiceError> {
-        self.check_limit(source, credentials.scheme, &credentials.name)?;
         let (now, mut table) = (Instant::now(), lock(&self.table));
         if let Some(attempt) = table.attempts.get(&id) {
             return Ok(attempt.clone());
@@ -243,9 +241,11 @@ impl Logins {
         // Such a guess counts even if the broker never sees it.
         let is_tested = !is_repeat && table.has_other_password(&credentials);
         let (scheme, name) = (credentials.scheme, &credentials.name);
-        let error = if is_tested && !self.limiter.admit(source, &limiter_name(scheme, name), now) {
-            Some(ServiceError::TooManyFailures)
-        } else if is_expired {
+        let count = || self.limiter.count(source, &limiter_name(scheme, name), now);
+        if is_tested {
+            count();
+        }
+        let error = if is_expired {
             Some(EXPIRED)
         } else {
             is_early.then_some(ServiceError::REJECTED)
@@ -261,6 +261,9 @@ impl Logins {
             false => QueueKind::NewName,
         };
         let queued = self.queues.push(source, kind)?;
+        if !is_repeat && !is_tested {
+            count();
+        }
         let logins = Arc::clone(self);
         let task = tokio::spawn(async move {
             let attempt =
@@ -282,7 +285,7 @@ impl Logins {
         credentials: Credentials,
         source: SignInSource,
         queued: QueuedAttempt,
-        is_counted: bool,
+        mut was_checked: bool,
     ) -> Result<Login, ServiceError> {
         let _running = self.queues.wait_for_turn(&queued).await?;
         let Credentials {
@@ -297,17 +300,13 @@ impl Logins {
             self.record_failure(&name, source.address, scheme_name(scheme), &error);
             error
         };
-        if !is_counted && !self.limiter.admit(source, &limited, Instant::now()) {
-            return Err(failed(ServiceError::TooManyFailures));
-        }
-        let mut was_checked = is_counted;
         for (mechanism, sasl) in candidates {
             let is_token = matches!(sasl, SaslCredentials::Scram { by_token: true, .. });
             let mut kafka = self.kafka.clone();
             kafka.config.sasl = Some(sasl);
             match kafka.connect().await.map_err(ServiceError::unverified) {
                 Ok(client) => {
-                    self.limiter.succeeded(source, &limited);
+                    self.limiter.withdraw(source, &limited);
                     self.audit
                         .authentication(&self.actor(&name, source.address), mechanism);
                     let mut login = Login::new(id, name, kafka, self.verify_interval);
@@ -455,7 +454,7 @@ mod tests {
                     .is_ok()
             );
         }
-        assert!(logins.check_limit(source, Scheme::Basic, "alice").is_err());
+        assert!(logins.limiter.is_failing(source, Instant::now()));
     }
 
     #[test]

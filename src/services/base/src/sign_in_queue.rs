@@ -6,11 +6,10 @@ use tokio::time::timeout;
 
 use crate::{Budget, Quota, QuotaPermit, ServiceError, SignInSource, limit_key};
 
-/// Maximum attempts at the broker at once, in total and from one queue. They count as failures until they succeed, so the
-/// latter must be less than the limit of failures for one user. Others wait for up to [`WAIT_MAX`].
-const RUNNING_MAX: usize = 16;
-const RUNNING_PER_QUEUE_MAX: usize = 4;
-const WAIT_MAX: Duration = Duration::from_secs(10);
+/// Maximum attempts at the broker at once, in total and from one queue. Others wait for up to [`WAIT_MAX`].
+const RUNNING_MAX: usize = 32;
+const RUNNING_PER_QUEUE_MAX: usize = 8;
+const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Maximum running and waiting attempts: in total, in one queue, and of one forwarded client in it.
 const ATTEMPTS_MAX: usize = 1024;
 const ATTEMPTS_PER_QUEUE_MAX: usize = 256;
@@ -20,7 +19,7 @@ const RESERVED_MAX: usize = 1024;
 const BUSY: ServiceError = ServiceError::Busy("concurrent authentications");
 
 /// The queues of one address. Guesses at names through a proxy thus delay neither its other clients nor the users who have signed
-/// in before. Guesses at their names soon reach the limit of failures.
+/// in before. Guesses at their names are soon rate limited.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum QueueKind {
     KnownName,

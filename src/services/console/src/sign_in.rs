@@ -45,10 +45,7 @@ pub(crate) async fn submit(
         }
     };
     let source = SignInSource::new(client, &headers);
-    if !console
-        .sign_in_attempts
-        .admit(source, &user, Instant::now())
-    {
+    let Ok(turn) = console.sign_in_attempts.wait_for_turn(source, &user).await else {
         let message = "Too many failed attempts. Wait a minute and try again.";
         return page(
             &console,
@@ -56,7 +53,11 @@ pub(crate) async fn submit(
             StatusCode::TOO_MANY_REQUESTS,
             Some(message),
         );
-    }
+    };
+    console
+        .sign_in_attempts
+        .count(source, &user, Instant::now());
+    drop(turn);
     let session = Session::new(Some((user.clone(), credentials)));
     // The pool of a new session is empty, so the broker checks the credentials.
     if let Err(error) = console.limited(Box::pin(console.client(&session))).await {
@@ -78,7 +79,7 @@ pub(crate) async fn submit(
         };
     }
     tracing::info!(user, %client, "console sign-in");
-    console.sign_in_attempts.succeeded(source, &user);
+    console.sign_in_attempts.withdraw(source, &user);
     let id = console.sessions.start(session, Instant::now());
     let is_https = header_text(&headers, header::ORIGIN).starts_with("https:");
     let cookie = format!(

@@ -68,7 +68,7 @@ async fn concurrent_first_requests_share_attempts_and_are_not_failures() {
 }
 
 #[tokio::test]
-async fn limits_guesses_even_of_a_cached_password() {
+async fn guesses_do_not_lock_out_the_user() {
     let service = setup().await.1.start().await;
     let status = async |credentials: &str| service.status("GET /", &basic(credentials)).await;
     assert_eq!(status("alice:right").await, 200);
@@ -89,7 +89,7 @@ async fn limits_guesses_even_of_a_cached_password() {
             status("alice:right").await,
             status("bob:right").await
         ],
-        [429, 429, 200]
+        [401, 200, 200]
     );
 }
 
