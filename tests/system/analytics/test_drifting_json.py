@@ -266,6 +266,12 @@ def test_sink_does_not_guess_an_implausible_unit_of_time(broker, lake):
         assert [table.column(name)[0] for name in (*value, "_overflow")] == [None, datetime(1971, 1, 1, tzinfo=UTC), '{"/guessed":31536000000}']
 
 
+def test_sink_keeps_a_time_whose_unit_is_uncertain(broker, lake):
+    value = {"born": 864_000_000, "seen": int(datetime.now(UTC).timestamp())}
+    for table in write_in_turn(broker, lake, [value], types=["born=timestamp", "seen=timestamp"]):
+        assert table.column("_overflow") == ['{"/born":864000000}']
+
+
 def test_unit_of_time_applies_to_a_column_in_another_case(broker, lake):
     for table in write_in_turn(broker, lake, [{"born": 864_000_000}, {"Born": 864_000_000}], types=["Born=timestamp(ms)"], partition_by="day(born)"):
         assert table.column("born") == [datetime(1970, 1, 11, tzinfo=UTC)] * 2

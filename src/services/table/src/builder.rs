@@ -190,6 +190,7 @@ impl BatchBuilder {
         RowContext {
             is_sink: self.is_sink,
             has_schema: false,
+            record_timestamp_ms: 0,
             keeps_originals: false,
             allows_quotes: false,
             skips_unknown_fields: self.skips_unknown_fields,
@@ -236,6 +237,7 @@ impl BatchBuilder {
         context: &mut RowContext,
     ) -> RowResult {
         let row = self.rows;
+        context.record_timestamp_ms = record.timestamp;
         let mut value = None;
         if self.reads_fields || self.values.is_filtering() {
             value = self.values.value(record).map_err(AppendError::from)?;

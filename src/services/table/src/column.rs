@@ -32,6 +32,7 @@ pub(crate) struct RowContext {
     /// A sink's text columns hold any value, and its timestamps may be numbers. A query's types are strict.
     pub(crate) is_sink: bool,
     pub(crate) has_schema: bool,
+    pub(crate) record_timestamp_ms: i64,
     /// Whether a value that its column changes is also kept in `_overflow`.
     pub(crate) keeps_originals: bool,
     /// Whether integers may be strings and enums numbers, as in Protobuf's JSON mapping.
@@ -445,7 +446,11 @@ impl Column {
         if converted.is_none() {
             return self.mismatch(row, json, start, context);
         }
-        if context.keeps_originals && self.has_changed(json.slice_to_current(start)) {
+        let original = json.slice_to_current(start);
+        let is_guess = matches!(data_type, DataType::Timestamp(..))
+            && self.time_unit.is_none()
+            && scalar::has_uncertain_unit(original, context.record_timestamp_ms);
+        if is_guess || context.keeps_originals && self.has_changed(original) {
             match &mut context.overflow {
                 Some(overflow) => overflow.push(start..json.current_index()),
                 None => return self.mismatch(row, json, start, context),

@@ -103,6 +103,15 @@ pub(crate) fn has_nanoseconds(json: &[u8], unit: Option<TimeUnit>) -> bool {
     }
 }
 
+/// Returns whether JSON is a Unix time whose guessed unit the record's own timestamp does not confirm. The same number is a
+/// time early in 1970 in the next smaller unit.
+pub(crate) fn has_uncertain_unit(json: &[u8], record_timestamp_ms: i64) -> bool {
+    const DISTANCE_MAX_MS: u64 = 24 * 3600 * 1000;
+    let text = str::from_utf8(json).unwrap_or_default().trim_matches('"');
+    epoch(text.as_bytes(), None)
+        .is_some_and(|micros| (micros / 1000).abs_diff(record_timestamp_ms) > DISTANCE_MAX_MS)
+}
+
 /// Returns whether a double has all the digits of the JSON that it was read from.
 #[inline]
 pub(crate) fn is_same_number(json: &[u8], value: f64) -> bool {
