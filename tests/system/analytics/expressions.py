@@ -99,7 +99,7 @@ AGGREGATES = [
     *each([name for name in ORDERED if name not in ("bool", "span")], "min({T})", "max({T})", "count(DISTINCT {T})"),
     *split("""
         bool_and({bool}); bool_or({bool}); string_agg({text}, ',' ORDER BY id); array_agg({int} ORDER BY id); count(*) FILTER (WHERE {bool})
-        stddev({float}); var_pop({small}); percentile_cont(0.5) WITHIN GROUP (ORDER BY {float}); percentile_cont(0.5) WITHIN GROUP (ORDER BY {small})"""),
+        stddev(c_float); var_pop({small}); percentile_cont(0.5) WITHIN GROUP (ORDER BY {float}); percentile_cont(0.5) WITHIN GROUP (ORDER BY {small})"""),
 ]
 
 
@@ -122,7 +122,10 @@ def expand(template, random, depth):
         if (name := match[1]) in WORDS:
             return random.choice(WORDS[name])
         if depth > 0 and random.random() < 0.6:
-            return f"({expand(random.choice(TEMPLATES[name]), random, depth - 1)})"
+            # An outer expression would magnify two documented differences: the places of a quotient, and the sign of a zero.
+            exact = [it for it in TEMPLATES[name] if name != "num" or " / " not in it]
+            operand = f"({expand(random.choice(exact), random, depth - 1)})"
+            return f"({operand} + 0)" if name == "float" else operand
         return f"c_{name}" if random.random() < 0.7 else f"({literal(name, random.choice(VALUES[name][1]))})"
 
     return re.sub(r"{(\w+)}", fill, template)

@@ -59,7 +59,12 @@ def evaluate(connection, sql):
     except psycopg.DatabaseError as error:
         return error
     cells = [(result.get_value(row, column), result.ftype(column)) for row in range(result.ntuples) for column in range(result.nfields)]
-    return [text if text is None or oid not in NUMBER_OIDS else Decimal(text.decode()) for text, oid in cells]
+    return [text if text is None or oid not in NUMBER_OIDS else Decimal(with_canonical_doubles(text).decode()) for text, oid in cells]
+
+
+def with_canonical_doubles(text):
+    """Prints doubles in one way. Two shortest forms can be equally close to one."""
+    return re.sub(rb"\d\.\d{14,16}e\+\d+", lambda it: repr(float(it[0])).encode(), NEGATIVE_ZERO.sub(b"0", text))
 
 
 def is_same(expected, actual):
@@ -67,7 +72,7 @@ def is_same(expected, actual):
         # The two round quotients at different places, and use different libraries for functions of doubles.
         return math.isclose(expected, actual, rel_tol=1e-13, abs_tol=1e-18)
     if isinstance(expected, bytes) and isinstance(actual, bytes):
-        return NEGATIVE_ZERO.sub(b"0", expected) == NEGATIVE_ZERO.sub(b"0", actual)
+        return with_canonical_doubles(expected) == with_canonical_doubles(actual)
     return expected == actual
 
 
