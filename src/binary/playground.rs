@@ -20,6 +20,7 @@ Playground: producing demo records to the topic `orders`. Everything is deleted 
 ";
 const ANALYTICS_STEPS: &str = "  tailwater query 'SELECT item, count(*) FROM orders GROUP BY item'
   tailwater search orders 'customer:alice AND status:failed'
+  tailwater query 'SELECT * FROM sales'
 ";
 
 /// Prefix of the directory name, which ends with the process ID.
@@ -83,7 +84,7 @@ impl Playground {
         Ok(())
     }
 
-    /// Starts creating a search index of the demo data. Returns false if there is no analytics service.
+    /// Starts creating a search index and a view of the demo data. Returns false if there is no analytics service.
     pub(crate) fn start_index(service_urls: &[(String, String)]) -> std::io::Result<bool> {
         let Some((_, url)) = service_urls
             .iter()
@@ -93,8 +94,8 @@ impl Playground {
             return Ok(false);
         };
         let create = move || {
-            if let Err(error) = tailwater_cli::index_demo_orders(&url) {
-                tracing::warn!(%error, "cannot create the demo index");
+            if let Err(error) = tailwater_cli::create_demo_jobs(&url) {
+                tracing::warn!(%error, "cannot create the demo index and view");
             }
         };
         std::thread::Builder::new()

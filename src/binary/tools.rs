@@ -23,6 +23,11 @@ const LISTED_LAST: [&str; 6] = [
     "services",
 ];
 
+#[cfg(feature = "analytics")]
+const LOAD_TRANSFORM: Option<cli::TransformLoader> = Some(tailwater_analytics::load_transform);
+#[cfg(not(feature = "analytics"))]
+const LOAD_TRANSFORM: Option<cli::TransformLoader> = None;
+
 /// Adds this edition's commands and flags to those of the node.
 pub(super) fn augment(root: Command) -> Command {
     let root = with_shell_commands(root).subcommand(services::definition(catalog()));
@@ -127,7 +132,7 @@ pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, clap::Error> {
         "services" => finish(services::run(catalog(), own, tailwater_node::settings)),
         "restore" => cli::finish(Restore::from_arg_matches(own)?.run()).into(),
         "quickstart" => cli::finish(Quickstart::from_arg_matches(own)?.run(service_keys())).into(),
-        _ => cli::run(matches, with_shell_commands)?.into(),
+        _ => cli::run(matches, with_shell_commands, LOAD_TRANSFORM)?.into(),
     })
 }
 

@@ -28,7 +28,7 @@ use crate::sample::{ELAPSED, END_TO_END, RECORD_RATE, Sample};
 
 pub(crate) const READ_AMPLIFICATION: &str = "records scanned per record in range";
 pub(crate) const PYTHON_RATE: &str = "Python sink, records/s";
-const TOPIC: &str = "orders";
+pub(super) const TOPIC: &str = "orders";
 const RECORDS: usize = 5_000_000;
 const PARTITIONS: usize = 4;
 /// The records' timestamps are spread evenly over six hours that end at this time. The topic has no retention.
@@ -95,16 +95,16 @@ fn create_orders(deployment: &mut Deployment) -> Result<()> {
 }
 
 /// An analytics process for a broker that has the orders.
-struct Service {
-    addr: SocketAddr,
+pub(super) struct Service {
+    pub(super) addr: SocketAddr,
     url: String,
-    records: usize,
+    pub(super) records: usize,
     secrets_dir: PathBuf,
-    _process: Process,
+    pub(super) process: Process,
 }
 
 impl Service {
-    fn start(deployment: &mut Deployment) -> Result<Self> {
+    pub(super) fn start(deployment: &mut Deployment) -> Result<Self> {
         deployment.prepare_once(TOPIC, create_orders)?;
         let (broker, addr, dir) = (deployment.addrs[0], free_addr()?, deployment.dir());
         let mut command = deployment.tailwater(&format!(
@@ -119,7 +119,7 @@ impl Service {
             url: format!("http://{addr}/v1"),
             records: deployment.scaled(RECORDS),
             secrets_dir: dir.to_owned(),
-            _process: process,
+            process,
         };
         let count = &service.query("SELECT count(*) FROM orders")?["rows"][0][0];
         ensure!(*count == service.records, "the topic has {count} records");
@@ -167,14 +167,14 @@ fn items(array: &Value) -> &[Value] {
     array.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn driver(baseline: &str) -> Command {
+pub(super) fn driver(baseline: &str) -> Command {
     let mut driver = command(script("drivers/analytics"), &[]);
     driver.arg(baseline);
     driver
 }
 
 /// Runs a baseline, and returns its milliseconds and its result.
-fn run_driver(driver: &mut Command) -> Result<(f64, Value)> {
+pub(super) fn run_driver(driver: &mut Command) -> Result<(f64, Value)> {
     Ok(serde_json::from_str(&output(driver)?)?)
 }
 

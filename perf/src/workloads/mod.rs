@@ -13,6 +13,7 @@ pub(crate) mod host;
 pub(crate) mod idle;
 pub(crate) mod kafka_tools;
 pub(crate) mod offsets;
+pub(crate) mod processing;
 pub(crate) mod queues;
 pub(crate) mod services;
 pub(crate) mod shadow;

@@ -11,7 +11,7 @@ use tailwater_record::{BatchBuilder, NewRecord};
 use crate::client::{SyncProducer, check};
 use crate::clock::{WAIT_MAX, nanos, now_ns, timed, unix_ms};
 use crate::deployment::Deployment;
-use crate::deployment::process::{command, free_addr, output, script};
+use crate::deployment::process::{Process, command, free_addr, output, script};
 use crate::histogram::LatencyHistogram;
 use crate::load::{Poller, WaitMode};
 use crate::sample::{ELAPSED, END_TO_END, REQUEST_RATE, RESIDENT, Sample};
@@ -56,8 +56,13 @@ pub(crate) fn registry(deployment: &mut Deployment, requests: Option<&str>) -> R
     wrk(deployment, addr, requests)
 }
 
-/// Measures a server with one constant response: `$BARE_AXUM_BIN`, or the example next to the broker.
 pub(crate) fn bare_axum(deployment: &Deployment, requests: Option<&str>) -> Result<Sample> {
+    let (_server, addr) = start_bare_axum(deployment)?;
+    wrk(deployment, addr, requests)
+}
+
+/// Starts a server with one constant response: `$BARE_AXUM_BIN`, or the example next to the broker.
+pub(super) fn start_bare_axum(deployment: &Deployment) -> Result<(Process, SocketAddr)> {
     let broker = &deployment.testbed.settings.broker;
     let example = broker.with_file_name("examples/bare_axum");
     let program = std::env::var_os("BARE_AXUM_BIN").unwrap_or(example.into());
@@ -65,7 +70,7 @@ pub(crate) fn bare_axum(deployment: &Deployment, requests: Option<&str>) -> Resu
     command.arg(addr.to_string());
     let mut server = deployment.testbed.spawn("bare-axum", command)?;
     server.retry(|| Ok(TcpStream::connect(addr)?))?;
-    wrk(deployment, addr, requests)
+    Ok((server, addr))
 }
 
 /// Measures the time from exec until a registry serves the last of 100,000 schemas.

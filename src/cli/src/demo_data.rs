@@ -17,8 +17,10 @@ use crate::produce::ValueTemplate;
 const ORDER: &str = r#"{"id":{{i}},"customer":"CUSTOMER","item":"{{choice:lamp:chair:table:shelf:rug}}","count":{{random:1:5}},"price":{{random:5:400}},"status":"{{choice:paid:paid:shipped:failed}}","at":"{{time}}"}"#;
 const CUSTOMER: &str = "{{choice:alice:bob:carol:dave:erin:frank:grace:heidi}}";
 
-const INDEX_RETRY_INTERVAL: Duration = Duration::from_millis(250);
-const INDEX_TIMEOUT: Duration = Duration::from_secs(120);
+const SALES: &str =
+    "SELECT item, count(*) AS orders, sum(count * price) AS total FROM orders GROUP BY item";
+const JOB_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const JOB_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The replication factor of `orders` in a cluster that has enough nodes.
 const REPLICAS: usize = 3;
@@ -67,22 +69,28 @@ pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
     }
 }
 
-/// Creates a search index of `orders`, once that topic and the analytics service at `url` are ready.
-pub fn index_demo_orders(url: &str) -> anyhow::Result<()> {
+/// Creates a search index and a view of `orders`, once that topic and the analytics service at `url` are ready.
+pub fn create_demo_jobs(url: &str) -> anyhow::Result<()> {
     let client = AnalyticsClient::new(url, None)?;
-    let spec = JobSpec::from_settings(
-        JobKind::Index,
-        "demo",
-        [
-            ("topic".to_owned(), "orders".into()),
-            ("on_error".to_owned(), "skip".into()),
-        ]
-        .into(),
-    )?;
-    let deadline = Instant::now() + INDEX_TIMEOUT;
+    for (kind, name, setting) in [
+        (JobKind::Index, "demo", ("topic", "orders")),
+        (JobKind::View, "sales", ("sql", SALES)),
+    ] {
+        let settings =
+            [setting, ("on_error", "skip")].map(|(key, value)| (key.to_owned(), value.into()));
+        create_when_ready(
+            &client,
+            &JobSpec::from_settings(kind, name, settings.into())?,
+        )?;
+    }
+    Ok(())
+}
+
+fn create_when_ready(client: &AnalyticsClient, spec: &JobSpec) -> anyhow::Result<()> {
+    let deadline = Instant::now() + JOB_TIMEOUT;
     loop {
-        std::thread::sleep(INDEX_RETRY_INTERVAL);
-        match client.create_job(&spec) {
+        std::thread::sleep(JOB_RETRY_INTERVAL);
+        match client.create_job(spec) {
             Ok(_) | Err(AnalyticsError::Rejected { status: 409, .. }) => return Ok(()),
             Err(error) if Instant::now() >= deadline => return Err(error.into()),
             Err(_) => {}

@@ -57,7 +57,7 @@ pub(crate) struct Replay {
     /// Existing topic to send the records to [default: the origin, whose consumers then get them again]
     #[arg(long, value_name = "TOPIC", add = completions::topics())]
     to: Option<String>,
-    /// Replay only the records that this sink, index or share group rejected
+    /// Replay only the records that this job or share group rejected
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
     /// Only count the records
@@ -70,10 +70,7 @@ pub(crate) struct Replay {
 }
 
 const COLUMNS: [Column; 3] = [
-    Column(
-        "job",
-        "sink, index or share group that rejected the records",
-    ),
+    Column("job", "job or share group that rejected the records"),
     Column("origin", "topic that they came from"),
     Column(
         "records",

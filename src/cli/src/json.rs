@@ -15,20 +15,14 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::value::RawValue;
 use tailwater_client::{Header, Record};
 
-/// Serializer for optional bytes. If the flag is set, bytes that are valid JSON are embedded as JSON.
-struct JsonBytes<'a>(Option<&'a Bytes>, EmbedJson);
-
-type EmbedJson = bool;
+/// Serializer for optional bytes.
+struct JsonBytes<'a>(Option<&'a Bytes>);
 
 impl Serialize for JsonBytes<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
         struct Binary {
             base64: String,
-        }
-        let json = self.0.filter(|_| self.1);
-        if let Some(Ok(json)) = json.map(|bytes| serde_json::from_slice::<&RawValue>(bytes)) {
-            return json.serialize(serializer);
         }
         match self
             .0
@@ -61,23 +55,18 @@ struct JsonRecord<'a> {
     headers: Vec<JsonHeader<'a>>,
 }
 
-fn to_json_record<'a>(
-    topic: &'a str,
-    partition: i32,
-    record: &'a Record,
-    embed_json: EmbedJson,
-) -> JsonRecord<'a> {
+fn to_json_record<'a>(topic: &'a str, partition: i32, record: &'a Record) -> JsonRecord<'a> {
     let headers = record.headers.iter().map(|header| JsonHeader {
-        key: JsonBytes(Some(&header.key), false),
-        value: JsonBytes(header.value.as_ref(), false),
+        key: JsonBytes(Some(&header.key)),
+        value: JsonBytes(header.value.as_ref()),
     });
     JsonRecord {
         topic,
         partition,
         offset: record.offset,
         timestamp: record.timestamp,
-        key: JsonBytes(record.key.as_ref(), embed_json),
-        value: JsonBytes(record.value.as_ref(), embed_json),
+        key: JsonBytes(record.key.as_ref()),
+        value: JsonBytes(record.value.as_ref()),
         headers: headers.collect(),
     }
 }
@@ -89,15 +78,9 @@ pub(crate) fn write_record(
     partition: i32,
     record: &Record,
 ) -> anyhow::Result<()> {
-    let wrote = serde_json::to_writer(&mut *out, &to_json_record(topic, partition, record, false));
+    let wrote = serde_json::to_writer(&mut *out, &to_json_record(topic, partition, record));
     wrote.map_err(std::io::Error::from)?;
     Ok(out.write_all(b"\n")?)
-}
-
-/// Returns a record as JSON in which keys and values that are valid JSON are embedded, for use with jq.
-pub(crate) fn with_parsed_json(topic: &str, partition: i32, record: &Record) -> String {
-    let text = serde_json::to_string(&to_json_record(topic, partition, record, true));
-    text.expect("a record always serializes to JSON")
 }
 
 /// A parsed input line. Unknown fields are rejected, because JSON in another format would silently lose its data.

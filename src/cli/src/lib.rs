@@ -71,10 +71,11 @@ use tailwater_client::Error;
 use tailwater_schema::RegistryError;
 use tailwater_terminal::{Usage, notice};
 
+pub use crate::analytics::TransformLoader;
 pub use check::UNKNOWN;
 pub use cluster::Confirmation;
 pub use completions::complete;
-pub use demo_data::{index_demo_orders, produce_demo_orders};
+pub use demo_data::{create_demo_jobs, produce_demo_orders};
 pub use spellings::canonical_arguments;
 
 /// Kafka's UNKNOWN_TOPIC_OR_PARTITION error code.
@@ -110,7 +111,7 @@ pub(crate) enum Command {
     /// List, print, register, check and delete the schemas in a schema registry
     #[command(alias = "schema")]
     Schemas(schemas::Schemas),
-    /// Make topics, configurations, ACLs, quotas, schemas, sinks and indexes match a YAML file, or export such a file
+    /// Make topics, configurations, ACLs, quotas, schemas and jobs match a YAML file, or export such a file
     Apply(apply::Apply),
     /// Produce records from an argument, standard input, a file or a template
     Produce(produce::Produce),
@@ -127,6 +128,14 @@ pub(crate) enum Command {
     /// Manage the jobs that index topics for search
     #[command(alias = "index")]
     Indexes(analytics::Jobs<analytics::IndexOptions>),
+    /// Manage the jobs that filter, change or route records with jq or WebAssembly
+    #[command(alias = "transform")]
+    Transforms(analytics::Jobs<analytics::TransformOptions>),
+    /// Manage materialized views, which keep the result of an SQL query up to date
+    #[command(alias = "view")]
+    Views(analytics::Jobs<analytics::ViewOptions>),
+    /// Show the jobs, topics, groups and tables before and after a topic
+    Lineage(analytics::Lineage),
     /// Replay the records of a dead-letter topic
     #[command(subcommand)]
     Dlq(dlq::Dlq),
@@ -218,6 +227,7 @@ pub fn augment(root: clap::Command) -> clap::Command {
 pub fn run(
     matches: &ArgMatches,
     completed: fn(clap::Command) -> clap::Command,
+    load_transform: Option<TransformLoader>,
 ) -> Result<u8, clap::Error> {
     let done = match &Command::from_arg_matches(matches)? {
         Command::Info(info) => info.run(),
@@ -232,8 +242,13 @@ pub fn run(
         Command::Consume(consume) => consume.run(),
         Command::Query(query) => query.run(),
         Command::Search(search) => search.run(),
-        Command::Sinks(sinks) => sinks.run(),
-        Command::Indexes(indexes) => indexes.run(),
+        Command::Sinks(sinks) => sinks.run(|none| match *none {}),
+        Command::Indexes(indexes) => indexes.run(|none| match *none {}),
+        Command::Transforms(transforms) => {
+            transforms.run(|action| action.run(transforms, load_transform))
+        }
+        Command::Views(views) => views.run(|action| action.run(views)),
+        Command::Lineage(lineage) => lineage.run(),
         Command::Dlq(dlq::Dlq::Replay(replay)) => replay.run(),
         Command::Top(top) => top.run(),
         Command::Bench(bench) => bench.run(),

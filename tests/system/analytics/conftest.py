@@ -5,6 +5,7 @@ import pytest
 from system.analytics.indexes import Indexes
 from system.analytics.jobs import Jobs
 from system.analytics.lake import Lake
+from system.analytics.processors import Processors
 from system.analytics.queries import Queries
 from system.analytics.seaweedfs import Lakehouse
 from system.analytics.service import AnalyticsService
@@ -55,6 +56,16 @@ def jobs(service, cleanup):
 @pytest.fixture
 def indexes(service, cleanup):
     return Indexes(service, cleanup)
+
+
+@pytest.fixture
+def transforms(service, cleanup):
+    return Processors("transform", service, cleanup)
+
+
+@pytest.fixture
+def views(service, cleanup):
+    return Processors("view", service, cleanup)
 
 
 @pytest.fixture(scope="session")

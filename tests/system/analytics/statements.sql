@@ -71,3 +71,4 @@ WITH RECURSIVE r(j, n) AS (SELECT '[[1], [3, 4]]'::jsonb, 0 UNION ALL SELECT j[1
 SELECT cid, lower(item), count(*) FROM o GROUP BY ROLLUP (1, 2) ORDER BY 1, 2, 3
 SELECT json_agg(_value ORDER BY id)->0->>'item', max(to_jsonb(o._value)->>'id'), max(json_build_object('v', _value)#>>'{v,id}') FROM o
 SELECT array_length(tags, 1) / 4, coalesce(cardinality(tags), 1) / 4, greatest(row_number() OVER (ORDER BY id), 2) / 4, CASE WHEN id > 1 THEN rank() OVER (ORDER BY id) ELSE -1 END / 4 FROM o ORDER BY id
+SELECT percentile_cont(0.7) WITHIN GROUP (ORDER BY n), percentile_cont(0.1) WITHIN GROUP (ORDER BY n DESC) FILTER (WHERE n > 0) FROM (VALUES (1), (1), (5), (NULL)) t(n)

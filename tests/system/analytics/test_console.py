@@ -89,3 +89,16 @@ def test_requests_run_as_the_user_and_need_a_csrf_token(broker, service, visitor
     stranger.change("create-job?kind=index", 403, name="stolen", topic="orders")
     assert "lamp" not in visitor.get("/query?sql=SELECT+*+FROM+orders")
     visitor.get("/query", 403, {"sql": "SELECT 1"})
+
+
+def test_views_transforms_lineage_and_charts(console, visitor):
+    assert "done" in query(visitor, "CREATE MATERIALIZED VIEW spent AS SELECT customer, sum(price) FROM orders GROUP BY 1")
+    console.visit("/transforms")
+    console.change("create-job", "Created", name="copy", topic="spent", outputs="copied", jq=".")
+    console.visit("/view?name=spent")
+    console.expect("view", "Watermark")
+    console.visit("/lineage?topic=spent")
+    console.expect("lineage", "copied")
+    console.visit("/query?sql=SELECT to_timestamp(n * 3600), n - 5 AS rising, 10 * sin(n) AS wave FROM generate_series(1, 20) n")
+    console.browser.click("#query .primary")
+    console.expect("chart", "Chart")

@@ -57,3 +57,20 @@ def test_job_can_log_in_with_a_secret(broker, service, jobs):
     service.request("POST", "/v1/sinks", jobs.sink_spec(broker.topic(), credentials_secret="loader"), service.root).rejected(40301, "the job's user needs Read")
     name = jobs.create(jobs.sink_spec(topic, credentials_secret="loader", on_error="dead-letter", dead_letter_topic=dead), service.root)
     assert jobs.assert_delivered(name, range(3), user=service.root)["records_rejected"] == 1
+
+
+def test_views_and_transforms_have_only_their_owners_permissions(broker, service, cli, views, transforms):
+    broker.produce(topic := broker.topic(), orders(3))
+    owner, reader = new_reader(broker, topic, "topic:mine=all", "topic:_tailwater-state-mine..*=all", "transactional-id:_tailwater-state-mine..*=write"), new_reader(broker, "mine")
+    sql = f"SELECT id, count(*) FROM {topic} GROUP BY id"
+    views.post(sql=sql, user=reader).rejected(40301)
+    transforms.post(topic=topic, jq=".", user=owner).rejected(40301, "Write on topic")
+    transforms.post(name="mine..too", topic=topic, jq=".", user=owner).rejected(40002, "'..'")
+    transforms.post(name="mine-too", topic=topic, jq=".", outputs=["mine"], user=owner).rejected(40301, "prefix _tailwater-state-")
+    views.caught_up(views.create(name="mine", sql=sql, user=owner))
+    assert views.request("GET", "/mine/lookup?key=1", user=reader).ok()["rows"] == [{"id": 1, "count": 1}]
+    views.request("GET", "/mine/lookup?key=1", user=new_reader(broker, topic)).rejected(40301)
+    views.request("GET", "/mine/flink", user=reader).rejected(40301)
+    assert [len(service.request("GET", "/v1/lineage/mine", user=it).ok()) for it in (owner, reader)] == [2, 0]
+    cli.run("acls", "deny", owner.split(":")[0], "read", f"topic:{topic}")
+    views.wait_for_state("mine", "retrying", "TOPIC_AUTHORIZATION_FAILED")

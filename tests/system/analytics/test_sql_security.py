@@ -2,6 +2,7 @@
 import socket
 import struct
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
@@ -55,12 +56,11 @@ def test_postgres_session_has_the_permissions_of_its_user(service, alice, cleanu
 
 
 def test_limits_password_guesses(service, cleanup):
-    for attempt in range(100):
-        with pytest.raises(psycopg.OperationalError, match="rejected the credentials|too many failed") as raised:
-            connect(service, cleanup, f"mallory:guess{attempt}")
-        if "too many failed" in str(raised.value):
-            return
-    pytest.fail("the guesses were not limited")
+    began = time.monotonic()
+    with ThreadPoolExecutor(25) as clients:
+        guesses = [clients.submit(connect, service, cleanup, f"mallory:guess{attempt}") for attempt in range(25)]
+    assert all("rejected the credentials" in str(it.exception()) for it in guesses)
+    assert time.monotonic() - began > 4, "no machine is fast enough for more than four guesses a second after the first few"
 
 
 @pytest.mark.parametrize("proxies", ["127.0.0.0/8", "10.0.0.1"])

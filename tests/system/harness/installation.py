@@ -12,6 +12,7 @@ from system.harness.stores import Azurite, SeaweedFs
 CACHE = SCRATCH / "system"
 VENV = CACHE / "python"
 REQUIREMENTS, SERVICES = TESTS / "system/requirements.txt", TESTS / "system/services"
+GUESTS, RUST_WASM = TESTS / "system/analytics/guests", "rust-wasm-1.96"
 
 
 def run(*words, cwd=None):
@@ -44,16 +45,29 @@ def go(directory):
     run("go", "build", "-buildvcs=false", "-o", directory / "postgres", "./postgres", cwd=SERVICES / "go")
 
 
+def guests(directory):
+    run("env", "GOOS=wasip1", "GOARCH=wasm", "go", "build", "-buildvcs=false", "-o", directory / "guest.wasm", ".", cwd=GUESTS)
+
+
+def rust_wasm(directory):
+    if shutil.which("micromamba"):
+        run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "rust=1.96", "rust-std-wasm32-unknown-unknown=1.96")
+    else:
+        run("rustup", "target", "add", "wasm32-unknown-unknown", cwd=directory)
+
+
 def jar(artifact):
     return lambda directory: run("mvn", "-q", "-B", "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={directory}")
 
 
 def install():
-    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "chromium", "psql", "postgresql", "openssl", "ip", "unshare")
+    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "chromium", "psql", "postgresql", "openssl", "curl", "ip", "unshare")
     run(TESTS / "clients/run", "install")
     once(VENV.name, [REQUIREMENTS], python)
     once("node", [SERVICES / "node/package-lock.json"], node)
     once("go", (SERVICES / "go").rglob("*.*"), go)
+    once("guests", GUESTS.iterdir(), guests)
+    once(RUST_WASM, [], rust_wasm)
     once("tpch-1.2", [], jar("io.trino.tpch:tpch:1.2"))
     once("jdbc-42.7.15", [], jar("org.postgresql:postgresql:42.7.15"))
     SeaweedFs.install()

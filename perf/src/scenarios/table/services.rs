@@ -1,7 +1,7 @@
 //! The scenarios of mirroring and the services.
 
 use super::*;
-use crate::workloads::services;
+use crate::workloads::{processing, services};
 
 /// The deployment of these scenarios is the source of the mirror.
 pub(super) fn mirroring(t: &mut Table<'_>) {
@@ -68,4 +68,30 @@ pub(super) fn sql_and_search(t: &mut Table<'_>) {
         .fresh()
         .target(metric(P50).at_most(50_000.0))
         .target(metric(END_TO_END_P50).at_most(2_000_000.0));
+}
+
+pub(super) fn transforms_and_views(t: &mut Table<'_>) {
+    t.defaults().shards(2).placement(Shared);
+    for (name, sql) in [
+        ("view/window", processing::WINDOW),
+        ("view/join", processing::JOIN),
+    ] {
+        t.row(name, move |it| processing::view(it, sql)).target(
+            metric(processing::CPU_RATE)
+                .over_metric(processing::FLINK_CPU_RATE)
+                .at_least(2.0),
+        );
+    }
+    t.row("view/many-keys", processing::many_keys)
+        .target(metric(RESIDENT).at_most(f64::from(512 << 20) / 1e6));
+    t.row("lookup/bare-axum", processing::bare_lookup);
+    t.row("lookup/view", processing::lookup)
+        .target(metric(P50).over("lookup/bare-axum").at_most(3.0));
+    t.row("transform/python", processing::python_copy);
+    t.row("transform/wasm", processing::wasm_copy)
+        .target(metric(RECORD_RATE).over("transform/python").at_least(3.0));
+    t.row("transform/jq", processing::jq_copy)
+        .target(metric(RECORD_RATE).over("transform/python").at_least(3.0));
+    t.row("transform/latency", processing::latency)
+        .target(metric(P99).at_most(250_000.0));
 }

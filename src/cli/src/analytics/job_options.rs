@@ -1,12 +1,15 @@
-//! The flags with the settings of sinks and indexes. Each struct serializes to the keys of [`JobSettings`].
+//! The flags with the settings of all jobs, and of sinks and indexes. Each struct serializes to the keys of [`JobSettings`].
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::{Component, Path, PathBuf};
 
-use clap::{ArgGroup, Args};
+use anyhow::Context as _;
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Value, json};
-use tailwater_analytics_api::{JobKind, JobSettings};
+use tailwater_analytics_api::{JobKind, JobSettings, MODULE_BYTES_MAX, module_digest};
 
 use super::parse_duration_ms;
 use crate::completions;
@@ -16,16 +19,23 @@ pub(crate) trait JobOptions: Args + Debug + Serialize {
     const KIND: JobKind;
     /// The flags that only `create` has.
     type Immutable: Args + Debug + Serialize;
+    /// The subcommands that only this kind has.
+    type Action: Subcommand + Debug;
 }
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum NoAction {}
 
 impl JobOptions for SinkOptions {
     const KIND: JobKind = JobKind::Sink;
     type Immutable = TableOptions;
+    type Action = NoAction;
 }
 
 impl JobOptions for IndexOptions {
     const KIND: JobKind = JobKind::Index;
     type Immutable = SourceOptions;
+    type Action = NoAction;
 }
 
 #[derive(Debug, Args, Serialize)]
@@ -39,7 +49,7 @@ pub(crate) struct SourceOptions {
 }
 
 #[derive(Debug, Args, Serialize)]
-struct CommonOptions {
+pub(super) struct CommonOptions {
     /// Policy for a record that cannot be processed [default: stop]
     #[arg(long, value_name = "POLICY", value_parser = ["stop", "skip", "dead-letter"])]
     on_error: Option<String>,
@@ -150,13 +160,51 @@ pub(super) fn merge(settings: &mut JobSettings, options: &impl Serialize) -> any
     {
         given.insert("on_error".to_owned(), json!("dead-letter"));
     }
+    if given.contains_key("jq") || given.contains_key("wasm") {
+        settings.retain(|key, _| key != "jq" && key != "wasm");
+    }
+    if let Some(Value::Array(variables)) = given.get_mut("env") {
+        let old = settings
+            .get("env")
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten();
+        let by_name = BTreeMap::from_iter(
+            old.chain(&*variables)
+                .filter_map(Value::as_str)
+                .map(|it| (it.split_inclusive('=').next(), it)),
+        );
+        *variables = by_name
+            .into_iter()
+            .filter(|(name, it)| *name != Some(*it) || !it.ends_with('='))
+            .map(|it| json!(it.1))
+            .collect();
+    }
     settings.append(&mut given);
     settings.retain(|_, value| value != "" && *value != json!([""]));
-    Ok(resolve_paths(settings, Path::new(""))?)
+    resolve_paths(settings, Path::new(""))
 }
 
-/// Makes paths that are relative to `directory` absolute, because the service has another working directory.
-pub(crate) fn resolve_paths(settings: &mut JobSettings, directory: &Path) -> std::io::Result<()> {
+/// Makes paths that are relative to `directory` absolute, because the service has another working directory. Replaces the
+/// path of a module with its digest and its content.
+pub(crate) fn resolve_paths(settings: &mut JobSettings, directory: &Path) -> anyhow::Result<()> {
+    if let Some(file) = settings
+        .get("wasm")
+        .and_then(Value::as_str)
+        .filter(|it| !it.starts_with("sha256:"))
+    {
+        let module =
+            std::fs::read(directory.join(file)).with_context(|| format!("cannot read {file}"))?;
+        anyhow::ensure!(
+            module.len() <= MODULE_BYTES_MAX,
+            "{file} exceeds the limit of {} MiB",
+            MODULE_BYTES_MAX >> 20
+        );
+        settings.extend([
+            ("wasm".to_owned(), module_digest(&module).into()),
+            ("module".to_owned(), BASE64_STANDARD.encode(module).into()),
+        ]);
+    }
     for (key, value) in settings {
         let Value::String(text) = value else { continue };
         let is_relative = match key.as_str() {

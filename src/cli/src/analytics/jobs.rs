@@ -1,4 +1,4 @@
-//! `sinks` and `indexes`, which differ only in their settings.
+//! The subcommands that `sinks`, `indexes`, `transforms` and `views` share.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -13,7 +13,7 @@ use tailwater_analytics_api::{
 };
 use tailwater_settings::client::Target;
 use tailwater_terminal::table::{self, Column, Row};
-use tailwater_terminal::{Progress, notice, one_line, shell_word};
+use tailwater_terminal::{Progress, counted, notice, one_line, shell_word};
 
 use super::job_options::{JobOptions, merge};
 use super::{AnalyticsArgs, format_time};
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The polls for which a change waits until its job has started, to report errors such as an unreachable catalog.
 const STARTUP_POLLS_MAX: usize = 12;
 
-/// Arguments of `sinks` or `indexes`.
+/// Arguments of the command for one kind of job.
 #[derive(Debug, Args)]
 pub(crate) struct Jobs<O: JobOptions> {
     #[command(subcommand)]
@@ -33,7 +33,7 @@ pub(crate) struct Jobs<O: JobOptions> {
     #[command(flatten)]
     output: Output,
     #[command(flatten)]
-    target: Target,
+    pub(super) target: Target,
 }
 
 #[derive(Debug, Subcommand)]
@@ -83,14 +83,16 @@ enum Action<O: JobOptions> {
         #[arg(long)]
         skip_deleted: bool,
     },
-    /// Delete a job. The topic and a sink's table are kept
+    /// Delete a job. What it has written is kept, except a view's topic
     Delete {
         /// Job name
         name: String,
     },
+    #[command(flatten)]
+    Own(O::Action),
 }
 
-const COLUMNS: [Column; 15] = [
+const COLUMNS: [Column; 19] = [
     Column("name", "job name"),
     Column("topic", "topic that the job reads"),
     Column("state", "starting, running, retrying, paused or failed"),
@@ -107,6 +109,16 @@ const COLUMNS: [Column; 15] = [
         "overflowed",
         "written records with a value in the column _overflow",
     ),
+    Column(
+        "late",
+        "records that a view has left out, because they were behind its watermark",
+    ),
+    Column("watermark", "event time before which a view drops state"),
+    Column(
+        "idle_partitions",
+        "partitions that the watermark does not wait for",
+    ),
+    Column("state_bytes", "size of a view's local state"),
     Column("last_commit", "time of the last commit"),
     Column("owner", "principal that created the job"),
     Column("instance", "service instance that runs the job"),
@@ -118,7 +130,7 @@ const COLUMNS: [Column; 15] = [
 ];
 /// The number of leading columns in the table of `list`, and in the summary of `status`.
 const LIST_COLUMNS: usize = 7;
-const SUMMARY_COLUMNS: usize = 13;
+const SUMMARY_COLUMNS: usize = 17;
 
 fn row(job: &Job) -> Row {
     let Job { spec, status, .. } = job;
@@ -132,7 +144,11 @@ fn row(job: &Job) -> Row {
         json!(spec.output_summary()),
         json!(status.error),
         json!(status.warning),
-        json!(status.records_overflowed),
+        json!((!spec.kind().is_processor()).then_some(status.records_overflowed)),
+        json!((spec.kind() == JobKind::View).then_some(status.records_late)),
+        json!(status.watermark_ms.map(format_time)),
+        json!(status.idle_partitions),
+        json!(status.state_bytes),
         json!(status.last_commit_ms.map(format_time)),
         json!(job.owner),
         json!(job.instance),
@@ -142,9 +158,14 @@ fn row(job: &Job) -> Row {
 }
 
 impl<O: JobOptions> Jobs<O> {
-    pub(crate) fn run(&self) -> anyhow::Result<()> {
+    /// Runs the subcommand, with `run_own` if only this kind has it.
+    pub(crate) fn run(
+        &self,
+        run_own: impl FnOnce(&O::Action) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let kind = O::KIND;
         match &self.action {
+            Action::Own(action) => run_own(action),
             Action::List | Action::Status { .. } if self.output.is_help() => {
                 self.output.print(&COLUMNS, Vec::new())
             }
@@ -170,7 +191,7 @@ impl<O: JobOptions> Jobs<O> {
                     Ok(job)
                 })?;
                 if *wait && !self.output.is_help() {
-                    catch_up(&self.client()?, kind, name, backlog)?;
+                    warn_of_error(&catch_up(&self.client()?, kind, name, backlog)?);
                 }
                 Ok(())
             }
@@ -199,7 +220,7 @@ impl<O: JobOptions> Jobs<O> {
         }
     }
 
-    fn client(&self) -> anyhow::Result<AnalyticsClient> {
+    pub(super) fn client(&self) -> anyhow::Result<AnalyticsClient> {
         self.service.client(&self.target)
     }
 
@@ -243,12 +264,10 @@ impl<O: JobOptions> Jobs<O> {
         if self.output.is_non_default() {
             return self.output.print(&COLUMNS, vec![row(job)]);
         }
+        let summary = COLUMNS.into_iter().zip(row(job)).take(SUMMARY_COLUMNS);
+        let (columns, values): (Vec<_>, Vec<_>) = summary.filter(|it| !it.1.is_null()).unzip();
         let mut out = std::io::stdout();
-        writeln!(
-            out,
-            "{}\nsettings:",
-            table::block(&COLUMNS[..SUMMARY_COLUMNS], &row(job))
-        )?;
+        writeln!(out, "{}\nsettings:", table::block(&columns, &values))?;
         for (key, value) in job.spec.settings() {
             writeln!(out, "  {key}: {}", one_line(&setting_text(&value)))?;
         }
@@ -271,6 +290,13 @@ impl<O: JobOptions> Jobs<O> {
 }
 
 fn warn_of_error(job: &Job) {
+    if job.status.records_late > 0 {
+        notice!(
+            "warning: {} has left out {}",
+            job.spec.name,
+            counted(job.status.records_late, "late record")
+        );
+    }
     if let Some(error) = &job.status.error {
         notice!("warning: {} ({}): {error}", job.spec.name, job.status.state);
     }

@@ -2,8 +2,11 @@
 
 mod job_options;
 mod jobs;
+mod lineage;
 mod query;
 mod search;
+mod transforms;
+mod views;
 
 use std::time::Duration;
 
@@ -14,8 +17,12 @@ use tailwater_analytics_api::{AnalyticsClient, AnalyticsError};
 
 pub(super) use self::job_options::{IndexOptions, SinkOptions, resolve_paths};
 pub(super) use self::jobs::Jobs;
+pub(super) use self::lineage::Lineage;
 pub(super) use self::query::Query;
 pub(super) use self::search::Search;
+pub use self::transforms::TransformLoader;
+pub(super) use self::transforms::TransformOptions;
+pub(super) use self::views::ViewOptions;
 use super::service_url::ServiceUrl;
 use tailwater_settings::client::Target;
 use tailwater_terminal::Usage;

@@ -28,7 +28,7 @@ const TABLE_BYTES_MAX: usize = 4 << 20;
 pub(crate) struct Query {
     /// SQL statement in which each topic is a table, or - for standard input
     sql: String,
-    /// Output format [default: by the extension of --output, or table]
+    /// Output format [default: by the extension of --output, or jsonl with --follow, or table]
     #[arg(long, value_enum)]
     format: Option<Format>,
     /// Output file, which appears only once the result is complete [default: standard output]
@@ -37,6 +37,9 @@ pub(crate) struct Query {
     /// Skip and count the records that do not fit their table, instead of failing
     #[arg(long)]
     skip_invalid: bool,
+    /// Print the result's changes until interrupted, from the start of its topics: + for a new row, and - for a deleted one
+    #[arg(short, long, conflicts_with = "output")]
+    follow: bool,
     /// Stop after this many rows, with a warning if there are more
     #[arg(long, value_name = "COUNT")]
     max_rows: Option<u64>,
@@ -67,7 +70,11 @@ impl Query {
     pub(crate) fn run(&self) -> anyhow::Result<()> {
         let by_extension =
             || Format::from_str(self.output.as_ref()?.extension()?.to_str()?, true).ok();
-        let format = self.format.or_else(by_extension).unwrap_or(Format::Table);
+        let format = self.format.or_else(by_extension).unwrap_or(if self.follow {
+            Format::Jsonl
+        } else {
+            Format::Table
+        });
         let request = QueryRequest {
             sql: match self.sql.as_str() {
                 "-" => std::io::read_to_string(std::io::stdin())?,
@@ -79,6 +86,7 @@ impl Query {
                 Format::Parquet => QueryFormat::Parquet,
             },
             events: true,
+            follow: self.follow,
             skip_invalid: self.skip_invalid,
             timeout_ms: self.timeout,
             max_rows: self.max_rows,
@@ -111,7 +119,7 @@ impl Query {
             let rows = counted(statistics.rows, "row");
             notice!("warning: the result is cut off after {rows} (--max-rows)");
         }
-        if std::io::stderr().is_terminal() {
+        if std::io::stderr().is_terminal() && statistics != QueryStatistics::default() {
             let (rows, records) = (
                 counted(statistics.rows, "row"),
                 counted(statistics.records_read, "record"),
@@ -129,23 +137,43 @@ fn copy_result(
     out: &mut dyn Write,
     is_terminal: bool,
 ) -> anyhow::Result<QueryStatistics> {
-    let mut progress = Progress::steps("querying", 1);
+    let mut progress = if request.follow {
+        Progress::hidden()
+    } else {
+        Progress::steps("querying", 1)
+    };
     let mut statistics = QueryStatistics::default();
     for event in client.query(request)? {
         let mut bytes = Vec::new();
         match event? {
+            QueryEvent::Command(tag) => {
+                notice!("{tag}");
+                break;
+            }
             QueryEvent::Columns(columns) => formatter.columns = columns,
             QueryEvent::Rows(rows) => rows
                 .into_iter()
                 .for_each(|row| bytes.extend(formatter.push(row).as_bytes())),
             QueryEvent::Data(data) => bytes = STANDARD.decode(data)?,
             QueryEvent::Progress(current) => {
+                if request.follow
+                    && current.records_skipped
+                        > std::mem::replace(&mut statistics, current).records_skipped
+                {
+                    notice!(
+                        "warning: skipped {} so far",
+                        counted(current.records_skipped, "record")
+                    );
+                }
                 progress.set_total(current.offsets_total.max(1));
                 progress.set_position(current.offsets_read);
                 progress.set_status(&counted(current.records_read, "record"));
             }
             QueryEvent::Done(last) => (statistics, bytes) = (last, formatter.finish().into_bytes()),
             QueryEvent::Error(failure) => anyhow::bail!(failure.message),
+        }
+        if request.follow && !formatter.pending.is_empty() {
+            bytes.extend(formatter.take_table().as_bytes());
         }
         if is_terminal && !bytes.is_empty() {
             // Redrawing the bar would overwrite the rows.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use tailwater_analytics_api::JobKind;
 use tailwater_client::security::Acl;
 use tailwater_client::{ConfigChange, ConfigResource, NewTopic, QuotaEntity, block_on};
 use tailwater_settings::client::BlockingClient;
@@ -57,9 +58,10 @@ impl Change {
             Action::Subject(change) if change.verb() == "delete" => {
                 Some("producers can then no longer use its schemas")
             }
-            Action::Job(change) if change.verb() == "delete" => {
-                Some("this stops it and forgets its settings")
-            }
+            Action::Job(change) if change.verb() == "delete" => Some(match change.spec.kind() {
+                JobKind::View => "this deletes all its rows",
+                _ => "this stops it and forgets its settings",
+            }),
             _ => None,
         };
         Self {

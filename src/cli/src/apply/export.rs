@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
-use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind};
+use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind, STATE_TOPIC_PREFIX};
 use tailwater_client::security::{Acl, NamePattern, Permission};
 use tailwater_client::{ConfigResource, DescribedConfigs, QuotaEntity};
 use tailwater_schema::{RegistryClient, RegistryError};
@@ -23,7 +23,7 @@ pub(super) fn run(
     client: &mut BlockingClient,
     registry: Option<&RegistryClient>,
     is_named: bool,
-    [sinks, indexes]: [Option<JobEntries>; 2],
+    [sinks, indexes, transforms, views]: [Option<JobEntries>; 4],
 ) -> anyhow::Result<()> {
     let schemas = match registry.map(schemas::export).transpose() {
         Err(RegistryError::Unreachable(_)) if !is_named => None,
@@ -37,14 +37,18 @@ pub(super) fn run(
     };
     let state = ClusterState::read(client, None)?;
     warn_of_fenced_brokers(client)?;
-    let topics = state.topics.iter().map(|(name, topic)| {
-        let entry = TopicEntry {
-            partitions: Some(topic.partitions),
-            replication_factor: Some(topic.replication_factor),
-            configs: values(&ConfigResource::Topic(name.clone()), &topic.configs),
-        };
-        (name.clone(), entry)
-    });
+    let topics = state
+        .topics
+        .iter()
+        .filter(|it| !it.0.starts_with(STATE_TOPIC_PREFIX))
+        .map(|(name, topic)| {
+            let entry = TopicEntry {
+                partitions: Some(topic.partitions),
+                replication_factor: Some(topic.replication_factor),
+                configs: values(&ConfigResource::Topic(name.clone()), &topic.configs),
+            };
+            (name.clone(), entry)
+        });
     let brokers = state.brokers.iter().map(|(resource, entries)| {
         let name = match resource {
             ConfigResource::Broker(id) => id.to_string(),
@@ -64,20 +68,24 @@ pub(super) fn run(
         schemas,
         sinks,
         indexes,
+        transforms,
+        views,
     };
     let text = serde_yaml_ng::to_string(&file)?;
     Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
 }
 
-/// Returns the sinks and the indexes. A service that the user has not named is skipped if it fails.
+/// Returns the jobs of each kind. A service that the user has not named is skipped if it fails.
 pub(super) fn job_sections(
     service: Option<&AnalyticsClient>,
     is_named: bool,
-) -> Result<[Option<JobEntries>; 2], AnalyticsError> {
+) -> Result<[Option<JobEntries>; 4], AnalyticsError> {
     let sections = service.map(|service| {
         Ok([
             jobs::export(service, JobKind::Sink)?,
             jobs::export(service, JobKind::Index)?,
+            jobs::export(service, JobKind::Transform)?,
+            jobs::export(service, JobKind::View)?,
         ])
     });
     match sections {
@@ -85,11 +93,11 @@ pub(super) fn job_sections(
         None | Some(Err(AnalyticsError::Rejected { status: 501, .. })) => {}
         Some(Err(AnalyticsError::Unreachable(_))) if !is_named => {}
         Some(Err(error)) if !is_named => notice!(
-            "warning: sinks and indexes are not exported: {error}; name the service with --analytics-url URL"
+            "warning: jobs are not exported: {error}; name the service with --analytics-url URL"
         ),
         Some(sections) => return sections,
     }
-    Ok([None, None])
+    Ok(Default::default())
 }
 
 fn values(resource: &ConfigResource, entries: &DescribedConfigs) -> Values {

@@ -14,7 +14,7 @@ pub(super) const DEFAULT: &str = "default";
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,
-    expecting = "a mapping with topics, brokers, acls, quotas, schemas, sinks or indexes"
+    expecting = "a mapping with topics, brokers, acls, quotas, schemas, sinks, indexes, transforms or views"
 )]
 pub(super) struct ClusterFile {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -33,9 +33,13 @@ pub(super) struct ClusterFile {
     pub(super) sinks: Option<JobEntries>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) indexes: Option<JobEntries>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) transforms: Option<JobEntries>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) views: Option<JobEntries>,
 }
 
-/// Sinks or indexes by name. A setting that is absent has its default.
+/// Jobs of one kind by name. A setting that is absent has its default.
 pub(super) type JobEntries = BTreeMap<String, JobSettings>;
 
 /// A schema that a subject must have, as text or in a file. A compatibility level that is absent is not managed.

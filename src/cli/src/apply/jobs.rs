@@ -1,10 +1,10 @@
-//! The `sinks` and `indexes` sections, which are applied to the analytics service.
+//! The sections with jobs, which are applied to the analytics service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use tailwater_analytics_api::{
-    AnalyticsClient, AnalyticsError, JobKind, JobSettings, JobSpec, setting_text,
+    AnalyticsClient, AnalyticsError, JobKind, JobOutput, JobSettings, JobSpec, setting_text,
 };
 
 use super::change::{Action, Change};
@@ -109,7 +109,7 @@ pub(super) fn plan(
             );
             plan.problems
                 .push(Problem::new(&[kind.plural(), name], message));
-        } else if old != *spec {
+        } else if old.settings() != spec.settings() {
             let details = differences(&old.settings(), &spec.settings());
             plan.changes.push(change(spec, Operation::Update, details));
         }
@@ -119,8 +119,45 @@ pub(super) fn plan(
             .values()
             .map(|spec| change(spec, Operation::Delete, Vec::new()));
         plan.changes.splice(..0, deletions);
+        // The service creates these topics, so the file need not list them.
+        let managed = BTreeSet::from_iter(specs.iter().flat_map(JobSpec::written_topics));
+        plan.changes.retain(
+            |it| !matches!(&it.action, Action::DeleteTopic(name) if managed.contains(&**name)),
+        );
     }
     Ok(())
+}
+
+/// Returns whether `reader` names a topic that `writer` writes to. In a query, any word may be such a name.
+fn reads(reader: &JobSpec, writer: &JobSpec) -> bool {
+    let text = match &reader.output {
+        JobOutput::View(view) if reader.topic.is_empty() => &view.sql,
+        _ => &reader.topic,
+    };
+    let mut words = text.split(|it: char| !it.is_alphanumeric() && !"._-".contains(it));
+    reader != writer && words.any(|it| writer.written_topics().contains(&it))
+}
+
+/// Sorts the changes so that a job is created after those whose topics it reads, and deleted before them.
+pub(super) fn order(changes: &mut [Change]) {
+    let follows = |change: &Change, other: &Change| match (&change.action, &other.action) {
+        (Action::Job(job), Action::Job(other)) => match (&job.operation, &other.operation) {
+            (Operation::Delete, Operation::Delete) => reads(&other.spec, &job.spec),
+            (Operation::Create, Operation::Create | Operation::Update) => {
+                reads(&job.spec, &other.spec)
+            }
+            _ => false,
+        },
+        _ => false,
+    };
+    for start in 0..changes.len() {
+        let rest = &mut changes[start..];
+        let is_ready = |it: &Change| {
+            !matches!(it.action, Action::Job(_)) || !rest.iter().any(|other| follows(it, other))
+        };
+        let next = rest.iter().position(is_ready).unwrap_or(0);
+        rest[..=next].rotate_right(1);
+    }
 }
 
 fn differences(old: &JobSettings, new: &JobSettings) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! `apply`: makes a cluster's topics, configurations, ACLs, quotas, schemas, sinks and indexes match a YAML file.
+//! `apply`: makes a cluster's topics, configurations, ACLs, quotas, schemas and jobs match a YAML file.
 //!
 //! The command parses the file (`file`, `spec`), reads the cluster (`state`) and computes the changes (`plan`). It
 //! changes nothing unless all of them pass its own checks (`data_loss`, `lockout`) and the cluster's validation.
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use tailwater_analytics_api::AnalyticsError;
+use tailwater_analytics_api::{AnalyticsError, JobKind};
 use tailwater_client::{Error, block_on};
 use tailwater_schema::RegistryError;
 use tailwater_settings::client::BlockingClient;
@@ -54,7 +54,7 @@ const INVALID_REQUEST: i16 = 42;
 pub(crate) struct Apply {
     #[command(subcommand)]
     export: Option<Export>,
-    /// YAML file with topics, brokers, acls, quotas, schemas, sinks and indexes, or - for standard input
+    /// YAML file with topics, brokers, acls, quotas, schemas and jobs, or - for standard input
     #[arg(short, long = "file", value_name = "FILE", required = true)]
     filename: Option<PathBuf>,
     /// Only show and validate the changes. Exits with 4 if there are any
@@ -79,7 +79,7 @@ pub(crate) struct Apply {
 
 #[derive(Debug, Subcommand)]
 enum Export {
-    /// Print the cluster's topics, broker configurations, ACLs, quotas, schemas, sinks and indexes as a file for `apply`, without secrets
+    /// Print the cluster's topics, broker configurations, ACLs, quotas, schemas and jobs as a file for `apply`, without secrets
     Export,
 }
 
@@ -205,6 +205,19 @@ impl Apply {
         for (kind, specs) in &spec.jobs {
             let service = self.analytics.client(&self.cluster_args.target)?;
             jobs::plan(&service, *kind, specs, self.prune, &mut plan)?;
+        }
+        jobs::order(&mut plan.changes);
+        // A view's topic is deleted only with the view. Without the service, the plan shows it as any other deletion.
+        if plan
+            .changes
+            .iter()
+            .any(|it| matches!(it.action, Action::DeleteTopic(_)))
+            && let Some(service) = self.analytics.client_if_known(&self.cluster_args.target)?
+            && let Ok(Some(views)) = jobs::export(&service, JobKind::View)
+        {
+            plan.changes.retain(
+                |it| !matches!(&it.action, Action::DeleteTopic(name) if views.contains_key(name)),
+            );
         }
         Ok(plan)
     }

@@ -85,7 +85,12 @@ impl Spec {
                 ));
             }
         }
-        let sections = [(JobKind::Sink, file.sinks), (JobKind::Index, file.indexes)];
+        let sections = [
+            (JobKind::Sink, file.sinks),
+            (JobKind::Index, file.indexes),
+            (JobKind::Transform, file.transforms),
+            (JobKind::View, file.views),
+        ];
         let jobs = sections.into_iter().filter_map(|(kind, all)| {
             Some((kind, jobs::parse(kind, all?, directory, &mut problems)))
         });
@@ -106,7 +111,7 @@ impl Spec {
             && spec.schemas.is_none()
             && spec.jobs.is_empty()
         {
-            let message = "the file has no topics, brokers, acls, quotas, schemas, sinks or indexes: start with `tailwater apply export`";
+            let message = "the file has no topics, brokers, acls, quotas, schemas, sinks, indexes, transforms or views: start with `tailwater apply export`";
             problems.push(Problem::new(&[], message.to_owned()));
         }
         if problems.is_empty() {

@@ -1,14 +1,10 @@
 //! Record filters for `consume`: regular expressions, jq expressions and sampling.
 
 use clap::Args;
-use jaq_core::load::{Arena, Error as LoadError, File, Loader};
-use jaq_core::{Compiler, Ctx, Vars, data, unwrap_valr};
-use jaq_json::{Val, read, write};
 use regex::bytes::{Regex, RegexBuilder};
 use tailwater_client::Record;
+use tailwater_jq::Program;
 use tailwater_terminal::Usage;
-
-use crate::json;
 
 /// The filter options of `consume`.
 #[derive(Debug, Args)]
@@ -32,8 +28,6 @@ pub(super) struct Filters {
     #[arg(long, value_name = "PERCENT%")]
     sample: Option<String>,
 }
-
-type Program = jaq_core::Filter<data::JustLut<Val>>;
 
 /// The compiled filters.
 pub(super) struct Filter {
@@ -73,52 +67,7 @@ fn threshold(text: &str) -> Result<u64, Usage> {
 }
 
 fn program(code: &str) -> Result<Program, Usage> {
-    let defs = jaq_core::defs()
-        .chain(jaq_std::defs())
-        .chain(jaq_json::defs());
-    let funs = jaq_core::funs()
-        .chain(jaq_std::funs())
-        .chain(jaq_json::funs());
-    let arena = Arena::default();
-    let modules = Loader::new(defs).load(&arena, File { code, path: () });
-    let modules = modules.map_err(|errors| {
-        let first = errors.first().and_then(|(_, error)| match error {
-            LoadError::Io(all) => all.first().map(|(at, reason)| (*at, reason.clone())),
-            LoadError::Lex(all) => all
-                .first()
-                .map(|(expected, at)| (*at, format!("expected {}", expected.as_str()))),
-            LoadError::Parse(all) => all
-                .first()
-                .map(|(expected, at)| (*at, format!("expected {}", expected.as_str()))),
-        });
-        syntax_error(code, first)
-    })?;
-    let compiled = Compiler::default().with_funs(funs).compile(modules);
-    compiled.map_err(|errors| {
-        let first = errors.first().and_then(|(_, all)| all.first());
-        syntax_error(
-            code,
-            first.map(|(name, kind)| (*name, format!("undefined {} `{name}`", kind.as_str()))),
-        )
-    })
-}
-
-/// Describes an error in the jq expression `code`, given the part of it at which the error is and the reason.
-fn syntax_error(code: &str, found: Option<(&str, String)>) -> Usage {
-    let Some((part, reason)) = found else {
-        return Usage(format!("invalid jq expression `{code}`"));
-    };
-    let offset = part.as_ptr().addr().checked_sub(code.as_ptr().addr());
-    let before = offset.and_then(|offset| code.get(..offset)).unwrap_or(code);
-    let line = before.matches('\n').count();
-    let column = before.chars().rev().take_while(|c| *c != '\n').count();
-    Usage(format!(
-        "invalid jq expression at line {}, column {}: {reason}\n{}\n{}^",
-        line + 1,
-        column + 1,
-        code.lines().nth(line).unwrap_or_default(),
-        " ".repeat(column)
-    ))
+    Program::new(code, None).map_err(Usage)
 }
 
 impl Filter {
@@ -176,14 +125,9 @@ fn evaluate(
     partition: i32,
     record: &Record,
 ) -> anyhow::Result<Vec<u8>> {
-    let text = json::with_parsed_json(topic, partition, record);
-    let input =
-        read::parse_single(text.as_bytes()).map_err(|error| anyhow::anyhow!("{error:?}"))?;
-    let context = Ctx::<data::JustLut<Val>>::new(&program.lut, Vars::new([]));
     let mut lines = Vec::new();
-    for value in program.id.run((context, input)).map(unwrap_valr) {
-        let value = value.map_err(|error| anyhow::anyhow!("{error}"))?;
-        write::write(&mut lines, &write::Pp::default(), 0, &value)?;
+    for value in program.run(tailwater_jq::from_record(topic, partition, record)) {
+        lines.extend(tailwater_jq::to_json(&value.map_err(anyhow::Error::msg)?));
         lines.push(b'\n');
     }
     Ok(lines)

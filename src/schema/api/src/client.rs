@@ -239,6 +239,11 @@ impl RegistryClient {
         Ok(())
     }
 
+    /// Returns the text and the references of the schema with this id.
+    pub fn source(&self, id: i32) -> Result<SchemaSource> {
+        self.call(Method::GET, &format!("/schemas/ids/{id}"), String::new())
+    }
+
     /// Returns the parsed schema with this id. Failures are cached too, because any record may look as if it had an id.
     pub fn schema(&self, id: i32) -> Result<RegisteredSchema> {
         if let Some(cached) = self.by_id.get(&id, Instant::now()) {
@@ -297,8 +302,7 @@ impl RegistryClient {
 
     /// Fetches and parses a schema. Also returns an estimate of its memory in bytes.
     fn load(&self, id: i32) -> Result<(RegisteredSchema, usize)> {
-        let path = format!("/schemas/ids/{id}");
-        let source: SchemaSource = self.call(Method::GET, &path, String::new())?;
+        let source = self.source(id)?;
         let mut closure = ReferenceClosure::default();
         self.resolve(&source.references, &mut closure)?;
         let texts = closure.texts.iter();

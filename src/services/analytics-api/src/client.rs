@@ -9,8 +9,8 @@ use tailwater_security::tls::{Keystore, Secret};
 use ureq::http::Method;
 
 use crate::{
-    Job, JobKind, JobSpec, QueryEvent, QueryFailure, QueryRequest, ResumeRequest, SearchRequest,
-    SearchResponse, SqlPosition,
+    Job, JobKind, JobSpec, LineageEdge, LookupRequest, LookupResponse, QueryEvent, QueryFailure,
+    QueryRequest, ResumeRequest, SearchRequest, SearchResponse, SqlPosition,
 };
 
 /// The size limit of one event of a query's response.
@@ -135,6 +135,32 @@ impl AnalyticsClient {
             .call(Method::POST, "/v1/search", json!(request).to_string())?)
     }
 
+    /// Returns rows of a view by their keys.
+    pub fn lookup(&self, view: &str, request: &LookupRequest) -> Result<LookupResponse> {
+        let path = job_path(JobKind::View, view) + "/lookup";
+        Ok(self
+            .rest
+            .call(Method::POST, &path, json!(request).to_string())?)
+    }
+
+    /// Returns Flink SQL statements that compute a view.
+    pub fn flink_sql(&self, view: &str) -> Result<Vec<String>> {
+        Ok(self.rest.call(
+            Method::GET,
+            &(job_path(JobKind::View, view) + "/flink"),
+            String::new(),
+        )?)
+    }
+
+    /// Returns what leads to a topic and what depends on it, as far as the user may see.
+    pub fn lineage(&self, topic: &str) -> Result<Vec<LineageEdge>> {
+        Ok(self.rest.call(
+            Method::GET,
+            &format!("/v1/lineage/{}", escape(topic)),
+            String::new(),
+        )?)
+    }
+
     /// Returns the jobs of one kind that the user may see.
     pub fn jobs(&self, kind: JobKind) -> Result<Vec<Job>> {
         let path = format!("/v1/{}", kind.plural());
@@ -178,7 +204,7 @@ impl AnalyticsClient {
             .call(Method::POST, &path, json!(request).to_string())?)
     }
 
-    /// Deletes a job. A sink's table is kept.
+    /// Deletes a job. A sink's table and a transform's outputs are kept. A view's topic is deleted.
     pub fn delete_job(&self, kind: JobKind, name: &str) -> Result<()> {
         self.rest
             .send(Method::DELETE, &job_path(kind, name), String::new())?;

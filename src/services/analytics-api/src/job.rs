@@ -1,10 +1,13 @@
-//! Jobs: what sinks and indexes have in common.
+//! Jobs: what sinks, indexes, transforms and views have in common.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{IndexSpec, SinkSpec};
+use crate::{IndexSpec, SinkSpec, TransformSpec, ViewSpec};
+
+/// The start of the names of all state topics.
+pub const STATE_TOPIC_PREFIX: &str = "_tailwater-state-";
 
 /// The kind of a job. Each kind has its own names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -14,15 +17,30 @@ pub enum JobKind {
     Sink,
     /// A job that maintains a search index of a topic.
     Index,
+    /// A job that maps each record to records in other topics.
+    Transform,
+    /// A job that maintains the result of an SQL query in a topic.
+    View,
 }
 
 impl JobKind {
+    /// All kinds.
+    pub const ALL: [Self; 4] = [Self::Sink, Self::Index, Self::Transform, Self::View];
+
+    /// Returns whether such a job writes to topics, and has a state topic.
+    #[must_use]
+    pub fn is_processor(self) -> bool {
+        matches!(self, Self::Transform | Self::View)
+    }
+
     /// Returns the plural, as in `/v1/sinks` and `tailwater sinks`.
     #[must_use]
     pub fn plural(self) -> &'static str {
         match self {
             Self::Sink => "sinks",
             Self::Index => "indexes",
+            Self::Transform => "transforms",
+            Self::View => "views",
         }
     }
 }
@@ -40,6 +58,8 @@ pub struct JobSpec {
     /// The name: up to 100 letters, digits, `.`, `_` and `-`.
     pub name: String,
     /// The topic that the job reads. A sink can have several, separated by commas, in which `*` matches any characters.
+    /// A transform can have several names. The service sets those of a view.
+    #[serde(default)]
     pub topic: String,
     /// The position at which the job starts to read.
     #[serde(default)]
@@ -53,7 +73,7 @@ pub struct JobSpec {
     /// The secret with the client properties that the job logs in with. By default it uses a delegation token of its owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials_secret: Option<String>,
-    /// The job's output, under the key `sink` or `index`.
+    /// The job's output, under the name of its kind.
     #[serde(flatten)]
     pub output: JobOutput,
 }
@@ -66,6 +86,10 @@ pub enum JobOutput {
     Sink(Box<SinkSpec>),
     /// A search index.
     Index(Box<IndexSpec>),
+    /// Transformed records.
+    Transform(Box<TransformSpec>),
+    /// A materialized view.
+    View(Box<ViewSpec>),
 }
 
 impl JobSpec {
@@ -75,7 +99,30 @@ impl JobSpec {
         match self.output {
             JobOutput::Sink(_) => JobKind::Sink,
             JobOutput::Index(_) => JobKind::Index,
+            JobOutput::Transform(_) => JobKind::Transform,
+            JobOutput::View(_) => JobKind::View,
         }
+    }
+
+    /// Returns the topics to which the job writes its results, late records and dead letters.
+    #[must_use]
+    pub fn written_topics(&self) -> Vec<&str> {
+        let own = match &self.output {
+            JobOutput::Transform(transform) => Vec::from_iter(&transform.outputs),
+            JobOutput::View(view) => [&self.name].into_iter().chain(&view.late_topic).collect(),
+            JobOutput::Sink(_) | JobOutput::Index(_) => Vec::new(),
+        };
+        own.into_iter()
+            .chain(&self.dead_letter_topic)
+            .map(String::as_str)
+            .collect()
+    }
+
+    /// Returns the name of a processor's state topic, which is also its transactional ID. No processor's name has `..`, so an ACL
+    /// on the prefix up to there covers no other job.
+    #[must_use]
+    pub fn state_topic(&self, id: impl fmt::Display) -> String {
+        format!("{STATE_TOPIC_PREFIX}{}..{:.8}", self.name, id.to_string())
     }
 
     /// Returns whether [`JobSpec::topic`] is a list or a pattern. No topic's name has these characters.
@@ -91,6 +138,7 @@ impl JobSpec {
             || match &self.output {
                 JobOutput::Sink(_) => true,
                 JobOutput::Index(index) => index.is_privileged(),
+                JobOutput::Transform(_) | JobOutput::View(_) => false,
             }
     }
 
@@ -99,11 +147,13 @@ impl JobSpec {
     pub fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         match (&self.output, &new.output) {
             _ if self.name != new.name => Some("name"),
-            _ if self.topic != new.topic => Some("topic"),
+            _ if self.topic != new.topic && self.kind() != JobKind::View => Some("topic"),
             _ if self.start != new.start => Some("start"),
             (JobOutput::Sink(old), JobOutput::Sink(new)) => old.immutable_difference(new),
             // An index is rebuilt when its settings change.
             (JobOutput::Index(_), JobOutput::Index(_)) => None,
+            (JobOutput::Transform(_), JobOutput::Transform(_)) => None,
+            (JobOutput::View(old), JobOutput::View(new)) => (old.sql != new.sql).then_some("sql"),
             _ => Some("kind"),
         }
     }
@@ -187,6 +237,21 @@ pub struct JobStatus {
     /// Written records of which a value fit no column, and is in `_overflow`.
     #[serde(default)]
     pub records_overflowed: u64,
+    /// Records that a view has left out because they were behind its watermark.
+    #[serde(default)]
+    pub records_late: u64,
+    /// A view's aggregated or joined rows that are missing, because an expression currently fails for them.
+    #[serde(default)]
+    pub failed_rows: u64,
+    /// A view's watermark in Unix milliseconds, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watermark_ms: Option<i64>,
+    /// The partitions that a view's watermark does not wait for, if it uses event time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_partitions: Option<usize>,
+    /// The size of a view's state on the instance's disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_bytes: Option<u64>,
     /// The time of the last commit, in Unix milliseconds.
     pub last_commit_ms: Option<i64>,
     /// The progress in each partition.
@@ -241,7 +306,7 @@ impl PartitionProgress {
     }
 }
 
-/// The optional body of `POST /v1/{sinks,indexes}/NAME/resume`.
+/// The optional body of `POST /v1/KINDS/NAME/resume`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ResumeRequest {

@@ -21,6 +21,9 @@ pub struct QueryRequest {
     /// Whether records that do not fit their table are skipped and counted. Otherwise they fail the query.
     #[serde(default)]
     pub skip_invalid: bool,
+    /// Whether to send the result's changes until the client leaves, with `+` or `-` in a first column `_change`. It needs `events`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follow: bool,
     /// A time limit. The service's own limit applies if it is lower.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
@@ -52,6 +55,8 @@ pub enum QueryEvent {
     Columns(Vec<Column>),
     /// Rows of the JSON format, with a value for each column. The values stay JSON text so that decimals are exact.
     Rows(Vec<Vec<Box<RawValue>>>),
+    /// The tag of a completed statement without a result, such as `CREATE MATERIALIZED VIEW`.
+    Command(String),
     /// The next bytes of the CSV or Parquet format, in standard Base64.
     Data(String),
     /// The statistics so far, sent a few times a second.

@@ -38,6 +38,7 @@ impl JobSpec {
                     )));
                 }
                 Some((parent, child)) => output[parent][child] = value,
+                None if key == "input" && kind == JobKind::Transform => spec["topic"] = value,
                 None if COMMON_KEYS.contains(&key.as_str()) => spec[key] = value,
                 None => output[key] = value,
             }
@@ -46,7 +47,7 @@ impl JobSpec {
         serde_json::from_value(spec)
     }
 
-    /// Returns the settings that have a value.
+    /// Returns the settings that have a value, without an uploaded module and the topics that follow from a query.
     #[must_use]
     pub fn settings(&self) -> JobSettings {
         let spec = json!(self);
@@ -69,6 +70,8 @@ impl JobSpec {
             }
         }
         settings
+            .retain(|key, _| key != "module" && (key != "topic" || self.kind() != JobKind::View));
+        settings
     }
 
     /// Returns a short description of what the job writes, such as `iceberg shop.orders`.
@@ -78,6 +81,8 @@ impl JobSpec {
             JobOutput::Sink(sink) => sink.destination(),
             JobOutput::Index(index) if index.vectors.is_some() => "text and vectors".to_owned(),
             JobOutput::Index(_) => "text".to_owned(),
+            JobOutput::Transform(transform) => transform.outputs.join(","),
+            JobOutput::View(_) => self.name.clone(),
         }
     }
 }

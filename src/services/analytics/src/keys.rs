@@ -28,19 +28,19 @@ pub(crate) const KEYS: &[Key] = &[
         name: "analytics-client-config",
         shape: "FILE",
         default: None,
-        doc: "Client properties file with the SASL credentials with which the analytics service uses the topic _tailwater_jobs and requests tokens for the owners of jobs. Sinks and indexes require it if the services' listener uses SASL, except with --secure.",
+        doc: "Client properties file with the SASL credentials with which the analytics service uses the topic _tailwater_jobs and requests tokens for the owners of jobs. Jobs require it if the services' listener uses SASL, except with --secure.",
     },
     Key {
         name: "analytics-dir",
         shape: "DIR",
         default: None,
-        doc: "Directory for search indexes and downloaded models. Default: `analytics` in the data directory, or ~/.local/state/tailwater/analytics-PORT without a broker.",
+        doc: "Directory for search indexes, the state of views and downloaded models. Default: `analytics` in the data directory, or ~/.local/state/tailwater/analytics-PORT without a broker.",
     },
     Key {
         name: "analytics-secrets-dir",
         shape: "DIR",
         default: None,
-        doc: "Directory with one file for each secret that sinks and indexes can name. Default: no secrets.",
+        doc: "Directory with one file for each secret that jobs can name. Default: no secrets.",
     },
     Key {
         name: "analytics-query-memory",
@@ -55,10 +55,16 @@ pub(crate) const KEYS: &[Key] = &[
         doc: "Time limit of one SQL query.",
     },
     Key {
+        name: "analytics-view-state",
+        shape: "SIZE",
+        default: Some("16GiB"),
+        doc: "Limit on the local state of one materialized view.",
+    },
+    Key {
         name: "analytics-index-encrypted",
         shape: SWITCH,
         default: Some("false"),
-        doc: "Allow search indexes of topics that are encrypted at rest. Indexes are not encrypted.",
+        doc: "Allow search indexes and views of topics that are encrypted at rest. Their local files are not encrypted.",
     },
     Key {
         name: "analytics-origins",

@@ -1,7 +1,7 @@
 //! The analytics service: SQL, lakehouse sinks and search behind one address (docs/analytics.md).
 //!
 //! This crate only connects the parts. `tailwater-sql` executes queries, and `tailwater-jobs` runs the job types of
-//! `tailwater-lake` and `tailwater-search`. All of them read topics through `tailwater-source`.
+//! `tailwater-lake`, `tailwater-search`, `tailwater-transforms` and SQL's views. All of them read topics through `tailwater-source`.
 //!
 //! ```no_run
 //! # async fn run(config: tailwater_analytics::AnalyticsConfig) -> std::io::Result<()> {
@@ -19,26 +19,38 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::HttpBody as _;
+use axum::extract::Request;
 use axum::http::StatusCode;
+use axum::middleware::map_request;
 use axum::response::Response;
+use tailwater_analytics_api::MODULE_BYTES_MAX;
 use tailwater_client::SaslCredentials;
-use tailwater_jobs::{CredentialsLoader, JobDirectory, JobRuntime, JobsConfig, Secrets};
+use tailwater_jobs::{
+    CredentialsLoader, JobDirectory, JobRuntime, JobsConfig, Peers, ProcessorLimits, Secrets,
+    WorkerCommand,
+};
 use tailwater_lake::Sinks;
 use tailwater_schema::RegistryClient;
 use tailwater_search::{SearchConfig, SearchService};
 use tailwater_security::tls::Keystore;
-use tailwater_service::{ServerOptions, ServiceConfig, ServiceContext, error_response};
+use tailwater_service::{
+    ServerOptions, ServiceConfig, ServiceContext, ServiceError, error_response,
+};
 use tailwater_sql::{SqlConfig, SqlService};
-pub use tailwater_sql::{WorkerCommand, run_worker};
+use tailwater_transforms::Transforms;
+pub use tailwater_transforms::load_locally as load_transform;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
 pub use service::AnalyticsService;
 
+/// The limit on a request without a module.
+const BODY_BYTES_MAX: usize = 1 << 20;
 const SERVER_OPTIONS: ServerOptions = ServerOptions {
     connections_max: 1_024,
     connections_per_address_max: 512,
-    body_bytes_max: 1 << 20,
+    body_bytes_max: MODULE_BYTES_MAX / 3 * 4 + BODY_BYTES_MAX,
     public_paths: &[],
 };
 
@@ -64,8 +76,10 @@ pub struct AnalyticsConfig {
     pub allows_insecure: bool,
     /// Whether topics that are encrypted at rest may be indexed. Indexes are not encrypted.
     pub indexes_encrypted_topics: bool,
-    /// How to start the process of a query.
-    pub query_worker: WorkerCommand,
+    /// The limit on the local state of one view.
+    pub view_state_bytes: u64,
+    /// How to start the process of a query or a job.
+    pub worker: WorkerCommand,
     /// The memory limit of one query.
     pub query_memory_bytes: usize,
     /// The time limit of one query.
@@ -87,18 +101,21 @@ pub async fn serve(
         Secrets::new(config.secrets_directory),
         JobDirectory::default(),
     );
+    let peers = Arc::new(Peers::new(config.trust, config.allows_insecure));
     let search = SearchService::new(SearchConfig {
         directory: config.directory.join("indexes"),
         models_directory: config.directory.join("models"),
         registry: config.registry.clone(),
         secrets: secrets.clone(),
         jobs: jobs.clone(),
-        trust: config.trust,
+        peers: Arc::clone(&peers),
         allows_insecure: config.allows_insecure,
         indexes_encrypted_topics: config.indexes_encrypted_topics,
     });
     let sql_config = SqlConfig {
-        worker: config.query_worker,
+        worker: config.worker.clone(),
+        jobs: jobs.clone(),
+        peers,
         search: Some(search.clone()),
         query_memory_bytes: config.query_memory_bytes,
         query_timeout: config.query_timeout,
@@ -111,6 +128,15 @@ pub async fn serve(
         directory: config.directory,
         url: config.url,
         load_credentials: config.load_credentials,
+        processors: vec![
+            Arc::new(Transforms::new(config.worker.service)),
+            sql.views(),
+        ],
+        worker: config.worker,
+        limits: ProcessorLimits {
+            state_bytes: config.view_state_bytes,
+            stores_encrypted_topics: config.indexes_encrypted_topics,
+        },
         types: vec![Arc::new(Sinks::new(secrets.clone())), search.clone()],
         secrets,
         jobs,
@@ -119,6 +145,7 @@ pub async fn serve(
     let router = Arc::clone(&sql)
         .router()
         .merge(search.router())
+        .layer(map_request(limit_body))
         .merge(runtime.router());
 
     let mut parts = JoinSet::new();
@@ -137,7 +164,14 @@ pub async fn serve(
     Ok(())
 }
 
+async fn limit_body(request: Request) -> Result<Request, ServiceError> {
+    match request.body().size_hint().lower() <= BODY_BYTES_MAX as u64 {
+        true => Ok(request),
+        false => Err(ServiceError::BodyTooLarge(BODY_BYTES_MAX)),
+    }
+}
+
 async fn unknown_path() -> Response {
-    let message = "unknown path; the analytics service has /v1/query, /v1/tables, /v1/search, /v1/sinks and /v1/indexes";
+    let message = "unknown path; the analytics service has /v1/query, /v1/tables, /v1/search, /v1/lineage, /v1/sinks, /v1/indexes, /v1/transforms and /v1/views";
     error_response(StatusCode::NOT_FOUND, 40400, message)
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tailwater_analytics_api::AnalyticsClient;
+use tailwater_jobs::{WorkerCommand, run_processor};
 use tailwater_service_host::{
     BoxFuture, ExtraListener, KafkaEndpoint, RunContext, Service, ServiceUrl, ValidationContext,
     service_credentials,
@@ -15,7 +16,7 @@ use tailwater_settings::{Key, duration, size};
 use tailwater_terminal::to_message;
 
 use crate::keys::KEYS;
-use crate::{AnalyticsConfig, WorkerCommand, run_worker, serve};
+use crate::{AnalyticsConfig, serve};
 
 const POSTGRES: ExtraListener = ExtraListener {
     key: "analytics-postgres",
@@ -55,7 +56,7 @@ impl Service for AnalyticsService {
         if context.uses_sasl && !settings.is_set("analytics-client-config") {
             settings.warn(
                 self.name(),
-                "sinks and indexes are disabled without --analytics-client-config",
+                "jobs are disabled without --analytics-client-config",
             );
         }
         let advertised = settings.parse("analytics-advertise", |url| {
@@ -85,6 +86,9 @@ impl Service for AnalyticsService {
             advertised_url: advertised?,
             allows_insecure: settings.switch("services-allow-insecure")?,
             indexes_encrypted_topics: settings.switch("analytics-index-encrypted")?,
+            view_state_bytes: settings
+                .parse("analytics-view-state", size)?
+                .expect("the key has a default"),
             query_memory_bytes: memory?.expect("the key has a default"),
             query_timeout: timeout?.expect("the key has a default"),
         };
@@ -106,7 +110,8 @@ impl Service for AnalyticsService {
                 trust: local.trust.truststore(),
                 allows_insecure: own.allows_insecure,
                 indexes_encrypted_topics: own.indexes_encrypted_topics,
-                query_worker: WorkerCommand {
+                view_state_bytes: own.view_state_bytes,
+                worker: WorkerCommand {
                     service: "analytics",
                     settings: serde_json::to_string(&(
                         context.peers.kafka,
@@ -121,8 +126,8 @@ impl Service for AnalyticsService {
         })
     }
 
-    /// Runs SQL queries for the parent process.
-    fn run_worker(&self) -> io::Result<()> {
+    /// Runs a job or SQL queries for the parent process.
+    fn run_worker(&self, role: &str) -> io::Result<()> {
         let load = |settings: &str| {
             let (kafka, registry): (KafkaEndpoint, Option<ServiceUrl>) =
                 serde_json::from_str(settings).map_err(to_message)?;
@@ -134,7 +139,12 @@ impl Service for AnalyticsService {
                     .transpose()?,
             ))
         };
-        run_worker(load)
+        match role {
+            "transform" => run_processor(load, tailwater_transforms::open),
+            "view" => run_processor(load, tailwater_sql::open_view),
+            tailwater_transforms::CHECK_ROLE => tailwater_transforms::run_check(),
+            _ => tailwater_sql::run_worker(load),
+        }
     }
 }
 
@@ -146,6 +156,7 @@ struct AnalyticsSettings {
     advertised_url: Option<String>,
     allows_insecure: bool,
     indexes_encrypted_topics: bool,
+    view_state_bytes: u64,
     query_memory_bytes: usize,
     query_timeout: Duration,
 }

@@ -82,7 +82,9 @@ pub use memory::{
 pub use metrics::GaugeGuard;
 pub use origin::{HostCheck, header_text, is_same_origin};
 pub use pool::{ClientPool, PooledClient};
-pub use process::{ProcessPool, WorkerChannel, WorkerExit, WorkerProcess};
+pub use process::{
+    ProcessPool, WorkerChannel, WorkerExit, WorkerProcess, WorkerReceiver, WorkerSender,
+};
 pub use proxies::TrustedProxies;
 pub use quota::{Quota, QuotaPermit};
 pub use server::{ConnectionLimits, Peer, serve_router};

@@ -46,7 +46,8 @@ pub fn run(
         return process::run_supervised(catalog);
     }
     if let Some(name) = matches.get_one::<String>("worker") {
-        return catalog.find(name)?.run_worker().map_err(to_message);
+        let (name, role) = name.split_once('/').unwrap_or((name, ""));
+        return catalog.find(name)?.run_worker(role).map_err(to_message);
     }
     let target = Target::from_arg_matches(matches).map_err(to_message)?;
     let given = |key: &Key| Some((key.name, matches.get_one::<String>(key.name)?.clone()));

@@ -64,11 +64,11 @@ pub trait Service: Sync {
     /// Serves until [`RunContext::shutdown`] completes. An error ends the process, which the broker then restarts.
     fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>>;
 
-    /// Runs as the process that the service started with `tailwater services --worker NAME`.
+    /// Runs as the process that the service started with `tailwater services --worker NAME[/ROLE]`.
     ///
     /// # Errors
     /// The worker failed, or the service has no workers.
-    fn run_worker(&self) -> io::Result<()> {
+    fn run_worker(&self, _role: &str) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }

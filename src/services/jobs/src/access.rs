@@ -53,6 +53,15 @@ pub(crate) async fn may_read(caller: &Caller, topics: &[&str]) -> Result<bool, J
     Ok(allowed.iter().all(|it| it.contains(&Operation::Read)))
 }
 
+/// Returns whether the caller may see a job's settings and status.
+pub(crate) async fn may_see(caller: &Caller, job: &StoredJob) -> Result<bool, JobError> {
+    let status = job.status();
+    let names = topics::known(&job.settings.spec, &status);
+    Ok(caller.principal() == job.definition.owner
+        || !names.is_empty() && may_read(caller, &names).await?
+        || is_administrator(caller).await?)
+}
+
 /// Checks that the caller may give a job these settings.
 pub(crate) async fn check_settings(
     caller: &Caller,

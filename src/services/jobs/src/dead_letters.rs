@@ -23,7 +23,7 @@ use crate::{JobContext, JobError, Rejection, now_ms, shorten};
 /// Maximum remembered records. Only the rebuild of an index can have more ahead of it.
 const SENT_MAX: usize = 4_000_000;
 /// Time allowed for a transaction's requests. The first one in a cluster waits until the coordinator's topic is created.
-const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for the next chunk of earlier dead letters.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -63,11 +63,19 @@ impl DeadLetters {
         chunk: &RecordChunk,
         rejections: &[Rejection],
     ) -> Result<(), JobError> {
+        let source = DeadLetterOrigin {
+            job: &context.spec.name,
+            job_id: context.id,
+            topic: &context.spec.topic,
+            topic_id: context.topic.id,
+            partition: chunk.partition,
+        };
         let mut letters = Vec::new();
         for rejection in rejections {
             let origin = (chunk.partition, chunk.records[rejection.index].offset);
             if !self.sent.remove(&origin) {
-                letters.push(dead_letter(context, chunk, rejection));
+                letters
+                    .push(source.dead_letter(&chunk.records[rejection.index], &rejection.reason));
             }
         }
         let sent = self.send_splitting(&letters).await;
@@ -116,7 +124,7 @@ fn is_too_large(error: &Error) -> bool {
 }
 
 /// Reduces a dead letter to its origin and error.
-fn without_content(mut letter: Record) -> Record {
+pub(crate) fn without_content(mut letter: Record) -> Record {
     (letter.key, letter.value) = (None, None);
     letter
         .headers
@@ -209,29 +217,40 @@ fn parse_header<T: FromStr>(record: &Record, name: &str) -> Option<T> {
     str::from_utf8(header.value.as_ref()?).ok()?.parse().ok()
 }
 
-/// Returns a copy of a record with its origin and error. It has the current time, so that retention does not remove it early.
-fn dead_letter(context: &JobContext, chunk: &RecordChunk, rejection: &Rejection) -> Record {
-    let mut record = chunk.records[rejection.index].clone();
-    let added = [
-        (header::JOB, context.spec.name.clone()),
-        (header::JOB_ID, context.id.to_string()),
-        (header::TOPIC, context.spec.topic.clone()),
-        (header::TOPIC_ID, context.topic.id.to_string()),
-        (header::PARTITION, chunk.partition.to_string()),
-        (header::OFFSET, record.offset.to_string()),
-        (header::TIMESTAMP, record.timestamp.to_string()),
-        (header::ERROR, shorten(&rejection.reason)),
-    ];
-    // A producer must not be able to forge the origin.
-    record
-        .headers
-        .retain(|one| !one.key.starts_with(header::PREFIX.as_bytes()));
-    record.headers.extend(added.map(|(key, value)| Header {
-        key: key.into(),
-        value: Some(value.into()),
-    }));
-    Record {
-        timestamp: now_ms(),
-        ..record
+/// The job that has rejected a record, and the record's partition.
+pub(crate) struct DeadLetterOrigin<'a> {
+    pub(crate) job: &'a str,
+    pub(crate) job_id: Uuid,
+    pub(crate) topic: &'a str,
+    pub(crate) topic_id: Uuid,
+    pub(crate) partition: i32,
+}
+
+impl DeadLetterOrigin<'_> {
+    /// Returns a copy of a record with its origin and error. It has the current time, so that retention does not remove it early.
+    pub(crate) fn dead_letter(&self, record: &Record, reason: &str) -> Record {
+        let mut record = record.clone();
+        let added = [
+            (header::JOB, self.job.to_owned()),
+            (header::JOB_ID, self.job_id.to_string()),
+            (header::TOPIC, self.topic.to_owned()),
+            (header::TOPIC_ID, self.topic_id.to_string()),
+            (header::PARTITION, self.partition.to_string()),
+            (header::OFFSET, record.offset.to_string()),
+            (header::TIMESTAMP, record.timestamp.to_string()),
+            (header::ERROR, shorten(reason)),
+        ];
+        // A producer must not be able to forge the origin.
+        record
+            .headers
+            .retain(|one| !one.key.starts_with(header::PREFIX.as_bytes()));
+        record.headers.extend(added.map(|(key, value)| Header {
+            key: key.into(),
+            value: Some(value.into()),
+        }));
+        Record {
+            timestamp: now_ms(),
+            ..record
+        }
     }
 }

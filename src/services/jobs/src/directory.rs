@@ -1,11 +1,15 @@
 //! The list of jobs, for other parts of the service.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-use tailwater_analytics_api::{Job, JobKind};
-use tailwater_service::lock;
+use tailwater_analytics_api::{Job, JobKind, JobSpec};
+use tailwater_service::{Caller, lock};
+use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
+use crate::processing::supervisor::Request;
+use crate::routes::JobRequest;
 use crate::state::ClusterState;
 use crate::{JobError, JobRuntime};
 
@@ -18,6 +22,12 @@ pub struct PlacedJob {
     pub job: Job,
     /// Whether the job is assigned to this instance.
     pub is_local: bool,
+    /// See [`Prepared::plan`](crate::Prepared::plan).
+    pub plan: Arc<str>,
+    /// The ID of a view's topic.
+    pub topic_id: Option<Uuid>,
+    /// Whether this view, or one that it reads, has failed or lacks rows.
+    pub is_invalid: bool,
 }
 
 /// The jobs of all instances, kept current by the runtime. Clones share them.
@@ -25,6 +35,7 @@ pub struct PlacedJob {
 pub struct JobDirectory {
     pub(crate) state: Arc<Mutex<ClusterState>>,
     pub(crate) runtime: Arc<OnceLock<Weak<JobRuntime>>>,
+    workers: Arc<Mutex<BTreeMap<Uuid, mpsc::Sender<Request>>>>,
 }
 
 impl JobDirectory {
@@ -39,16 +50,77 @@ impl JobDirectory {
         }
     }
 
+    async fn request(&self, caller: &Caller, kind: JobKind) -> Result<JobRequest, JobError> {
+        JobRequest::new(
+            self.runtime
+                .get()
+                .and_then(Weak::upgrade)
+                .ok_or(JobError::Disabled)?,
+            caller.clone(),
+            kind,
+        )
+        .await
+    }
+
+    /// Creates a job for `caller`, with the checks and errors of the HTTP API.
+    pub async fn create(&self, caller: &Caller, spec: JobSpec) -> Result<(), JobError> {
+        Box::pin(self.request(caller, spec.kind()).await?.create(spec)).await
+    }
+
+    /// Deletes a job for `caller`, with the checks and errors of the HTTP API.
+    pub async fn delete(&self, caller: &Caller, kind: JobKind, name: &str) -> Result<(), JobError> {
+        Box::pin(self.request(caller, kind).await?.delete(name)).await
+    }
+
+    pub(crate) fn register_worker(&self, id: Uuid, requests: mpsc::Sender<Request>) {
+        let mut workers = lock(&self.workers);
+        workers.retain(|_, it| !it.is_closed());
+        workers.insert(id, requests);
+    }
+
+    /// Passes a request to a local job's [`RequestHandler`](crate::RequestHandler), without checking any permission.
+    ///
+    /// # Errors
+    /// The job is not running, or the handler fails.
+    pub async fn call(&self, placed: &PlacedJob, request: String) -> Result<String, JobError> {
+        let (spec, (responder, response)) = (&placed.job.spec, oneshot::channel());
+        let stopped = || {
+            JobError::Unavailable(format!(
+                "{} {1} is not running; see `tailwater {2} status {1}`",
+                spec.kind(),
+                spec.name,
+                spec.kind().plural()
+            ))
+        };
+        let worker = lock(&self.workers)
+            .get(&placed.id)
+            .cloned()
+            .ok_or_else(stopped)?;
+        worker
+            .send((request, responder))
+            .await
+            .map_err(|_| stopped())?;
+        response.await.map_err(|_| stopped())?
+    }
+
     /// Returns the jobs of one kind, oldest first, without checking any permission.
     #[must_use]
     pub fn jobs(&self, kind: JobKind) -> Vec<PlacedJob> {
         let state = lock(&self.state);
-        let jobs = state
-            .jobs()
+        let jobs = state.jobs();
+        let invalid = crate::lineage::invalid_views(&jobs);
+        let jobs = jobs
             .into_iter()
             .filter(|job| job.settings.spec.kind() == kind);
         jobs.map(|job| PlacedJob {
             id: job.id,
+            is_invalid: kind == JobKind::View && invalid.contains(&job.settings.spec.name),
+            plan: Arc::clone(&job.definition.plan),
+            topic_id: job
+                .definition
+                .own_topics
+                .get(&job.settings.spec.name)
+                .copied(),
             is_local: state.is_local(&job),
             job: state.describe(&job),
         })

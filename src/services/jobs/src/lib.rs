@@ -1,11 +1,12 @@
-//! The runtime of everything that runs continuously: sinks and indexes (docs/jobs.md).
+//! The runtime of everything that runs continuously: sinks, indexes, transforms and views (docs/jobs.md).
 //!
 //! Definitions, assignments, heartbeats and statuses are records in one compacted topic (`log`), from which every instance
 //! builds the same `state`. `routes` changes the definitions. The `scheduler` claims jobs and starts a `runner` for each,
 //! which logs in as the owner (`login`) and passes each of its `topics` to a [`JobWriter`] (`session`).
 //!
 //! Assignment only prevents wasted work. Exactly-once delivery rests on [`JobWriter::commit`] alone, so it holds even if two
-//! instances run the same job. To add a kind of job, implement [`JobType`].
+//! instances run the same job. To add a kind of job, implement [`JobType`]. One that writes to topics is a
+//! [`ProcessorType`] instead, and runs in a worker process (`processing`).
 //!
 //! ```no_run
 //! # async fn run(config: tailwater_jobs::JobsConfig, context: &tailwater_service::ServiceContext) {
@@ -22,9 +23,12 @@ mod directory;
 mod error;
 mod instance;
 mod job_type;
+mod lineage;
 mod log;
 mod login;
 mod metrics;
+mod peers;
+mod processing;
 mod routes;
 mod runner;
 mod runtime;
@@ -34,12 +38,20 @@ mod session;
 mod state;
 mod topics;
 mod validation;
+mod worker;
 
 pub use directory::{JobDirectory, PlacedJob};
 pub use error::JobError;
 pub use job_type::{JobContext, JobType, JobWriter, Rejection};
+pub use peers::Peers;
+pub use processing::{
+    InputPartition, Inputs, Outputs, Prepared, Processed, Processor, ProcessorContext,
+    ProcessorLimits, ProcessorSetup, ProcessorType, RequestHandler, run_processor,
+};
 pub use runtime::{CredentialsLoader, JobRuntime, JobsConfig};
 pub use secrets::Secrets;
+pub use validation::is_encrypted;
+pub use worker::{SettingsLoader, WorkerCommand, WorkerLogin};
 
 /// Returns the Unix time in milliseconds, as Kafka represents it.
 fn now_ms() -> i64 {

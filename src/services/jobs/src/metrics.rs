@@ -16,6 +16,8 @@ pub(crate) struct JobMetrics {
     written: Family<Labels, Counter>,
     rejected: Family<Labels, Counter>,
     overflowed: Family<Labels, Counter>,
+    late: Family<Labels, Counter>,
+    state_bytes: Family<Labels, Gauge>,
 }
 
 fn labels(spec: &JobSpec) -> Labels {
@@ -53,6 +55,16 @@ impl JobMetrics {
             "Written records of which a value fit no column",
             metrics.overflowed.clone(),
         );
+        context.register_metric(
+            "job_records_late",
+            "Records that a view has left out because they were behind its watermark",
+            metrics.late.clone(),
+        );
+        context.register_metric(
+            "job_state_bytes",
+            "Size of a view's local state",
+            metrics.state_bytes.clone(),
+        );
         metrics
     }
 
@@ -62,7 +74,13 @@ impl JobMetrics {
         self.failing
             .get_or_create(&labels)
             .set(matches!(status.state, JobState::Retrying | JobState::Failed).into());
+        if let Some(bytes) = status.state_bytes {
+            self.state_bytes
+                .get_or_create(&labels)
+                .set(bytes.cast_signed());
+        }
         for (counters, count) in [
+            (&self.late, status.records_late),
             (&self.written, status.records_written),
             (&self.rejected, status.records_rejected),
             (&self.overflowed, status.records_overflowed),
@@ -81,5 +99,7 @@ impl JobMetrics {
         self.written.remove(&labels);
         self.rejected.remove(&labels);
         self.overflowed.remove(&labels);
+        self.late.remove(&labels);
+        self.state_bytes.remove(&labels);
     }
 }

@@ -1,4 +1,4 @@
-//! The HTTP API of jobs: `/v1/sinks` and `/v1/indexes`.
+//! The HTTP API of jobs, such as `/v1/sinks`, and of their lineage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,18 +12,20 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tailwater_analytics_api::{Job, JobKind, JobSpec, ResumeRequest, StartPosition};
+use tailwater_analytics_api::{Job, JobKind, JobSpec, LineageEdge, ResumeRequest, StartPosition};
 use tailwater_client::Record;
+use tailwater_security::Operation;
 use tailwater_service::{Caller, ServiceError};
 use tailwater_source::{Offsets, TopicSnapshot};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use crate::instance::random_id;
+use crate::processing::provision;
 use crate::runner::STOP_TIMEOUT;
 use crate::session::set_end_offsets;
 use crate::state::{Definition, Entry as _, Settings, StoredJob};
-use crate::{JobError, JobRuntime, access, topics, validation};
+use crate::{JobError, JobRuntime, Prepared, access, lineage, topics, validation};
 
 const JOBS_MAX: usize = 256;
 /// Maximum jobs of an owner who lacks `Alter` on the cluster.
@@ -36,19 +38,29 @@ const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(50);
 type Result<T> = std::result::Result<T, JobError>;
 
 pub(crate) fn router(runtime: &Arc<JobRuntime>) -> Router {
-    runtime
-        .config
-        .types
-        .iter()
-        .fold(Router::new(), |router, job_type| {
-            let path = |rest: &str| format!("/v1/{}{rest}", job_type.kind().plural());
+    let lineage = Router::new().route("/v1/lineage/{topic}", get(topic_lineage));
+    JobKind::ALL.into_iter().fold(
+        lineage.with_state((Arc::clone(runtime), JobKind::View)),
+        |router, kind| {
+            let path = |rest: &str| format!("/v1/{}{rest}", kind.plural());
             let routes = Router::new()
                 .route(&path(""), get(list).post(create))
                 .route(&path("/{name}"), get(status).put(alter).delete(delete))
                 .route(&path("/{name}/pause"), post(pause))
                 .route(&path("/{name}/resume"), post(resume));
-            router.merge(routes.with_state((Arc::clone(runtime), job_type.kind())))
-        })
+            router.merge(routes.with_state((Arc::clone(runtime), kind)))
+        },
+    )
+}
+
+async fn topic_lineage(
+    request: JobRequest,
+    Path(topic): Path<String>,
+) -> Result<Json<Vec<LineageEdge>>> {
+    let jobs = request.runtime.state().jobs();
+    Box::pin(lineage::of_topic(&jobs, &request.caller, &topic))
+        .await
+        .map(Json)
 }
 
 async fn list(request: JobRequest) -> Result<Json<Vec<Job>>> {
@@ -58,7 +70,8 @@ async fn list(request: JobRequest) -> Result<Json<Vec<Job>>> {
     );
     let mut jobs = Vec::new();
     for job in &stored {
-        if job.settings.spec.kind() == request.kind && request.may_see(job).await? {
+        if job.settings.spec.kind() == request.kind && access::may_see(&request.caller, job).await?
+        {
             jobs.push(request.describe(job, deadline).await?);
         }
     }
@@ -71,64 +84,26 @@ async fn status(request: JobRequest, Path(name): Path<String>) -> Result<Json<Jo
 }
 
 async fn create(request: JobRequest, body: Bytes) -> Result<(StatusCode, Json<Job>)> {
-    let JobRequest {
-        runtime,
-        caller,
-        kind,
-    } = &request;
-    let spec = request.parse_spec("create", &body).await?;
-    let owner = match spec.credentials_secret {
-        Some(_) => caller.name().to_owned(),
-        None => access::principal(runtime, caller).await?,
-    };
-    let (id, name) = (random_id(), spec.name.clone());
-    let is_limited = !access::is_administrator(caller).await?;
-    request.check_room(&name, &owner, is_limited)?;
-    runtime.instance_id().await?;
-    let topics = Box::pin(validation::prepare(runtime, caller, id, &owner, &spec)).await?;
-    let (start_offsets, start_offsets_by_topic) = offsets_to_store(&spec, &topics, spec.start);
-    let definition = Definition {
-        owner,
-        topic_id: match spec.has_several_topics() {
-            true => Uuid::nil(),
-            false => topics[0].id,
-        },
-        start_offsets,
-        start_offsets_by_topic,
-        initial: Arc::new(Settings {
-            spec,
-            is_paused: false,
-            skip_to: Offsets::new(),
-            skip_to_by_topic: BTreeMap::new(),
-        }),
-    };
-    let changing = runtime.changing.lock().await;
-    request.check_room(&name, &definition.owner, is_limited)?;
-    request
-        .write("create", &definition.initial.spec, definition.record(id))
-        .await?;
-    drop(changing);
-    // Another instance may have created the same name first.
-    if runtime
-        .state()
-        .find(*kind, &name)
-        .is_some_and(|job| job.id != id)
-    {
-        return Err(request.already_exists(&name));
-    }
+    let spec = request.parse_spec(&body)?;
+    let name = spec.name.clone();
+    Box::pin(request.create(spec)).await?;
     Ok((StatusCode::CREATED, request.respond(&name).await?))
 }
 
 async fn alter(request: JobRequest, Path(name): Path<String>, body: Bytes) -> Result<Json<Job>> {
     let job = request.controlled("alter", &name).await?;
-    let spec = request.parse_spec("alter", &body).await?;
+    let mut spec = request.parse_spec(&body)?;
     if let Some(setting) = job.settings.spec.immutable_difference(&spec) {
         return Err(JobError::Invalid(format!(
             "cannot change the {setting} of {} {name}: delete it and create a new one",
             request.kind
         )));
     }
-    Box::pin(validation::prepare(
+    let records = request
+        .check("alter", &mut spec, Some(&job.settings.spec))
+        .await?
+        .records;
+    let (_, client) = Box::pin(validation::prepare(
         &request.runtime,
         &request.caller,
         job.id,
@@ -136,6 +111,9 @@ async fn alter(request: JobRequest, Path(name): Path<String>, body: Bytes) -> Re
         &spec,
     ))
     .await?;
+    if !records.is_empty() {
+        Box::pin(provision::store(client, spec.state_topic(job.id), &records)).await?;
+    }
     request
         .change("alter", &job, |settings| settings.spec = spec)
         .await
@@ -185,10 +163,7 @@ fn offsets_to_store(
 }
 
 async fn delete(request: JobRequest, Path(name): Path<String>) -> Result<StatusCode> {
-    let job = request.controlled("delete", &name).await?;
-    request
-        .write("delete", &job.settings.spec, Definition::tombstone(job.id))
-        .await?;
+    Box::pin(request.delete(&name)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -196,12 +171,16 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     if body.len() > BODY_BYTES_MAX {
         return Err(ServiceError::BodyTooLarge(BODY_BYTES_MAX).into());
     }
+    parse_any_size(body)
+}
+
+fn parse_any_size<T: DeserializeOwned>(body: &[u8]) -> Result<T> {
     serde_json::from_slice(body)
         .map_err(|error| JobError::Invalid(format!("invalid request body: {error}")))
 }
 
 /// A request about one kind of job. It sees every change that any instance had confirmed before it arrived.
-struct JobRequest {
+pub(crate) struct JobRequest {
     runtime: Arc<JobRuntime>,
     caller: Caller,
     kind: JobKind,
@@ -214,34 +193,203 @@ impl FromRequestParts<(Arc<JobRuntime>, JobKind)> for JobRequest {
         parts: &mut Parts,
         (runtime, kind): &(Arc<JobRuntime>, JobKind),
     ) -> Result<Self> {
-        if !runtime.is_enabled() {
-            return Err(JobError::Disabled);
-        }
-        runtime.log.sync().await?;
         let caller = parts
             .extensions
             .get::<Caller>()
             .ok_or(ServiceError::Internal)?
             .clone();
-        Ok(Self {
-            runtime: Arc::clone(runtime),
-            caller,
-            kind: *kind,
-        })
+        Self::new(Arc::clone(runtime), caller, *kind).await
     }
 }
 
 impl JobRequest {
-    async fn parse_spec(&self, operation: &str, body: &[u8]) -> Result<JobSpec> {
-        let spec: JobSpec = parse(body)?;
+    pub(crate) async fn new(
+        runtime: Arc<JobRuntime>,
+        caller: Caller,
+        kind: JobKind,
+    ) -> Result<Self> {
+        if !runtime.is_enabled() {
+            return Err(JobError::Disabled);
+        }
+        runtime.log.sync().await?;
+        Ok(Self {
+            runtime,
+            caller,
+            kind,
+        })
+    }
+
+    pub(crate) async fn create(&self, mut spec: JobSpec) -> Result<()> {
+        let Self {
+            runtime,
+            caller,
+            kind,
+        } = self;
+        let prepared = self.check("create", &mut spec, None).await?;
+        let owner = match spec.credentials_secret {
+            Some(_) => caller.name().to_owned(),
+            None => access::principal(runtime, caller).await?,
+        };
+        let (id, name) = (random_id(), spec.name.clone());
+        let is_limited = !access::is_administrator(caller).await?;
+        self.check_room(&name, &owner, is_limited)?;
+        runtime.instance_id().await?;
+        let (topics, client) =
+            Box::pin(validation::prepare(runtime, caller, id, &owner, &spec)).await?;
+        let mut own_topics = BTreeMap::new();
+        if kind.is_processor() {
+            own_topics = Box::pin(provision::create_own_topics(
+                &mut *caller.client().await?,
+                id,
+                &spec,
+            ))
+            .await?;
+            Box::pin(provision::store(
+                client,
+                spec.state_topic(id),
+                &prepared.records,
+            ))
+            .await?;
+        }
+        let (start_offsets, start_offsets_by_topic) = offsets_to_store(&spec, &topics, spec.start);
+        let mut definition = Definition {
+            owner,
+            topic_id: match spec.has_several_topics() {
+                true => Uuid::nil(),
+                false => topics[0].id,
+            },
+            start_offsets,
+            start_offsets_by_topic,
+            own_topics,
+            plan: prepared.plan.into(),
+            initial: Arc::new(Settings {
+                spec,
+                is_paused: false,
+                skip_to: Offsets::new(),
+                skip_to_by_topic: BTreeMap::new(),
+            }),
+        };
+        let stored = self.store_definition(id, &definition, is_limited).await;
+        if let Err(JobError::Conflict(_)) = stored {
+            // A view's topic may belong to the job that was faster.
+            definition.own_topics.remove(&name);
+            Box::pin(provision::delete_own_topics(
+                &mut *caller.client().await?,
+                &definition.own_topics,
+            ))
+            .await?;
+        }
+        stored
+    }
+
+    async fn store_definition(
+        &self,
+        id: Uuid,
+        definition: &Definition,
+        is_limited: bool,
+    ) -> Result<()> {
+        let (_changing, spec) = (self.runtime.changing.lock().await, &definition.initial.spec);
+        self.check_room(&spec.name, &definition.owner, is_limited)?;
+        self.write("create", spec, definition.record(id)).await?;
+        // Another instance may have created the same name first.
+        match self.runtime.state().find(self.kind, &spec.name) {
+            Some(job) if job.id != id => Err(self.already_exists(&spec.name)),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) async fn delete(&self, name: &str) -> Result<()> {
+        let job = self.controlled("delete", name).await?;
+        let jobs = self.runtime.state().jobs();
+        // Another user's job must not keep the owner from deleting a view.
+        let is_dependent = |it: &&StoredJob| {
+            it.definition.owner == job.definition.owner && topics::is_named(&it.settings.spec, name)
+        };
+        if self.kind == JobKind::View
+            && let Some(reader) = jobs.iter().find(is_dependent).map(|it| &it.settings.spec)
+        {
+            return Err(JobError::Conflict(format!(
+                "{} {} reads view {name}: delete that first",
+                reader.kind(),
+                reader.name
+            )));
+        }
+        if self.kind.is_processor() {
+            for topic in job.definition.own_topics.keys() {
+                if !self
+                    .caller
+                    .topic_operations(&[topic])
+                    .await?
+                    .concat()
+                    .contains(&Operation::Delete)
+                {
+                    return Err(JobError::Forbidden(format!(
+                        "to delete {} {name}, you need Delete on topic {topic}",
+                        self.kind
+                    )));
+                }
+            }
+            // A running job would leave a transaction open, or create the topics again.
+            let _paused = self
+                .change("pause", &job, |settings| settings.is_paused = true)
+                .await?;
+            Box::pin(provision::delete_own_topics(
+                &mut *self.caller.client().await?,
+                &job.definition.own_topics,
+            ))
+            .await?;
+        }
+        self.write("delete", &job.settings.spec, Definition::tombstone(job.id))
+            .await
+    }
+
+    /// Checks the settings and the caller's permissions, and completes those of a processor.
+    async fn check(
+        &self,
+        operation: &str,
+        spec: &mut JobSpec,
+        old: Option<&JobSpec>,
+    ) -> Result<Prepared> {
+        let mut prepared = Prepared::default();
+        if self.kind == JobKind::Transform {
+            // The caller is authorized before the program is parsed. Planning a view does that itself.
+            validation::check_spec(&self.runtime, spec)?;
+            access::check_settings(&self.caller, operation, spec).await?;
+        }
+        if self.kind.is_processor() {
+            prepared = self
+                .runtime
+                .processor_type(self.kind)
+                .prepare(spec, old, &self.caller)
+                .await?;
+            if json!(spec).to_string().len() > BODY_BYTES_MAX {
+                return Err(JobError::Invalid(format!(
+                    "the settings of a job are limited to {BODY_BYTES_MAX} bytes"
+                )));
+            }
+        }
+        validation::check_spec(&self.runtime, spec)?;
+        access::check_settings(&self.caller, operation, spec).await?;
+        let jobs = self.runtime.state().jobs();
+        lineage::check_flows(&jobs, spec).map(|()| prepared)
+    }
+
+    fn parse_spec(&self, body: &[u8]) -> Result<JobSpec> {
+        // Only a module may be large. Its Base64 has none of the characters that make JSON grow when it is parsed.
+        let has_module = self.kind == JobKind::Transform
+            && body.iter().filter(|it| b",[{".contains(it)).count() < BODY_BYTES_MAX;
+        let spec: JobSpec = if has_module {
+            parse_any_size(body)?
+        } else {
+            parse(body)?
+        };
         if spec.kind() != self.kind {
             return Err(JobError::Invalid(format!(
                 "invalid request body: missing field `{}`",
                 self.kind
             )));
         }
-        validation::check_spec(&self.runtime, &spec)?;
-        access::check_settings(&self.caller, operation, &spec).await?;
+
         Ok(spec)
     }
 
@@ -277,19 +425,10 @@ impl JobRequest {
         JobError::NotFound(format!("{} {name} does not exist", self.kind))
     }
 
-    async fn may_see(&self, job: &StoredJob) -> Result<bool> {
-        let status = job.status();
-        let names = topics::known(&job.settings.spec, &status);
-        Ok(
-            !names.is_empty() && access::may_read(&self.caller, &names).await?
-                || access::is_administrator(&self.caller).await?,
-        )
-    }
-
     async fn visible(&self, name: &str) -> Result<StoredJob> {
         let found = self.runtime.state().find(self.kind, name);
         match found {
-            Some(job) if self.may_see(&job).await? => Ok(job),
+            Some(job) if access::may_see(&self.caller, &job).await? => Ok(job),
             _ => Err(self.not_found(name)),
         }
     }
@@ -302,6 +441,12 @@ impl JobRequest {
 
     async fn describe(&self, stored: &StoredJob, deadline: Instant) -> Result<Job> {
         let mut job = self.runtime.state().describe(stored);
+        let invalid = lineage::invalid_views(&self.runtime.state().jobs());
+        if let Some(view) = topics::selectors(&job.spec).find(|it| invalid.contains(*it)) {
+            job.status.error.get_or_insert(format!(
+                "its input is out of date; see `tailwater views status {view}`"
+            ));
+        }
         let names = topics::known(&job.spec, &job.status);
         let may_read = access::may_read(&self.caller, &names).await?;
         let snapshots = Box::pin(validation::snapshots(&self.caller, &stored.settings.spec));

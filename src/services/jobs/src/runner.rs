@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::counts::{CommitId, PendingCommits, RecordCounts};
 use crate::login::OwnerLogin;
+use crate::processing::supervisor;
 use crate::session::{Session, forget_topic};
 use crate::state::{Report, StoredJob};
 use crate::{JobError, JobRuntime, shorten, topics};
@@ -149,7 +150,7 @@ impl Runner {
         *self.is_stopping.borrow()
     }
 
-    async fn stop_requested(&self) {
+    pub(crate) async fn stop_requested(&self) {
         // This cannot fail, because `self` has the sender.
         let _ = self
             .is_stopping
@@ -222,7 +223,7 @@ impl Runner {
 
     async fn run_topics(self: &Arc<Self>) {
         let spec = &self.job.settings.spec;
-        if !spec.has_several_topics() {
+        if !spec.has_several_topics() || spec.kind().is_processor() {
             return self.run_sessions(&spec.topic).await;
         }
         let (mut tasks, mut running, mut login) = (JoinSet::new(), BTreeSet::new(), None);
@@ -303,7 +304,12 @@ impl Runner {
                 return;
             }
             let started = Instant::now();
-            let session = Box::pin(async { Session::open(self, topic).await?.run().await });
+            let session = Box::pin(async {
+                match spec.kind().is_processor() {
+                    true => Box::pin(supervisor::run(self)).await,
+                    false => Session::open(self, topic).await?.run().await,
+                }
+            });
             let panicked = |_| {
                 Err(JobError::Fatal(
                     "internal error; see the service's log".to_owned(),
@@ -313,7 +319,9 @@ impl Runner {
             drop(permit);
             match outcome.unwrap_or_else(panicked) {
                 Ok(()) => backoff = BACKOFF_MIN,
-                Err(JobError::NotFound(_)) if !topics::is_named(spec, topic) => {
+                Err(JobError::NotFound(_))
+                    if !topics::is_named(spec, topic) && !spec.kind().is_processor() =>
+                {
                     return self.forget(topic);
                 }
                 // Probably the writer of another of the job's topics has added columns.

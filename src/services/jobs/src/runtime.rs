@@ -16,7 +16,9 @@ use crate::log::JobLog;
 use crate::metrics::JobMetrics;
 use crate::scheduler::Scheduler;
 use crate::state::ClusterState;
-use crate::{JobDirectory, JobError, JobType, Secrets, routes};
+use crate::{
+    JobDirectory, JobError, JobType, ProcessorLimits, ProcessorType, Secrets, WorkerCommand, routes,
+};
 
 /// A function that reads the SASL credentials in a client properties file. Its error is a message for the operator.
 pub type CredentialsLoader = fn(&Path) -> Result<SaslCredentials, String>;
@@ -37,7 +39,13 @@ pub struct JobsConfig {
     pub secrets: Secrets,
     /// The reader of the secrets that hold Kafka credentials.
     pub load_credentials: CredentialsLoader,
-    /// One implementation for each [`JobKind`].
+    /// How to start the process of a processor.
+    pub worker: WorkerCommand,
+    /// The limits of each processor.
+    pub limits: ProcessorLimits,
+    /// One implementation for each kind of processor.
+    pub processors: Vec<Arc<dyn ProcessorType>>,
+    /// One implementation for each other [`JobKind`].
     pub types: Vec<Arc<dyn JobType>>,
     /// The list of jobs that the runtime keeps current.
     pub jobs: JobDirectory,
@@ -84,7 +92,7 @@ impl JobRuntime {
         runtime
     }
 
-    /// Returns the routes under `/v1/sinks` and `/v1/indexes`.
+    /// Returns the routes of each kind of job, such as `/v1/sinks`, and `/v1/lineage`.
     pub fn router(self: &Arc<Self>) -> Router {
         routes::router(self)
     }
@@ -112,6 +120,11 @@ impl JobRuntime {
     pub(crate) fn job_type(&self, kind: JobKind) -> &dyn JobType {
         let found = self.config.types.iter().find(|one| one.kind() == kind);
         found.expect("every kind of job has a type").as_ref()
+    }
+
+    pub(crate) fn processor_type(&self, kind: JobKind) -> &dyn ProcessorType {
+        let found = self.config.processors.iter().find(|one| one.kind() == kind);
+        found.expect("every kind of processor has a type").as_ref()
     }
 
     /// Returns the client configuration with these credentials.

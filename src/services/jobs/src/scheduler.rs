@@ -50,7 +50,7 @@ impl Scheduler {
                 // Other instances may have taken the jobs, or a user may have paused them.
                 self.cancel_all_but(&[]).await;
                 if logged != error {
-                    tracing::warn!(error, "cannot run sinks and indexes; retrying");
+                    tracing::warn!(error, "cannot run jobs; retrying");
                     logged = error;
                 }
             } else {
@@ -120,6 +120,7 @@ impl Scheduler {
             records.push(
                 Heartbeat {
                     url: url.clone(),
+                    runs_processors: true,
                     seen: Instant::now(),
                 }
                 .record(instance),
@@ -176,6 +177,7 @@ impl Scheduler {
             for job_type in &self.runtime.config.types {
                 job_type.retain(&in_use).await;
             }
+            crate::processing::supervisor::retain_state(&self.runtime.config.directory, &in_use);
             self.retained = Some(in_use);
         }
     }

@@ -49,6 +49,12 @@ pub(crate) struct Definition {
     /// Where a job with several topics starts in those that existed when it was created, by topic ID.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) start_offsets_by_topic: BTreeMap<Uuid, Offsets>,
+    /// The topics that were created for a processor and are deleted with it, with their IDs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) own_topics: BTreeMap<String, Uuid>,
+    /// See [`Prepared::plan`](crate::Prepared::plan).
+    #[serde(default, skip_serializing_if = "str::is_empty")]
+    pub(crate) plan: Arc<str>,
     /// The settings until there is a record of type `settings`.
     pub(crate) initial: Arc<Settings>,
 }
@@ -100,6 +106,9 @@ pub(crate) struct Report {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Heartbeat {
     pub(crate) url: String,
+    /// Whether it can run transforms and views. Earlier versions cannot, and do not even see them.
+    #[serde(default)]
+    pub(crate) runs_processors: bool,
     /// When this process read the record. No clocks are compared between hosts.
     #[serde(skip, default = "Instant::now")]
     pub(crate) seen: Instant,
@@ -329,10 +338,21 @@ impl ClusterState {
 
     /// Returns the jobs that `instance` should claim, so that the instances' job counts differ by at most one.
     pub(crate) fn claimable(&self, instance: Uuid) -> Vec<Uuid> {
+        [false, true]
+            .map(|it| self.claimable_among(instance, it))
+            .concat()
+    }
+
+    /// Balances the processors or the other jobs. All versions must reach the same result for the latter.
+    fn claimable_among(&self, instance: Uuid, are_processors: bool) -> Vec<Uuid> {
         let mut jobs = self.jobs();
+        jobs.retain(|job| job.settings.spec.kind().is_processor() == are_processors);
+        let able = self
+            .instances
+            .iter()
+            .filter(|(_, (_, it))| it.runs_processors || !are_processors);
         let count = |id: Uuid| jobs.iter().filter(|job| job.instance == Some(id)).count();
-        let mut loads: BTreeMap<Uuid, usize> =
-            self.instances.keys().map(|id| (*id, count(*id))).collect();
+        let mut loads: BTreeMap<Uuid, usize> = able.map(|(id, _)| (*id, count(*id))).collect();
         // Unassigned jobs first, and then sinks, because an index that moves has to be rebuilt.
         jobs.sort_by_key(|job| (job.instance.is_some(), job.settings.spec.kind()));
         let mut claimed = Vec::new();
@@ -389,6 +409,8 @@ mod tests {
         append(
             state,
             Definition {
+                own_topics: BTreeMap::new(),
+                plan: Arc::default(),
                 owner: "alice".to_owned(),
                 topic_id: id,
                 start_offsets: Offsets::new(),
@@ -417,6 +439,7 @@ mod tests {
     fn jobs_spread_evenly_and_move_only_when_they_must() {
         let mut state = ClusterState::default();
         let heartbeat = Heartbeat {
+            runs_processors: true,
             url: String::new(),
             seen: Instant::now(),
         };

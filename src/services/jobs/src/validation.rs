@@ -1,23 +1,29 @@
 //! The checks of a new or changed job, so that its creator sees mistakes at once.
 
-use tailwater_analytics_api::{ErrorPolicy, JobKind, JobSpec};
+use tailwater_analytics_api::{ErrorPolicy, JobKind, JobSpec, STATE_TOPIC_PREFIX};
 use tailwater_client::{Client, ErrorCode, NewTopic, Tokio};
 use tailwater_security::Operation;
 use tailwater_service::{Caller, ServiceError};
-use tailwater_source::{SourceError, TopicSnapshot};
+use tailwater_source::TopicSnapshot;
 use uuid::Uuid;
 
 use crate::dead_letters::start_producer;
 use crate::login::OwnerLogin;
+use crate::processing::provision;
 use crate::{JobError, JobRuntime, log, topics};
 
 const NAME_BYTES_MAX: usize = 100;
+/// Maximum inputs of a processor, and maximum topics that it writes to.
+const TOPICS_MAX: usize = 32;
 /// The room for the headers that a dead letter has in addition to the original's.
 const HEADER_BYTES: i32 = 16 << 10;
 
+fn is_legal(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"._-".contains(&byte)
+}
+
 /// Checks the name of a job or a secret, which is used in URLs and file names.
 pub(crate) fn check_name(what: &str, name: &str) -> Result<(), JobError> {
-    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     match (1..=NAME_BYTES_MAX).contains(&name.len())
         && !name.starts_with('.')
         && name.bytes().all(is_legal)
@@ -32,6 +38,19 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<(), JobError> {
 /// Checks the settings that need no request.
 pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), JobError> {
     check_name(&spec.kind().to_string(), &spec.name)?;
+    let written = spec.written_topics();
+    let is_internal = |topic: &&str| {
+        [log::TOPIC, "_schemas"].contains(topic)
+            || topic.starts_with("__")
+            || topic.starts_with(STATE_TOPIC_PREFIX)
+    };
+    if spec.kind().is_processor() && written.len().max(topics::selectors(spec).count()) > TOPICS_MAX
+    {
+        return Err(JobError::Invalid(format!(
+            "a {} can read {TOPICS_MAX} topics and write to as many",
+            spec.kind()
+        )));
+    }
     let reason = match (
         spec.on_error == ErrorPolicy::DeadLetter,
         &spec.dead_letter_topic,
@@ -41,13 +60,28 @@ pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), Job
         (_, Some(topic)) if topics::selectors(spec).any(|it| it == topic) => {
             "the dead-letter topic must differ from the job's topic"
         }
-        (_, Some(topic))
-            if topic == log::TOPIC || topic == "_schemas" || topic.starts_with("__") =>
+        _ if spec.kind().is_processor()
+            && (spec.name.contains("..") || spec.name.ends_with('.')) =>
         {
-            "the dead-letter topic must not be an internal topic"
+            "the name must neither contain '..' nor end with '.'"
         }
-        _ if spec.has_several_topics() && spec.kind() != JobKind::Sink => {
+        _ if !written
+            .iter()
+            .all(|it| (1..250).contains(&it.len()) && it.bytes().all(is_legal)) =>
+        {
+            "the name of an output or a dead-letter topic must have 1 to 249 letters, digits, '.', '_' and '-'"
+        }
+        _ if written.iter().any(is_internal) => {
+            "an output or a dead-letter topic must not be an internal topic"
+        }
+        _ if (0..written.len()).any(|it| written[..it].contains(&written[it])) => {
+            "the topics for results, late records and dead letters must all differ"
+        }
+        _ if spec.has_several_topics() && spec.kind() == JobKind::Index => {
             "only a sink can have several topics or a pattern"
+        }
+        _ if spec.topic.contains('*') && spec.kind().is_processor() => {
+            "only a sink can have a pattern"
         }
         _ if topics::selectors(spec).any(str::is_empty) => "the name of a topic is empty",
         _ if spec.credentials_secret.is_some() && !runtime.authenticates() => {
@@ -58,28 +92,49 @@ pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), Job
     Err(JobError::Invalid(reason.to_owned()))
 }
 
-/// Checks that a job can run as its user, and creates its dead-letter topic. Returns the source topics.
+/// Checks that a job can run as its user, and creates its dead-letter topic and its outputs. Returns the source topics, and a
+/// client of that user.
 pub(crate) async fn prepare(
     runtime: &JobRuntime,
     caller: &Caller,
     id: Uuid,
     owner: &str,
     spec: &JobSpec,
-) -> Result<Vec<TopicSnapshot>, JobError> {
+) -> Result<(Vec<TopicSnapshot>, Client<Tokio>), JobError> {
     let topics = Box::pin(snapshots(caller, spec)).await?;
-    runtime.job_type(spec.kind()).validate(spec, caller).await?;
+    let is_processor = spec.kind().is_processor();
+    if !is_processor {
+        runtime.job_type(spec.kind()).validate(spec, caller).await?;
+    }
     let mut login = Box::pin(OwnerLogin::open(runtime, owner, spec)).await?;
     for topic in topics::selectors(spec).filter(|it| !it.contains('*')) {
         require(&mut login.client, topic, &[Operation::Read]).await?;
     }
-    if let Some(dead_letter_topic) = &spec.dead_letter_topic {
-        require(
-            &mut login.client,
-            dead_letter_topic,
-            &[Operation::Read, Operation::Write],
-        )
+    if is_processor {
+        Box::pin(provision::check(
+            &mut login,
+            id,
+            spec,
+            runtime.config.limits,
+        ))
         .await?;
-        start_producer(&login.kafka, dead_letter_topic, id).await?;
+        Box::pin(provision::create_outputs(
+            &mut *caller.client().await?,
+            spec,
+            &topics,
+        ))
+        .await?;
+    }
+    if let Some(dead_letter_topic) = &spec.dead_letter_topic {
+        if !is_processor {
+            require(
+                &mut login.client,
+                dead_letter_topic,
+                &[Operation::Read, Operation::Write],
+            )
+            .await?;
+            start_producer(&login.kafka, dead_letter_topic, id).await?;
+        }
         Box::pin(create_dead_letter_topic(
             &mut *caller.client().await?,
             dead_letter_topic,
@@ -87,7 +142,7 @@ pub(crate) async fn prepare(
         ))
         .await?;
     }
-    Ok(topics)
+    Ok((topics, login.client))
 }
 
 /// Returns the job's topics, as the caller sees them.
@@ -103,7 +158,17 @@ pub(crate) async fn snapshots(
     Ok(snapshots)
 }
 
-async fn require(
+/// Returns whether a topic is encrypted at rest. The client needs `DescribeConfigs` on it.
+///
+/// # Errors
+/// The request fails.
+pub async fn is_encrypted(client: &mut Client<Tokio>, topic: &str) -> Result<bool, JobError> {
+    // Other brokers do not have this configuration.
+    let values = Box::pin(client.topic_config_values(&[topic], "encrypted.at.rest")).await?;
+    Ok(values.get(topic).is_some_and(|value| value == "true"))
+}
+
+pub(crate) async fn require(
     client: &mut Client<Tokio>,
     topic: &str,
     needed: &[Operation],
@@ -131,18 +196,26 @@ async fn check_not_compacted(client: &mut Client<Tokio>, name: &str) -> Result<(
     }
 }
 
-/// Creates the topic unless it exists, with room for the largest record of `sources`.
-async fn create_dead_letter_topic(
+/// Creates the topic unless it exists.
+pub(crate) async fn create_dead_letter_topic(
     client: &mut Client<Tokio>,
     name: &str,
     sources: &[TopicSnapshot],
 ) -> Result<(), JobError> {
-    const SIZE: &str = "max.message.bytes";
-    match TopicSnapshot::load(client, name).await {
-        Err(SourceError::UnknownTopic(_)) => {}
-        Err(error) => return Err(error.into()),
-        Ok(_) => return check_not_compacted(client, name).await,
+    match provision::find(client, name).await? {
+        Some(_) => check_not_compacted(client, name).await,
+        None => create_topic_for(client, name, 1, sources).await,
     }
+}
+
+/// Creates a topic with room for the largest record of `sources`.
+pub(crate) async fn create_topic_for(
+    client: &mut Client<Tokio>,
+    name: &str,
+    partitions: usize,
+    sources: &[TopicSnapshot],
+) -> Result<(), JobError> {
+    const SIZE: &str = "max.message.bytes";
     let mut configs = vec![("cleanup.policy".to_owned(), "delete".to_owned())];
     // Without DescribeConfigs on the source, the broker's default applies.
     let sources: Vec<&str> = sources.iter().map(|topic| &*topic.name).collect();
@@ -158,7 +231,7 @@ async fn create_dead_letter_topic(
     }
     let topic = NewTopic {
         name: name.to_owned(),
-        partitions: Some(1),
+        partitions: partitions.try_into().ok(),
         replicas: None,
         configs,
     };

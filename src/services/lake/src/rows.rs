@@ -304,7 +304,7 @@ impl RowOptions {
             .iter()
             .find(|it| it.is_derived() && it.source(batch).null_count() > 0)?;
         Some(format!(
-            "some records are in the null partition, because their {} is not an ISO 8601 or Unix time",
+            "some records are in the null partition, because their {0} is not an ISO 8601 or Unix time. For Unix times close to 1970, name the unit: --type '{0}=timestamp(ms)'",
             field.column
         ))
     }

@@ -46,7 +46,7 @@ impl Service for RegistryService {
         Box::pin(serve(config, context.listener, context.shutdown))
     }
 
-    fn run_worker(&self) -> io::Result<()> {
+    fn run_worker(&self, _role: &str) -> io::Result<()> {
         worker::serve()
     }
 }

@@ -21,9 +21,6 @@ use crate::{SearchService, blocking};
 
 const COMMIT_INTERVAL: Duration = Duration::from_millis(750);
 const FIELDS_MAX: usize = 100;
-/// The topic config with which Tailwater's broker reports encryption at rest. Other brokers do not have it.
-const ENCRYPTED_CONFIG: &str = "encrypted.at.rest";
-
 /// The most running indexes in this process. Further ones retry.
 const WRITERS_MAX: usize = 32;
 static WRITERS: Semaphore = Semaphore::const_new(WRITERS_MAX);
@@ -31,7 +28,7 @@ static WRITERS: Semaphore = Semaphore::const_new(WRITERS_MAX);
 pub(crate) fn index_spec(spec: &JobSpec) -> &IndexSpec {
     match &spec.output {
         JobOutput::Index(index) => index,
-        JobOutput::Sink(_) => unreachable!("jobs are selected by their kind"),
+        _ => unreachable!("jobs are selected by their kind"),
     }
 }
 
@@ -134,8 +131,7 @@ async fn check_encryption(
     client: &mut Client<Tokio>,
     topic: &str,
 ) -> Result<(), JobError> {
-    let values = Box::pin(client.topic_config_values(&[topic], ENCRYPTED_CONFIG)).await?;
-    if values.get(topic).is_some_and(|value| value == "true")
+    if tailwater_jobs::is_encrypted(client, topic).await?
         && !service.config.indexes_encrypted_topics
     {
         return Err(JobError::Invalid(format!(

@@ -13,7 +13,7 @@
 //!     registry: None,
 //!     secrets: Default::default(),
 //!     jobs: Default::default(),
-//!     trust: None,
+//!     peers: Default::default(),
 //!     allows_insecure: false,
 //!     indexes_encrypted_topics: false,
 //! });

@@ -1,8 +1,7 @@
 //! The handling of a search: authorization, choice of the index, and forwarding to the instance that has it.
 
-use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
@@ -11,14 +10,13 @@ use axum::routing::post;
 use axum::{Extension, Json, Router};
 use futures_util::future::BoxFuture;
 use tailwater_analytics_api::{
-    AnalyticsClient, Job, JobKind, JobState, SEARCH_LIMIT_MAX, SearchMode, SearchRequest,
-    SearchResponse, SearchSort, StartPosition,
+    Job, JobKind, JobState, SEARCH_LIMIT_MAX, SearchMode, SearchRequest, SearchResponse,
+    SearchSort, StartPosition,
 };
 use tailwater_embeddings::normalize;
-use tailwater_jobs::{JobDirectory, JobError, PlacedJob, Secrets};
+use tailwater_jobs::{JobDirectory, JobError, Peers, PlacedJob, Secrets};
 use tailwater_security::Operation;
-use tailwater_security::tls::Keystore;
-use tailwater_service::{Caller, Quota, QuotaPermit, ServiceError, lock};
+use tailwater_service::{Caller, Quota, QuotaPermit, ServiceError};
 use tailwater_source::{RegistryClient, ScoredRecord, TopicSearch, TopicSnapshot, caller_registry};
 
 use crate::embedder::EmbedderLoader;
@@ -34,7 +32,6 @@ use crate::store::IndexStore;
 const SEARCHES_MAX: usize = 32;
 const SEARCHES_PER_USER_MAX: usize = 16;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(25);
-const PEERS_MAX: usize = 64;
 /// The lag from which a running index causes a warning. An index of a busy topic always has some.
 const LAG_WARNING_MIN: i64 = 1000;
 
@@ -50,8 +47,8 @@ pub struct SearchConfig {
     pub secrets: Secrets,
     /// The jobs of all instances.
     pub jobs: JobDirectory,
-    /// The CAs of the other instances' certificates, or `None` for the system's.
-    pub trust: Option<Keystore>,
+    /// The other instances.
+    pub peers: Arc<Peers>,
     /// Whether credentials may be sent to another host without TLS.
     pub allows_insecure: bool,
     /// Whether topics that are encrypted at rest may be indexed.
@@ -64,8 +61,6 @@ pub struct SearchService {
     pub(crate) store: Arc<IndexStore>,
     pub(crate) embedders: EmbedderLoader,
     searches: Quota<String>,
-    /// Clients of other instances by URL, without authorization.
-    peers: Mutex<HashMap<String, AnalyticsClient>>,
 }
 
 impl SearchService {
@@ -76,7 +71,6 @@ impl SearchService {
             store: Arc::new(IndexStore::new(config.directory.clone())),
             embedders: EmbedderLoader::new(&config),
             searches: Quota::new(SEARCHES_MAX, SEARCHES_PER_USER_MAX),
-            peers: Mutex::default(),
             config,
         })
     }
@@ -101,20 +95,6 @@ impl SearchService {
             started: Instant::now(),
             permit: Arc::new(permit),
         })
-    }
-
-    fn peer(&self, url: &str) -> Result<AnalyticsClient> {
-        let mut peers = lock(&self.peers);
-        if let Some(client) = peers.get(url) {
-            return Ok(client.clone());
-        }
-        if peers.len() >= PEERS_MAX {
-            peers.clear();
-        }
-        let client = AnalyticsClient::new(url, self.config.trust.as_ref())?
-            .with_timeout(Some(SEARCH_TIMEOUT));
-        peers.insert(url.to_owned(), client.clone());
-        Ok(client)
     }
 }
 
@@ -303,21 +283,11 @@ impl Search<'_> {
 
     async fn forward(&self, job: &Job) -> Result<SearchResponse> {
         let name = &job.spec.name;
-        let Some(url) = job.instance.as_ref().filter(|_| !self.request.forwarded) else {
-            return Err(SearchError::Unavailable(format!(
-                "index {name} is being assigned to an instance; retry, and check --analytics-advertise if this persists"
-            )));
-        };
-        let authorization = self.caller.authorization();
-        if authorization.is_some()
-            && !self.service.config.allows_insecure
-            && !tailwater_schema::is_confidential(url)
-        {
-            return Err(SearchError::Unavailable(format!(
-                "index {name} is at {url}, where your credentials would be sent unencrypted: enable TLS, or accept the risk with --services-allow-insecure"
-            )));
-        }
-        let client = self.service.peer(url)?.with_authorization(authorization);
+        let client = self
+            .service
+            .config
+            .peers
+            .client(job, &self.caller, self.request.forwarded)?;
         let request = SearchRequest {
             index: Some(name.clone()),
             forwarded: true,

@@ -98,6 +98,12 @@ impl TopicReader {
         Ok(self.ready.pop_front())
     }
 
+    /// Like [`TopicReader::poll`], but returns all chunks of one fetch.
+    pub async fn poll_all(&mut self, wait: Duration) -> Result<Vec<RecordChunk>, SourceError> {
+        let first = self.poll(wait).await?;
+        Ok(first.into_iter().chain(self.ready.drain(..)).collect())
+    }
+
     /// Requests the topic's current offsets.
     ///
     /// # Errors

@@ -9,7 +9,7 @@ use serde_bytes::ByteBuf;
 use tailwater_schema::ValueType;
 use tailwater_security::Operation;
 use tailwater_service::{Caller, ServiceError, lock};
-use tailwater_source::{Offsets, Record, TopicReader, TopicSnapshot};
+use tailwater_source::{Offsets, Record, SourceError, TopicReader, TopicSnapshot};
 use tailwater_table::{TableSchema, TopicTypes};
 
 use crate::error::{ErrorKind, QueryError, QueryResult};
@@ -17,6 +17,7 @@ use crate::query::QueryContext;
 use crate::sample_dependence::FieldReferences;
 use crate::tables::{RecordSelection, TopicTable};
 use crate::type_cache::EncodedTypes;
+use crate::views::{StoredTable, is_written_by};
 use crate::worker::WorkerMessage;
 
 /// The amount of a topic that is examined before a query's first new start. It quadruples with each further one.
@@ -63,6 +64,8 @@ pub(crate) struct TopicCatalog {
     pub(crate) query: Arc<QueryContext>,
     tables: Mutex<BTreeMap<String, TopicTable>>,
     memory: MemoryReservation,
+    /// Whether no further table is loaded.
+    pub(crate) is_fixed: bool,
     /// Those of the statement, which are set before any table is loaded.
     pub(crate) references: Mutex<Arc<FieldReferences>>,
 }
@@ -73,8 +76,82 @@ impl TopicCatalog {
             memory: query.reservation("catalog"),
             query,
             tables: Mutex::default(),
+            is_fixed: false,
             references: Mutex::default(),
         }
+    }
+
+    /// Returns the catalog of a continuous query. Its tables have no offsets.
+    pub(crate) fn fixed(
+        query: &Arc<QueryContext>,
+        tables: &BTreeMap<String, StoredTable>,
+    ) -> QueryResult<Self> {
+        let catalog = Self {
+            is_fixed: true,
+            ..Self::new(Arc::clone(query))
+        };
+        for (name, stored) in tables {
+            let topic = TopicSnapshot {
+                name: name.as_str().into(),
+                id: uuid::Uuid::nil(),
+                partitions: BTreeMap::new(),
+            };
+            lock(&catalog.tables)
+                .insert(name.clone(), catalog.stored_table(topic, stored.clone())?);
+        }
+        Ok(catalog)
+    }
+
+    fn stored_table(&self, topic: TopicSnapshot, stored: StoredTable) -> QueryResult<TopicTable> {
+        Ok(TopicTable {
+            query: Arc::clone(&self.query),
+            examined: topic.end_offsets(),
+            topic: Arc::new(topic),
+            columns: stored.columns()?,
+            types: Arc::default(),
+            references: Arc::default(),
+            selection: if stored.is_view && !stored.is_append_only {
+                RecordSelection::Latest
+            } else {
+                RecordSelection::All
+            },
+            stored: Some(Arc::new(stored)),
+        })
+    }
+
+    /// Returns the columns of the view that owns a topic. Other topics stay readable while the list of jobs is not.
+    fn find_view(
+        &self,
+        topic: &TopicSnapshot,
+        sample: &[Record],
+    ) -> QueryResult<Option<StoredTable>> {
+        let request = || {
+            self.query
+                .service
+                .request(&WorkerMessage::FindView(topic.id))
+        };
+        if sample.iter().any(|it| is_written_by(&topic.name, it)) {
+            request()
+        } else if sample.is_empty() {
+            request().or_else(|error| {
+                if error.kind == ErrorKind::Unavailable {
+                    Ok(None)
+                } else {
+                    Err(error)
+                }
+            })
+        } else {
+            Ok(None)
+        }
+    }
+
+    /// Widens the types of the loaded tables for many more records than their samples, and returns them.
+    pub(crate) async fn examine_all(&self) -> QueryResult<Vec<TopicTable>> {
+        let loaded = || Vec::from_iter(lock(&self.tables).values().cloned());
+        for table in loaded() {
+            self.widen(&table, None, EXAMINED_BYTES).await?;
+        }
+        Ok(loaded())
     }
 
     /// Returns a copy for planning, in which the inferred integer columns of `table` are doubles.
@@ -105,6 +182,9 @@ impl TopicCatalog {
         if let Some(table) = lock(&self.tables).get(name) {
             return Ok(table.clone());
         }
+        if self.is_fixed {
+            return Err(SourceError::UnknownTopic(name.into()).into());
+        }
         let table = Box::pin(self.load(name)).await?;
         self.memory
             .try_grow(table.columns.arrow().fields().size())?;
@@ -116,6 +196,9 @@ impl TopicCatalog {
         let mut client = self.query.connect().await?;
         let topic = TopicSnapshot::load(&mut client, name).await?;
         let sample = TopicReader::new(client, &topic).sample().await?;
+        if let Some(view) = self.find_view(&topic, &sample)? {
+            return self.stored_table(topic, view);
+        }
         let mut types = TopicTypes::discover(name, self.query.registry.as_ref(), &sample, None)?;
         let mut examined = Offsets::new();
         // A sample proves that the caller may read the topic.
@@ -140,6 +223,7 @@ impl TopicCatalog {
             columns: TableSchema::for_query(&types),
             types: Arc::new(types),
             examined,
+            stored: None,
             references: Arc::clone(&lock(&self.references)),
             selection: RecordSelection::All,
         })

@@ -8,6 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use serde::de::DeserializeOwned;
 use tailwater_analytics_api::{QueryStatistics, SearchRequest};
+use tailwater_jobs::WorkerLogin;
 use tailwater_service::{
     Caller, MemoryReservation, ProcessPool, Quota, QuotaPermit, ServiceContext, WorkerExit,
     WorkerProcess, admit_request, lock,
@@ -22,9 +23,13 @@ use crate::error::{ErrorKind, QueryError, QueryResult, memory_error};
 use crate::query::QueryOptions;
 use crate::slots::{QuerySlot, QuerySlots};
 use crate::type_cache::TypeCache;
+use crate::views::service::table_of;
 use crate::worker::{SearchHit, Task, WorkerMessage, WorkerSetup};
 
 const THREADS_PER_QUERY_MAX: usize = 8;
+const FOLLOWED_MAX: usize = 64;
+const FOLLOWED_PER_USER_MAX: usize = 8;
+const FOLLOW_TIME_MAX: Duration = Duration::from_hours(24 * 365);
 /// A query whose client has not read for this long gives up its slot.
 const PAUSE_DELAY: Duration = Duration::from_millis(100);
 /// The time that a query gets to end after its client has left. Many clients leave as soon as they have the last row.
@@ -32,7 +37,9 @@ const EXIT_DELAY: Duration = Duration::from_millis(20);
 
 /// The limits, workers and metrics that all queries share.
 pub(crate) struct QueryEngine {
-    config: SqlConfig,
+    pub(crate) config: SqlConfig,
+    /// The followed queries. They never end, so they take no slots.
+    followed: Quota<String>,
     threads: usize,
     slots: QuerySlots,
     /// The queries of each principal whose output has not been dropped.
@@ -93,6 +100,7 @@ struct Supervisor<T> {
     engine: Arc<QueryEngine>,
     caller: Caller,
     principal: String,
+    followed: Option<QuotaPermit<String>>,
     statistics: Arc<Mutex<QueryStatistics>>,
     output: mpsc::Sender<(T, MemoryReservation)>,
 }
@@ -108,19 +116,26 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
         let (engine, cancelled) = (&self.engine, || {
             ErrorKind::Cancelled.error("the client has left")
         });
-        let slot = tokio::select! {
-            slot = engine.slots.admit(&self.principal) => slot?,
-            () = self.output.closed() => return Err(cancelled()),
-        };
-        let worker = engine.workers.take(&self.principal, slot.is_background());
+        let mut slot = None;
+        if self.followed.is_none() {
+            tokio::select! {
+                admitted = engine.slots.admit(&self.principal) => slot = Some(admitted?),
+                () = self.output.closed() => return Err(cancelled()),
+            }
+        }
+        let worker = engine.workers.take(
+            &self.principal,
+            slot.as_ref().is_some_and(QuerySlot::is_background),
+        );
         let mut worker = worker.map_err(|error| {
             ErrorKind::Busy.error(format!("cannot start the query's process: {error}"))
         })?;
-        let (mut slot, memory_exceeded, _) = (Some(slot), worker.watch(), admitted.send(()));
+        let (memory_exceeded, _) = (worker.watch(), admitted.send(()));
         let failed = |error| Ok(Ending::Busy(Err(error)));
         let ended = tokio::select! {
             ended = Box::pin(self.serve(&mut worker, setup, &mut slot)) => ended,
             () = memory_exceeded => failed(ErrorKind::Busy.error("the services are at their memory limit (--services-memory); retry later")),
+            () = self.caller.revoked(), if self.followed.is_some() => failed(ErrorKind::Unauthenticated.error("the credentials are no longer valid")),
             () = sleep(limit) => failed(ErrorKind::TimeLimit.error(format!("the query exceeded its time limit of {limit:?}"))),
             () = async { self.output.closed().await; sleep(EXIT_DELAY).await } => failed(cancelled()),
         };
@@ -166,6 +181,11 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
                         .send(&QueryResult::Ok(types.get(&topic, principal)))
                         .await?
                 }
+                WorkerMessage::FindView(id) => {
+                    worker
+                        .send(&table_of(&self.engine.config.jobs, id).await)
+                        .await?
+                }
                 WorkerMessage::StoreTypes(topic, found) => types.insert(&topic, principal, found),
                 WorkerMessage::Done {
                     statistics,
@@ -193,7 +213,9 @@ impl<T: DeserializeOwned + Send> Supervisor<T> {
             .await
             .ok()
             .and_then(Result::ok);
-        if room.is_none() && !self.output.is_closed() {
+        if room.is_none() && self.followed.is_some() {
+            room = self.output.reserve().await.ok();
+        } else if room.is_none() && !self.output.is_closed() {
             *slot = None;
             let (reserved, resumed) = self
                 .engine
@@ -240,6 +262,7 @@ impl QueryEngine {
                 .map_or(1, usize::from)
                 .min(THREADS_PER_QUERY_MAX),
             slots: QuerySlots::new(),
+            followed: Quota::new(FOLLOWED_MAX, FOLLOWED_PER_USER_MAX),
             open: Quota::new(usize::MAX, usize::MAX),
             workers: ProcessPool::new(config.worker.service),
             types: TypeCache::default(),
@@ -274,13 +297,23 @@ impl QueryEngine {
     ) -> QueryResult<RunningQuery<T>> {
         let (started, config, principal) = (Instant::now(), &self.config, caller.principal());
         let open = admit_request(&self.open, &principal)?;
-        let kafka = caller.kafka()?;
+        let follows = matches!(&task, Task::Query(request) if request.follow);
+        let too_many = || {
+            ErrorKind::Busy.error(format!(
+                "too many followed queries (at most {FOLLOWED_PER_USER_MAX} per user)"
+            ))
+        };
+        let followed = follows
+            .then(|| {
+                self.followed
+                    .try_acquire(principal.clone())
+                    .ok_or_else(too_many)
+            })
+            .transpose()?;
         let setup = WorkerSetup {
             task,
-            settings: config.worker.settings.clone(),
-            brokers: kafka.bootstrap.iter().map(ToString::to_string).collect(),
+            login: WorkerLogin::new(&config.worker, caller.kafka()?),
             user: caller.name().to_owned(),
-            credentials: kafka.sasl.map(Into::into),
             skips_invalid: options.skips_invalid,
             threads: self.threads,
             memory_bytes: config.query_memory_bytes,
@@ -288,15 +321,17 @@ impl QueryEngine {
         let ((output, items), statistics) = (mpsc::channel(1), Arc::default());
         let supervisor = Supervisor {
             engine: Arc::clone(self),
+            followed,
             caller,
             principal,
             statistics: Arc::clone(&statistics),
             output,
         };
-        let limit = options
-            .timeout
-            .unwrap_or(Duration::MAX)
-            .min(config.query_timeout);
+        let limit = options.timeout.unwrap_or(Duration::MAX).min(if follows {
+            FOLLOW_TIME_MAX
+        } else {
+            config.query_timeout
+        });
         let (admit, admitted) = oneshot::channel();
         let outcome = tokio::spawn(supervisor.run(setup, limit, admit));
         // Without a slot, the first call of `next` returns the reason.

@@ -8,6 +8,8 @@ use datafusion::common::{DataFusionError, SchemaError};
 use datafusion::sql::sqlparser::tokenizer::Location;
 use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{QueryFailure, SqlPosition};
+use tailwater_dataflow::DataflowError;
+use tailwater_jobs::JobError;
 use tailwater_service::ServiceError;
 use tailwater_source::SourceError;
 
@@ -248,5 +250,44 @@ impl From<SourceError> for QueryError {
             SourceError::Registry(_) => ErrorKind::Unavailable,
         };
         kind.error(error)
+    }
+}
+
+impl From<DataflowError> for QueryError {
+    fn from(error: DataflowError) -> Self {
+        match error {
+            DataflowError::Evaluation(error) => error.into(),
+            DataflowError::Storage(reason) => ErrorKind::Unavailable.error(format!(
+                "cannot use the view's state in --analytics-dir: {reason}"
+            )),
+            DataflowError::Late | DataflowError::Limit(_) => ErrorKind::TooComplex.error(error),
+        }
+    }
+}
+
+impl From<JobError> for QueryError {
+    fn from(error: JobError) -> Self {
+        let kind = match error {
+            JobError::Service(error) => return error.into(),
+            JobError::Invalid(_) | JobError::Fatal(_) | JobError::Conflict(_) => {
+                ErrorKind::InvalidQuery
+            }
+            JobError::NotFound(_) => ErrorKind::UnknownTable,
+            JobError::Forbidden(_) => ErrorKind::Denied,
+            JobError::Unavailable(_) | JobError::Disabled => ErrorKind::Unavailable,
+        };
+        kind.error(error)
+    }
+}
+
+impl From<QueryError> for JobError {
+    fn from(error: QueryError) -> Self {
+        let variant = match error.kind {
+            ErrorKind::Unauthenticated | ErrorKind::Denied => Self::Forbidden,
+            ErrorKind::UnknownTable => Self::NotFound,
+            ErrorKind::Busy | ErrorKind::Unavailable | ErrorKind::TimeLimit => Self::Unavailable,
+            _ => Self::Invalid,
+        };
+        variant(error.message)
     }
 }

@@ -1,7 +1,7 @@
 //! Encoding of results as JSON, CSV and Parquet.
 
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use datafusion::arrow::array::{
     Array, ArrayRef, AsArray as _, RecordBatch, RecordBatchOptions, StringArray, StringBuilder,
@@ -106,12 +106,16 @@ fn needs_own_text(array: &dyn Array) -> bool {
 #[derive(Debug)]
 struct ExactValues;
 
-struct ValueEncoder(Vec<Value>);
+/// The values, and for floats Arrow's encoder of the finite ones. A value's text must not depend on its neighbours, because it
+/// identifies the rows of a view.
+struct ValueEncoder<'a>(Vec<Value>, Option<NullableEncoder<'a>>);
+
+static ARROW_OPTIONS: LazyLock<EncoderOptions> = LazyLock::new(EncoderOptions::default);
 
 impl EncoderFactory for ExactValues {
     fn make_default_encoder<'a>(
         &self,
-        _: &'a FieldRef,
+        field: &'a FieldRef,
         array: &'a dyn Array,
         _: &'a EncoderOptions,
     ) -> Result<Option<NullableEncoder<'a>>, ArrowError> {
@@ -120,15 +124,29 @@ impl EncoderFactory for ExactValues {
         }
         let values = Value::from_array(&make_array(array.to_data()))?;
         Ok(Some(NullableEncoder::new(
-            Box::new(ValueEncoder(values)),
+            Box::new(ValueEncoder(
+                values,
+                array
+                    .data_type()
+                    .is_floating()
+                    .then(|| make_encoder(field, array, &ARROW_OPTIONS))
+                    .transpose()?,
+            )),
             array.logical_nulls(),
         )))
     }
 }
 
-impl Encoder for ValueEncoder {
+impl Encoder for ValueEncoder<'_> {
     fn encode(&mut self, row: usize, out: &mut Vec<u8>) {
         let mut json = to_json(&self.0[row]).0;
+        if let Some(arrow) = self
+            .1
+            .as_mut()
+            .filter(|_| json.ends_with(|it: char| it.is_ascii_digit()))
+        {
+            return arrow.encode(row, out);
+        }
         if !is_valid_json(&json) {
             json = to_json(&Value::Text(json)).0;
         }

@@ -12,6 +12,9 @@ use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::Schema;
+use datafusion::execution::memory_pool::MemoryReservation;
 use futures_util::{StreamExt as _, stream};
 use serde_bytes::ByteBuf;
 use serde_json::json;
@@ -25,6 +28,7 @@ use crate::error::{ErrorKind, QueryResult};
 use crate::formats::{ResultEncoder, describe_columns};
 use crate::query::{QueryContext, QueryOptions};
 use crate::result::ResultRows;
+use crate::views::statement::ViewStatement;
 use crate::worker::Task;
 
 /// A response without events is held back up to this size and time, so that most errors get an error status. The time
@@ -77,6 +81,17 @@ async fn run_query(
 ) -> QueryResult<Response> {
     let request = parse_request(&body)?;
     let has_events = request.events;
+    if request.follow && (!has_events || request.format == QueryFormat::Parquet) {
+        return Err(ErrorKind::Protocol
+            .error("a followed query needs \"events\": true, and a format other than Parquet"));
+    } else if !request.follow
+        && let Some(statement) = ViewStatement::parse(&request.sql)?
+    {
+        return Ok(command_response(
+            statement.execute(&engine.config.jobs, &caller).await?,
+            has_events,
+        ));
+    }
     let content_type = match request.format {
         _ if has_events => "application/x-ndjson",
         QueryFormat::Json => "application/json",
@@ -119,6 +134,21 @@ async fn run_query(
         .into_response())
 }
 
+fn command_response(tag: &str, has_events: bool) -> Response {
+    let events = [
+        QueryEvent::Command(tag.to_owned()),
+        QueryEvent::Done(Default::default()),
+    ];
+    match has_events {
+        true => (
+            [(header::CONTENT_TYPE, "application/x-ndjson")],
+            events.each_ref().map(event_line).concat(),
+        )
+            .into_response(),
+        false => Json(&events[0]).into_response(),
+    }
+}
+
 /// Parses a JSON request or bare SQL.
 fn parse_request(body: &[u8]) -> QueryResult<QueryRequest> {
     let sql = str::from_utf8(body)
@@ -153,49 +183,97 @@ pub(crate) async fn write_result(
         false => Ok(()),
     };
     let mut rows = ResultRows::start(query, &request.sql, &[], request.max_rows, on_hold).await?;
-    let (mut encoder, memory) = (
-        ResultEncoder::new(request.format, rows.schema())?,
-        query.reservation("output"),
-    );
-    let (columns, is_json) = (
-        describe_columns(rows.schema()),
-        request.format == QueryFormat::Json,
-    );
-    if request.events {
-        output(event_line(&QueryEvent::Columns(columns)))?;
-    } else if is_json {
-        output(format!("{{\"columns\":{},\n\"rows\":[", json!(columns)).into())?;
-    }
-    let mut separator = "";
-    let mut send = |bytes: Vec<u8>| match (request.events, is_json) {
-        _ if bytes.is_empty() => Ok(()),
-        (false, false) => output(bytes),
-        (false, true) => {
-            output([std::mem::replace(&mut separator, ",\n").as_bytes(), &bytes].concat())
-        }
-        (true, true) => output([b"{\"rows\":[", &bytes[..], b"]}\n"].concat()),
-        (true, false) => {
-            for part in bytes.chunks(DATA_EVENT_BYTES) {
-                output(event_line(&QueryEvent::Data(BASE64_STANDARD.encode(part))))?;
-            }
-            Ok(())
-        }
-    };
+    let mut writer = ResultWriter::new(request, query, rows.schema())?;
     while let Some(batch) = rows.next().await? {
-        send(encoder.encode(&batch)?)?;
-        memory.try_resize(encoder.memory_bytes())?;
+        writer.write(&batch)?;
     }
-    send(encoder.finish()?)?;
-    if is_json && !request.events {
-        output(
-            format!(
-                "],\n\"statistics\":{}}}\n",
-                json!(query.current_statistics())
-            )
-            .into(),
-        )?;
+    writer.finish()
+}
+
+/// The writer of a response body, in a worker.
+pub(crate) struct ResultWriter<'a> {
+    encoder: ResultEncoder,
+    memory: MemoryReservation,
+    framing: Framing<'a>,
+}
+
+/// The writer of what surrounds encoded rows.
+struct Framing<'a> {
+    query: &'a QueryContext,
+    has_events: bool,
+    is_json: bool,
+    separator: &'static str,
+}
+
+impl Framing<'_> {
+    fn output(&self, bytes: Vec<u8>) -> QueryResult<()> {
+        self.query.service.output(ByteBuf::from(bytes))
     }
-    Ok(())
+
+    fn send(&mut self, bytes: Vec<u8>) -> QueryResult<()> {
+        match (self.has_events, self.is_json) {
+            _ if bytes.is_empty() => Ok(()),
+            (false, false) => self.output(bytes),
+            (false, true) => {
+                let separator = std::mem::replace(&mut self.separator, ",\n");
+                self.output([separator.as_bytes(), &bytes].concat())
+            }
+            (true, true) => self.output([b"{\"rows\":[", &bytes[..], b"]}\n"].concat()),
+            (true, false) => bytes.chunks(DATA_EVENT_BYTES).try_for_each(|part| {
+                self.output(event_line(&QueryEvent::Data(BASE64_STANDARD.encode(part))))
+            }),
+        }
+    }
+}
+
+impl<'a> ResultWriter<'a> {
+    /// Outputs the columns.
+    pub(crate) fn new(
+        request: &QueryRequest,
+        query: &'a QueryContext,
+        schema: &Schema,
+    ) -> QueryResult<Self> {
+        let (encoder, columns) = (
+            ResultEncoder::new(request.format, schema)?,
+            describe_columns(schema),
+        );
+        let framing = Framing {
+            query,
+            has_events: request.events,
+            is_json: request.format == QueryFormat::Json,
+            separator: "",
+        };
+        if framing.has_events {
+            framing.output(event_line(&QueryEvent::Columns(columns)))?;
+        } else if framing.is_json {
+            framing.output(format!("{{\"columns\":{},\n\"rows\":[", json!(columns)).into())?;
+        }
+        Ok(Self {
+            encoder,
+            memory: query.reservation("output"),
+            framing,
+        })
+    }
+
+    pub(crate) fn write(&mut self, batch: &RecordBatch) -> QueryResult<()> {
+        self.framing.send(self.encoder.encode(batch)?)?;
+        Ok(self.memory.try_resize(self.encoder.memory_bytes())?)
+    }
+
+    pub(crate) fn finish(self) -> QueryResult<()> {
+        let mut framing = self.framing;
+        framing.send(self.encoder.finish()?)?;
+        if framing.is_json && !framing.has_events {
+            framing.output(
+                format!(
+                    "],\n\"statistics\":{}}}\n",
+                    json!(framing.query.current_statistics())
+                )
+                .into(),
+            )?;
+        }
+        Ok(())
+    }
 }
 
 /// The rest of a response whose status has been sent. The server drops it, and so the query, when the client leaves.

@@ -3,15 +3,18 @@
 //! `http` and `postgres` hand each query to the `engine`, which gives it one of its `slots` and a `worker` process. There,
 //! `parser` and `planner` turn it into a DataFusion plan with PostgreSQL's `dialect` over the caller's `catalog`, `tables`
 //! reads the topics with the caller's credentials, and `result` starts again if their columns turn out too narrow.
+//! `streaming` adds windows and as-of joins, and `views` runs a plan continuously.
 //!
 //! ```no_run
 //! use std::{sync::Arc, time::Duration};
 //! use tailwater_sql::{SqlConfig, SqlService};
 //!
-//! # async fn run(context: Arc<tailwater_service::ServiceContext>, worker: tailwater_sql::WorkerCommand) -> std::io::Result<()> {
+//! # async fn run(context: Arc<tailwater_service::ServiceContext>, worker: tailwater_jobs::WorkerCommand) -> std::io::Result<()> {
 //! let config = SqlConfig {
 //!     worker,
 //!     search: None,
+//!     jobs: Default::default(),
+//!     peers: Default::default(),
 //!     query_memory_bytes: 1 << 30,
 //!     query_timeout: Duration::from_secs(300),
 //! };
@@ -37,8 +40,10 @@ mod result;
 mod sample_dependence;
 mod size;
 mod slots;
+mod streaming;
 mod tables;
 mod type_cache;
+mod views;
 mod worker;
 
 use std::io;
@@ -46,13 +51,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use tailwater_jobs::{JobDirectory, Peers, ProcessorType, WorkerCommand};
 use tailwater_service::ServiceContext;
 use tailwater_source::TopicSearch;
 use tokio::net::TcpListener;
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::engine::QueryEngine;
-pub use crate::worker::{SettingsLoader, WorkerCommand, run_worker};
+pub use crate::views::processor::open_view;
+use crate::views::service::Views;
+pub use crate::worker::run_worker;
 
 /// Configuration of the SQL service.
 pub struct SqlConfig {
@@ -60,6 +68,10 @@ pub struct SqlConfig {
     pub worker: WorkerCommand,
     /// The indexes behind the table function `search`.
     pub search: Option<Arc<dyn TopicSearch>>,
+    /// The jobs of all instances, among which are the views.
+    pub jobs: JobDirectory,
+    /// The other instances.
+    pub peers: Arc<Peers>,
     /// The memory limit of one query.
     pub query_memory_bytes: usize,
     /// The time limit of one query, which includes sending its result.
@@ -69,6 +81,7 @@ pub struct SqlConfig {
 /// The SQL service. It has no threads, and keeps a process only for 30 seconds after a query.
 pub struct SqlService {
     engine: Arc<QueryEngine>,
+    views: Arc<Views>,
     context: Arc<ServiceContext>,
 }
 
@@ -83,15 +96,22 @@ impl SqlService {
                 "--analytics-query-memory and --analytics-query-timeout must be greater than 0",
             ));
         }
+        let engine = Arc::new(QueryEngine::new(config, context));
         Ok(Arc::new(Self {
-            engine: Arc::new(QueryEngine::new(config, context)),
+            views: Arc::new(Views::new(Arc::clone(&engine))),
+            engine,
             context: Arc::clone(context),
         }))
     }
 
-    /// Returns the routes `/v1/query` and `/v1/tables`.
+    /// Returns the routes `/v1/query` and `/v1/tables`, and those for lookups and exports of views.
     pub fn router(&self) -> Router {
-        http::router(Arc::clone(&self.engine))
+        http::router(Arc::clone(&self.engine)).merge(Arc::clone(&self.views).router())
+    }
+
+    /// Returns the kind of job `view`, whose workers must use [`open_view`].
+    pub fn views(&self) -> Arc<dyn ProcessorType> {
+        self.views.clone()
     }
 
     /// Serves the PostgreSQL protocol until the future is dropped. With `tls`, unencrypted sessions are rejected.

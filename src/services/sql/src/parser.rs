@@ -36,6 +36,30 @@ pub(crate) fn is_whitespace(token: &TokenWithSpan) -> bool {
     matches!(token.token, Token::Whitespace(_))
 }
 
+/// Returns the text of each token but whitespace and semicolons, without quotes, and with unquoted words in lower case.
+pub(crate) fn significant_words(tokens: &[TokenWithSpan]) -> Vec<String> {
+    let significant = tokens
+        .iter()
+        .filter(|token| !is_whitespace(token) && token.token != Token::SemiColon);
+    let words = significant.map(|token| match &token.token {
+        Token::Word(word) if word.quote_style.is_none() => word.value.to_lowercase(),
+        Token::Word(word) => word.value.clone(),
+        Token::SingleQuotedString(text) => text.clone(),
+        other => other.to_string(),
+    });
+    words.collect()
+}
+
+/// Parses SQL that a rewrite has generated. It has no positions, because they would not be those of the user's text.
+pub(crate) fn parse_generated<T>(
+    sql: &str,
+    parse: impl FnOnce(&mut Parser<'_>) -> Result<T, ParserError>,
+) -> QueryResult<T> {
+    let tokens = tokenize(sql)?.into_iter().map(|it| it.token).collect();
+    parse(&mut Parser::new(&QueryDialect).with_tokens(tokens))
+        .map_err(|error| syntax_error(error, Location::empty()))
+}
+
 /// Splits the sign from an operator, as in `a>-1`. PostgreSQL does that unless the operator has an unusual character.
 fn split_sign(token: TokenWithSpan) -> Vec<TokenWithSpan> {
     if let Token::CustomBinaryOperator(text) = &token.token
@@ -64,7 +88,7 @@ pub(crate) fn parse(sql: &str) -> QueryResult<Statement> {
         .map_err(|error| syntax_error(error, end))?;
     if !is_read_only(&statement) {
         return Err(ErrorKind::ReadOnly
-            .error("SQL is read-only: use SELECT, EXPLAIN, DESCRIBE or SHOW TABLES"));
+            .error("SQL is read-only: use SELECT, EXPLAIN, DESCRIBE, SHOW TABLES, or CREATE or DROP MATERIALIZED VIEW"));
     }
     while parser.consume_token(&Token::SemiColon) {}
     match parser.peek_token() {

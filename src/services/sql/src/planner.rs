@@ -44,7 +44,7 @@ use crate::query::{BATCH_ROWS, QueryContext};
 use crate::sample_dependence::{self, FieldReferences};
 use crate::tables::{LatestFunction, SearchFunction};
 use crate::worker::WorkerMessage;
-use crate::{corrections, dialect, formats, parser, position};
+use crate::{corrections, dialect, formats, parser, position, streaming};
 
 /// The functions and settings that every query starts with.
 static TEMPLATE: LazyLock<SessionState> =
@@ -76,6 +76,7 @@ fn template() -> Result<SessionState> {
     );
     context.register_udf(constant_function("version", version.into()));
     context.register_udf(constant_function("current_catalog", DATABASE.into()));
+    tailwater_dataflow::functions::register(&context);
     Ok(dialect::install(context.state()))
 }
 
@@ -152,7 +153,16 @@ impl QueryPlanner {
         Ok(is_wider)
     }
 
-    async fn with_known_columns(
+    pub(crate) fn state(&self) -> SessionState {
+        self.context.state()
+    }
+
+    pub(crate) fn is_select(&self) -> bool {
+        matches!(self.statement, Statement::Query(_))
+    }
+
+    /// Like [`QueryPlanner::new`], without looking for further columns.
+    pub(crate) async fn with_known_columns(
         catalog: &Arc<TopicCatalog>,
         sql: &str,
         parameters: &[ScalarValue],
@@ -168,6 +178,8 @@ impl QueryPlanner {
             statement = rewritten.into_iter().next().unwrap_or(statement);
         }
         pg_catalog::rewrite(&mut statement);
+        *lock(&catalog.references) = Arc::new(FieldReferences::of(&statement));
+        streaming::rewrite(&mut statement, catalog)?;
         let planner = Self {
             context: new_session(&catalog.query, catalog)?,
             system: PgCatalog::default(),
@@ -279,7 +291,9 @@ impl QueryPlanner {
         })?;
         Ok(match plan {
             LogicalPlan::DescribeTable(table) => describe(&table.schema)?,
-            plan => corrections::correct_plan(dialect::rewrite_plan(plan)?)?,
+            plan => corrections::correct_plan(streaming::as_of::replace_marked(
+                dialect::rewrite_plan(plan)?,
+            )?)?,
         })
     }
 
@@ -307,7 +321,6 @@ impl QueryPlanner {
         let references = self.context.state().resolve_table_references(&statement)?;
         let mut locations = TableLocations::default();
         let _ = self.statement.visit(&mut locations);
-        *lock(&self.catalog.references) = Arc::new(FieldReferences::of(&self.statement));
         for reference in references
             .iter()
             .filter(|reference| reference.schema().is_none_or(|schema| schema == SCHEMA))
@@ -329,6 +342,11 @@ impl QueryPlanner {
             .any(|reference| matches!(reference.schema(), Some(PG_CATALOG | INFORMATION_SCHEMA)))
         {
             return Ok(());
+        }
+        if self.catalog.is_fixed {
+            return Err(
+                ErrorKind::Unsupported.error("a continuous query cannot read system tables")
+            );
         }
         let listing = self.list_tables(parameters).await?;
         for reference in references {

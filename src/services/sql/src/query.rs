@@ -5,7 +5,9 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use datafusion::execution::memory_pool::{MemoryConsumer, MemoryPool, MemoryReservation};
+use datafusion::execution::memory_pool::{
+    GreedyMemoryPool, MemoryConsumer, MemoryPool, MemoryReservation,
+};
 use tailwater_analytics_api::QueryStatistics;
 use tailwater_client::{Client, Config, Tokio};
 use tailwater_service::{ServiceError, lock};
@@ -52,6 +54,29 @@ impl fmt::Debug for QueryContext {
 }
 
 impl QueryContext {
+    /// Creates a context with one thread, which skips no records.
+    pub(crate) fn new(
+        user: String,
+        (kafka, registry): (Config, Option<RegistryClient>),
+        service: Arc<ServiceChannel>,
+        memory_bytes: usize,
+    ) -> Self {
+        Self {
+            user,
+            kafka,
+            registry,
+            service,
+            skips_invalid: false,
+            started: Instant::now(),
+            threads: 1,
+            memory: Arc::new(GreedyMemoryPool::new(memory_bytes)),
+            memory_bytes,
+            readers: AtomicUsize::new(0),
+            statistics: Mutex::default(),
+            misfit: Mutex::default(),
+        }
+    }
+
     pub(crate) fn current_statistics(&self) -> QueryStatistics {
         QueryStatistics {
             elapsed_ms: self.started.elapsed().as_millis() as u64,

@@ -14,6 +14,7 @@ use crate::TopicTypes;
 use crate::column::{Column, ROW_BYTES_MAX, RowContext};
 use crate::error::RowResult;
 use crate::metadata::MetadataColumn;
+use crate::names::ColumnNames;
 use crate::overflow::Overflow;
 use crate::rules::FilteringDecoder;
 use crate::struct_columns::StructColumns;
@@ -49,6 +50,7 @@ pub struct BatchBuilder {
     is_sink: bool,
     has_overflow: bool,
     skips_unknown_fields: bool,
+    has_fixed_columns: bool,
     reads_fields: bool,
     reads_whole_value: bool,
     fixed_row_bytes: usize,
@@ -74,7 +76,11 @@ impl BatchBuilder {
         let fields = schema.arrow().fields();
         let projection = projection.map_or_else(|| (0..fields.len()).collect(), <[_]>::to_vec);
         let projected: BTreeSet<_> = projection.iter().copied().collect();
-        let mut table = StructColumns::new(fields, String::new(), |position| {
+        let positions = match schema.has_metadata {
+            true => ColumnNames::new(fields, true).positions,
+            false => fields.iter().map(|it| it.name().clone()).zip(0..).collect(),
+        };
+        let mut table = StructColumns::new(fields, String::new(), positions, |position| {
             projected.contains(&position)
         })
         .expect("a table schema has only supported types");
@@ -83,6 +89,7 @@ impl BatchBuilder {
         }
         let metadata: Vec<_> = projected
             .iter()
+            .filter(|_| schema.has_metadata)
             .filter_map(|&position| Some((position, MetadataColumn::of(&fields[position])?)))
             .collect();
         let reads_whole_value = metadata
@@ -101,6 +108,7 @@ impl BatchBuilder {
             is_sink,
             has_overflow: schema.sink.as_ref().is_some_and(|it| it.has_overflow),
             skips_unknown_fields: value_columns < schema.value_column_count(),
+            has_fixed_columns: false,
             reads_fields: value_columns > 0 || (is_sink && !reads_whole_value),
             reads_whole_value,
             fixed_row_bytes: projected
@@ -119,6 +127,11 @@ impl BatchBuilder {
     /// Sets whether top-level fields without a column are skipped, and returns the previous setting.
     pub fn skip_unknown_fields(&mut self, skips: bool) -> bool {
         std::mem::replace(&mut self.skips_unknown_fields, skips)
+    }
+
+    /// Skips all fields without a column, also nested ones.
+    pub fn fix_columns(&mut self) {
+        self.has_fixed_columns = true;
     }
 
     /// Reads the fields of values even if no column needs them, unless the topic's values have none.
@@ -196,6 +209,7 @@ impl BatchBuilder {
             skips_unknown_fields: self.skips_unknown_fields,
             ignores_case,
             has_ignored_case: false,
+            has_fixed_columns: self.has_fixed_columns,
             overflow: (conversion != Conversion::Strict).then(Overflow::default),
             size_bytes: self.fixed_row_bytes,
         }

@@ -19,6 +19,7 @@ use tailwater_client::Header;
 use tailwater_schema::ValueType;
 
 use crate::error::{RowResult, excerpt, rejected};
+use crate::names::ColumnNames;
 use crate::overflow::Overflow;
 use crate::rules::SinkRules;
 use crate::struct_columns::StructColumns;
@@ -37,8 +38,10 @@ pub(crate) struct RowContext {
     pub(crate) keeps_originals: bool,
     /// Whether integers may be strings and enums numbers, as in Protobuf's JSON mapping.
     pub(crate) allows_quotes: bool,
-    /// Whether a top-level field without a column is skipped. A nested one never is.
+    /// Whether a top-level field without a column is skipped.
     pub(crate) skips_unknown_fields: bool,
+    /// Whether nested ones are skipped too.
+    pub(crate) has_fixed_columns: bool,
     /// Whether a field may fill a column whose name differs in case, and whether one has.
     pub(crate) ignores_case: bool,
     pub(crate) has_ignored_case: bool,
@@ -157,9 +160,12 @@ impl Column {
             T::Binary | T::LargeBinary | T::BinaryView => bytes(false),
             T::List(item) => list(item)?,
             T::Map(entry, false) if is_map_entry(entry) => list(entry)?,
-            T::Struct(fields) if !fields.is_empty() => {
-                Values::Struct(StructColumns::new(fields, format!("{path}."), |_| true)?)
-            }
+            T::Struct(fields) if !fields.is_empty() => Values::Struct(StructColumns::new(
+                fields,
+                format!("{path}."),
+                ColumnNames::new(fields, false).positions,
+                |_| true,
+            )?),
             _ => return Err(UnsupportedColumn(field.clone())),
         };
         let value_bytes = match &values {
@@ -496,8 +502,16 @@ impl Column {
         }
         let value = excerpt(json.slice_to_current(start));
         let data_type = excerpt(self.field.data_type().to_string().as_bytes());
+        let is_unix_time = context.is_sink
+            && matches!(self.field.data_type(), DataType::Timestamp(..))
+            && value.parse::<f64>().is_ok();
+        let hint = if is_unix_time {
+            " (name its unit, as in --type 'FIELD=timestamp(ms)')"
+        } else {
+            ""
+        };
         let reason = format!(
-            "column {} of type {data_type} cannot hold {value}",
+            "column {} of type {data_type} cannot hold {value}{hint}",
             self.path
         );
         Err(AppendError::Mismatch(reason).into())

@@ -18,7 +18,9 @@ use crate::{SinkRules, TopicTypes, UnsupportedColumn};
 pub struct TableSchema {
     arrow: SchemaRef,
     /// Whether keys are looked up in the registry. Otherwise a binary key could look as if it had a schema ID.
-    pub(crate) decodes_keys: bool,
+    pub decodes_keys: bool,
+    /// Whether names such as `_key` are metadata columns. In a view they are fields of the value.
+    pub(crate) has_metadata: bool,
     /// `None` for a query.
     pub(crate) sink: Option<Arc<SinkRules>>,
 }
@@ -64,6 +66,7 @@ impl TableSchema {
         Self {
             arrow: Arc::new(Schema::new(fields)),
             decodes_keys: sink.map_or(types.has_key_schema, |rules| rules.decodes_keys),
+            has_metadata: true,
             sink: sink.cloned(),
         }
     }
@@ -86,7 +89,25 @@ impl TableSchema {
         Ok(Self {
             arrow,
             decodes_keys: rules.decodes_keys,
+            has_metadata: true,
             sink: Some(Arc::clone(rules)),
+        })
+    }
+
+    /// Uses columns that were stored earlier: those of a query, or with `is_view` those of a view's rows.
+    ///
+    /// # Errors
+    /// A column has a type that records cannot be converted to.
+    pub fn stored(arrow: SchemaRef, is_view: bool) -> Result<Self, UnsupportedColumn> {
+        arrow
+            .fields()
+            .iter()
+            .try_for_each(|field| Column::new(field, "").map(drop))?;
+        Ok(Self {
+            arrow,
+            decodes_keys: false,
+            has_metadata: !is_view,
+            sink: None,
         })
     }
 
@@ -100,7 +121,9 @@ impl TableSchema {
     #[must_use]
     pub fn value_column_count(&self) -> usize {
         let fields = self.arrow.fields().iter();
-        fields.filter(|it| MetadataColumn::of(it).is_none()).count()
+        fields
+            .filter(|it| !self.has_metadata || MetadataColumn::of(it).is_none())
+            .count()
     }
 
     /// Appends `_overflow`, unless the table has it.

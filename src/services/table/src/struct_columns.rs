@@ -7,7 +7,6 @@ use jiter::{Jiter, Peek};
 
 use crate::column::{Column, RowContext};
 use crate::error::{RowResult, excerpt};
-use crate::names::ColumnNames;
 use crate::rules::SinkRules;
 use crate::{AppendError, UnsupportedColumn};
 
@@ -40,12 +39,13 @@ pub(crate) struct StructColumns {
 }
 
 impl StructColumns {
+    /// Creates the columns of `schema`. `positions` has that of each field's column.
     pub(crate) fn new(
         schema: &Fields,
         prefix: String,
+        positions: BTreeMap<String, usize>,
         is_projected: impl Fn(usize) -> bool,
     ) -> Result<Self, UnsupportedColumn> {
-        let positions = ColumnNames::new(schema, prefix.is_empty()).positions;
         let by_name = positions.keys().cloned().zip(0..).collect();
         let by_lower_case = positions
             .keys()
@@ -106,6 +106,7 @@ impl StructColumns {
                     self.columns[field.position].read(row, json, context)?;
                     context.nest_overflow(overflowed, || field.name.clone())?;
                 }
+                None if context.has_fixed_columns => json.next_skip()?,
                 None if !(context.skips_unknown_fields && self.prefix.is_empty())
                     || self.watched.contains(name) =>
                 {

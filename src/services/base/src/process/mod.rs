@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::child::WorkerChannel;
-pub use self::pool::{ProcessPool, WorkerExit, WorkerProcess};
+pub use self::pool::{ProcessPool, WorkerExit, WorkerProcess, WorkerReceiver, WorkerSender};
 
 /// The largest message, which bounds the memory that a worker takes in the service's process.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;

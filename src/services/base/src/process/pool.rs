@@ -12,6 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
+use tokio::net::unix::{ReadHalf, WriteHalf};
 use tokio::task::{JoinHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
@@ -125,6 +126,14 @@ fn lower_priority(id: u32) {
 }
 
 impl WorkerProcess {
+    /// Starts `tailwater services --worker SERVICE/ROLE` outside any pool, with the priority of other long work.
+    ///
+    /// # Errors
+    /// Fails if no process can be started.
+    pub fn for_job(service: &str, role: &str, principal: &str) -> io::Result<Self> {
+        Self::spawn(&format!("{service}/{role}"), principal).inspect(|it| lower_priority(it.id))
+    }
+
     fn spawn(service: &str, principal: &str) -> io::Result<Self> {
         let ((socket, stdin), (diagnostics, stderr)) = (socket_pair()?, socket_pair()?);
         // This path is the running binary even after an upgrade has replaced its file.
@@ -173,7 +182,7 @@ impl WorkerProcess {
     /// # Errors
     /// Fails if it exceeds 64 MiB, or the worker has ended.
     pub async fn send(&mut self, message: &(impl Serialize + Sync)) -> io::Result<()> {
-        self.socket.write_all(&encode(message)?).await
+        self.split().0.send(message).await
     }
 
     /// Waits for a message, and returns it with its memory. After a cancelled call the worker must not be used again.
@@ -182,11 +191,26 @@ impl WorkerProcess {
     /// [`io::ErrorKind::OutOfMemory`] if the principal's share cannot hold it. Otherwise the worker has ended, and
     /// [`WorkerProcess::stop`] tells why.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<(T, MemoryReservation)> {
-        let mut bytes = buffer(self.socket.read_u32().await?.to_be_bytes())?;
-        let memory = reserve_memory(&self.principal, bytes.len())
-            .map_err(|error| io::Error::new(io::ErrorKind::OutOfMemory, error))?;
-        self.socket.read_exact(&mut bytes).await?;
-        Ok((decode(&bytes)?, memory))
+        self.split().1.receive().await
+    }
+
+    /// Returns the two directions of the connection, to use them concurrently.
+    pub fn split(&mut self) -> (WorkerSender<'_>, WorkerReceiver<'_>) {
+        let (socket, writer) = self.socket.split();
+        (
+            WorkerSender(writer),
+            WorkerReceiver {
+                socket,
+                principal: &self.principal,
+            },
+        )
+    }
+
+    /// Returns a function that measures the worker. It returns the CPU time so far, or `None` if the worker must be stopped
+    /// because the services are at their memory limit.
+    pub fn usage(&self) -> impl Fn() -> Option<Duration> + use<> {
+        let id = self.id;
+        move || WorkerMemory::measure(id).map(|_| Duration::from_millis(10 * cpu_ticks(id)))
     }
 
     /// Returns a future to poll while the worker has a task. It lowers the priority of a long task, and completes if the
@@ -227,6 +251,33 @@ impl WorkerProcess {
         } else {
             WorkerExit::Other(format!("signal {signal:?}: {stderr}"))
         }
+    }
+}
+
+/// The sending half of a [`WorkerProcess`].
+pub struct WorkerSender<'a>(WriteHalf<'a>);
+
+impl WorkerSender<'_> {
+    /// See [`WorkerProcess::send`].
+    pub async fn send(&mut self, message: &(impl Serialize + Sync)) -> io::Result<()> {
+        self.0.write_all(&encode(message)?).await
+    }
+}
+
+/// The receiving half of a [`WorkerProcess`].
+pub struct WorkerReceiver<'a> {
+    socket: ReadHalf<'a>,
+    principal: &'a str,
+}
+
+impl WorkerReceiver<'_> {
+    /// See [`WorkerProcess::receive`].
+    pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<(T, MemoryReservation)> {
+        let mut bytes = buffer(self.socket.read_u32().await?.to_be_bytes())?;
+        let memory = reserve_memory(self.principal, bytes.len())
+            .map_err(|error| io::Error::new(io::ErrorKind::OutOfMemory, error))?;
+        self.socket.read_exact(&mut bytes).await?;
+        Ok((decode(&bytes)?, memory))
     }
 }
 

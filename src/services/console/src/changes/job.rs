@@ -1,4 +1,4 @@
-//! Changes to sinks and indexes, which the analytics service applies.
+//! Changes to jobs, which the analytics service applies.
 
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -91,6 +91,10 @@ impl JobChange {
         Some(match (&self.operation, self.kind) {
             (Operation::Delete, JobKind::Sink) => "The table is kept, but gets no more messages.",
             (Operation::Delete, JobKind::Index) => "Searches that need this index will fail.",
+            (Operation::Delete, JobKind::Transform) => {
+                "Its output topics are kept, but get no more messages."
+            }
+            (Operation::Delete, JobKind::View) => "The view's topic and all its rows are deleted.",
             (Operation::Resume(request), _) if request.skip_deleted => {
                 "The deleted messages will be missing from the output."
             }
@@ -152,8 +156,10 @@ fn settings(fields: &Location) -> Result<JobSettings> {
         let (key, value) = match (key.as_str(), text.trim()) {
             ("csrf" | "kind" | "name" | "format", _) | (_, "") => continue,
             ("location", text) => (fields.required("format")?, json!(text)),
-            (key @ "commit_interval_ms", _) => (key, json!(fields.number::<u64>(key)?)),
-            (key @ ("fields" | "vectors.text_fields"), text) => {
+            (key @ ("commit_interval_ms" | "lateness_ms"), _) => {
+                (key, json!(fields.number::<u64>(key)?))
+            }
+            (key @ ("fields" | "outputs" | "vectors.text_fields"), text) => {
                 (key, text.split(',').map(str::trim).collect())
             }
             (key, text) => (key, json!(text)),

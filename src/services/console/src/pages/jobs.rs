@@ -1,7 +1,7 @@
-//! Sinks and indexes: their lists, their status, and the forms that change them.
+//! Jobs: their lists, their status, and the forms that change them.
 
 use maud::{Markup, html};
-use tailwater_analytics_api::{Job, JobKind, JobState, setting_text};
+use tailwater_analytics_api::{Job, JobKind, JobState, JobStatus, setting_text};
 
 use crate::context::Context;
 use crate::error::Result;
@@ -41,11 +41,13 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
     let (title, settings) = match kind {
         JobKind::Sink => ("Sinks", sink_fields()),
         JobKind::Index => ("Indexes", index_fields()),
+        JobKind::Transform => ("Transforms", transform_fields()),
+        JobKind::View => ("Views", view_fields()),
     };
     let starts = [("earliest", "All messages"), ("latest", "New messages")];
     let fields = html! {
         (form::hidden("kind", &kind.to_string()))
-        div.fields { (form::required("Name", "name", "")) (form::required("Topic", "topic", "")) (form::select("Start with", "start", &starts, None)) }
+        div.fields { (form::required("Name", "name", "")) @if kind != JobKind::View { (form::required("Topic", "topic", "")) } (form::select("Start with", "start", &starts, None)) }
         (settings)
         (error_policy_fields())
     };
@@ -105,6 +107,41 @@ fn index_fields() -> Markup {
     }
 }
 
+fn transform_fields() -> Markup {
+    html! {
+        (form::required("Output topics, separated by commas", "outputs", ""))
+        (form::textarea("jq expression. WebAssembly modules are uploaded from the command line", "jq", r#"select(.value.status == "paid")"#, 4))
+    }
+}
+
+fn view_fields() -> Markup {
+    html! {
+        (form::textarea("Query", "sql", "SELECT item, sum(price) FROM orders GROUP BY item", 6))
+        div.fields { (form::optional("Allowed lateness in ms", "lateness_ms", "3600000")) (form::optional("Topic for late messages", "late_topic", "none")) }
+    }
+}
+
+fn view_stats(status: &JobStatus) -> Markup {
+    let unknown = || format::UNKNOWN.to_owned();
+    stats(&[
+        ("Late", format::count(status.records_late as usize)),
+        (
+            "Watermark",
+            status
+                .watermark_ms
+                .map_or_else(unknown, |at| format::time(at, "%b %-d, %H:%M")),
+        ),
+        (
+            "Idle partitions",
+            status.idle_partitions.map_or_else(unknown, format::count),
+        ),
+        (
+            "State size",
+            format::or_unknown(status.state_bytes.map(|it| it as f64), format::bytes),
+        ),
+    ])
+}
+
 fn secret(label: &str, name: &str) -> Markup {
     form::optional(label, name, "file name, optional")
 }
@@ -148,6 +185,7 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
             ("Rejected", format::count(status.records_rejected as usize)),
             ("Last commit", status.last_commit_ms.map_or_else(|| format::UNKNOWN.to_owned(), |at| format::time(at, "%b %-d, %H:%M"))),
         ]))
+        @if kind == JobKind::View { (view_stats(status)) }
         (tables(&job, &cx.location))
         (form::dialog(&cx.session, "set-job-policy", "Error policy", &html! { (identity) (error_policy_fields()) }))
         (form::dialog(&cx.session, "resume-job", &format!("Resume {}", spec.name), &resume))
@@ -203,6 +241,8 @@ fn actions(Job { spec, status, .. }: &Job) -> Markup {
     ];
     html! {
         @if spec.kind() == JobKind::Index { a.button href=(Location::messages(&spec.topic).with("match", "index")) { "Search" } }
+        @if spec.kind() == JobKind::View { a.button href=(Location::new("/query").with("sql", format!("SELECT * FROM \"{}\" LIMIT 100", spec.name))) { "Query" } }
+        @if let Some(topic) = spec.written_topics().first() { a.button href=(Location::new("/lineage").with("topic", topic)) { "Lineage" } }
         @if let Some(topic) = &spec.dead_letter_topic { a.button href=(Location::messages(topic)) { "Dead letters" } }
         (form::open_button("set-job-policy", "Error policy", "", &policy))
         @if matches!(status.state, JobState::Paused | JobState::Failed) {

@@ -4,6 +4,7 @@ mod brokers;
 mod groups;
 mod jobs;
 mod latency;
+mod lineage;
 mod messages;
 mod overview;
 pub(crate) mod query;
@@ -71,6 +72,11 @@ async fn content(cx: &mut Context) -> Result<Page> {
         "/sink" => Box::pin(jobs::detail(cx, JobKind::Sink)).await,
         "/indexes" => Box::pin(jobs::list(cx, JobKind::Index)).await,
         "/index" => Box::pin(jobs::detail(cx, JobKind::Index)).await,
+        "/transforms" => Box::pin(jobs::list(cx, JobKind::Transform)).await,
+        "/transform" => Box::pin(jobs::detail(cx, JobKind::Transform)).await,
+        "/views" => Box::pin(jobs::list(cx, JobKind::View)).await,
+        "/view" => Box::pin(jobs::detail(cx, JobKind::View)).await,
+        "/lineage" => Box::pin(lineage::page(cx)).await,
         "/schemas" => Box::pin(schemas::list(cx)).await,
         "/schema" => Box::pin(schemas::detail(cx)).await,
         "/groups" => Box::pin(groups::list(cx)).await,

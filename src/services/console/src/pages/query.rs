@@ -16,6 +16,7 @@ use crate::location::Location;
 use crate::records::render::visible;
 use crate::session::Session;
 use crate::view::layout::Page;
+use crate::view::result_chart::ResultChart;
 use crate::view::{card, empty, form, format, problem};
 
 /// The time limit of a query, which is below that of a page.
@@ -165,8 +166,14 @@ fn result(
 ) -> std::result::Result<Markup, AnalyticsError> {
     events.event_bytes_max = EVENT_BYTES_MAX;
     let (mut columns, mut rows, mut html_bytes, mut statistics) = (Vec::new(), Vec::new(), 0, None);
+    let mut chart = ResultChart::default();
     'events: for event in events.take_while(|_| browser.strong_count() > 0) {
         match event? {
+            QueryEvent::Command(tag) => {
+                return Ok(
+                    html! { p.banner.good { (tag) ": done. See " a href="/views" { "Views" } "." } },
+                );
+            }
             QueryEvent::Columns(all) => columns = all,
             QueryEvent::Rows(batch) => {
                 for values in batch {
@@ -176,6 +183,7 @@ fn result(
                         break 'events;
                     }
                     rows.push(row);
+                    chart.push(&columns, &values);
                 }
             }
             QueryEvent::Done(last) => statistics = Some(last),
@@ -202,7 +210,9 @@ fn result(
         } }
         @if rows.is_empty() && statistics.is_some() { (empty("The query returned no rows.")) }
     };
-    Ok(card("Result", &note.unwrap_or_default(), &body))
+    // A part of a result would look like all of it.
+    let chart = chart.render().filter(|_| statistics.is_some());
+    Ok(html! { (chart.unwrap_or_default()) (card("Result", &note.unwrap_or_default(), &body)) })
 }
 
 fn cell(column: &Column, json: &str) -> Markup {

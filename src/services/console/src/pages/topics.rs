@@ -222,6 +222,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
         @if has_charts { (period.selector(&cx.location)) }
         (form::open_button("add-partitions", "Add partitions", "", &[]))
         (form::change_button("delete-topic", "Delete", "danger", &[("topic", &name)]))
+        @if cx.console.config.analytics.is_some() { a.button href=(Location::new("/lineage").with("topic", &name)) { "Lineage" } }
         a.button.primary href=(Location::messages(&name)) { "Messages" }
     }))
 }

@@ -15,18 +15,19 @@ use crate::location::Location;
 /// The number of distinct line colours.
 pub(crate) const LINES_MAX: usize = 8;
 const GRID: RGBColor = RGBColor(0, 1, 0);
-/// Lines are interrupted where points are further apart than this.
-const GAP_MS: i64 = 75_000;
+const SAMPLE_GAP_MS: i64 = 75_000;
 const HEIGHT: u32 = 200;
 const AXIS_WIDTH: u32 = 70;
 const MARGIN: u32 = 12;
 const RANGES: [(&str, &str); 3] = [("300", "5 min"), ("900", "15 min"), ("3600", "1 hour")];
 
-/// The period that a page's charts cover. It ends now.
+/// The period that a page's charts cover.
 #[derive(Clone, Copy)]
 pub(crate) struct Period {
     pub(crate) seconds: i64,
     pub(crate) end_ms: i64,
+    /// Lines are interrupted where points are further apart than this.
+    pub(crate) gap_ms: i64,
 }
 
 impl Period {
@@ -37,6 +38,7 @@ impl Period {
         Self {
             seconds: seconds.unwrap_or(300).clamp(60, 3600),
             end_ms: crate::now_ms(),
+            gap_ms: SAMPLE_GAP_MS,
         }
     }
 
@@ -46,7 +48,10 @@ impl Period {
 
     /// Returns round times for the axis labels.
     pub(crate) fn ticks_ms(self) -> Vec<i64> {
-        let step = (self.seconds / 300).clamp(1, 10) * 60_000;
+        let round = [1, 5, 15, 60, 180, 600, 3600, 10_800, 43_200]
+            .into_iter()
+            .find(|it| self.seconds <= 8 * it);
+        let step = 1000 * round.unwrap_or((self.seconds / 8 / 86_400 + 1) * 86_400);
         let range = self.range_ms();
         (range.start / step + 1..=range.end / step)
             .map(|index| index * step)
@@ -101,7 +106,19 @@ impl Chart {
 
     fn draw(&self, svg: &mut String, width: u32, period: Period) -> Result<(), Box<dyn Error>> {
         let values = self.lines.iter().flat_map(|(_, points)| points);
-        let top = values.map(|point| point.1).fold(4.0, f64::max).min(1e18) * 1.15;
+        let top = values
+            .clone()
+            .map(|point| point.1)
+            .fold(4.0, f64::max)
+            .min(1e18)
+            * 1.15;
+        let bottom = values.map(|point| point.1).fold(0.0, f64::min).max(-1e18) * 1.15;
+        let pattern = match period.seconds {
+            ..=120 => "%H:%M:%S",
+            121..=86_400 => "%H:%M",
+            86_401..=345_600 => "%a %H:%M",
+            _ => "%b %-d",
+        };
         let area = SVGBackend::with_string(svg, (width, HEIGHT)).into_drawing_area();
         let mut chart = ChartBuilder::on(&area)
             .margin(MARGIN)
@@ -110,7 +127,7 @@ impl Chart {
             .y_label_area_size(AXIS_WIDTH)
             .build_cartesian_2d(
                 period.range_ms().with_key_points(period.ticks_ms()),
-                0.0..top,
+                bottom..top,
             )?;
         chart
             .configure_mesh()
@@ -119,12 +136,12 @@ impl Chart {
             .max_light_lines(0)
             .bold_line_style(GRID)
             .axis_style(TRANSPARENT)
-            .x_label_formatter(&|at| format::time(*at, "%H:%M"))
+            .x_label_formatter(&|at| format::time(*at, pattern))
             .y_label_formatter(&|value| (self.format)(*value))
             .draw()?;
         for (index, (_, points)) in (0..).zip(&self.lines) {
             let colour = RGBColor(1, 0, index);
-            for run in points.chunk_by(|a, b| b.0 - a.0 <= GAP_MS) {
+            for run in points.chunk_by(|a, b| b.0 - a.0 <= period.gap_ms) {
                 let fill = colour.mix(if self.lines.len() <= 2 { 0.1 } else { 0.0 });
                 chart.draw_series(
                     AreaSeries::new(run.iter().copied(), 0.0, fill)

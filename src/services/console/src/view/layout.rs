@@ -11,7 +11,7 @@ use crate::location::Location;
 use crate::session::Session;
 
 /// The label, paths and icon outline of each navigation entry. The first path is the link's target.
-const SECTIONS: [(&str, &[&str], &str); 11] = [
+const SECTIONS: [(&str, &[&str], &str); 13] = [
     (
         "Overview",
         &["/"],
@@ -19,7 +19,7 @@ const SECTIONS: [(&str, &[&str], &str); 11] = [
     ),
     (
         "Topics",
-        &["/topics", "/topic"],
+        &["/topics", "/topic", "/lineage"],
         "M3 7l8-4 8 4-8 4zM3 11l8 4 8-4M3 15l8 4 8-4",
     ),
     (
@@ -38,6 +38,12 @@ const SECTIONS: [(&str, &[&str], &str); 11] = [
         &["/groups", "/group"],
         "M2 11h6M8 11l5-6h3M8 11h8M8 11l5 6h3M17 4h2v2h-2zM17 10h2v2h-2zM17 16h2v2h-2z",
     ),
+    (
+        "Transforms",
+        &["/transforms", "/transform"],
+        "M3 4h16l-6 8v5l-4 2v-7z",
+    ),
+    ("Views", &["/views", "/view"], "M3 4h16v14H3zM3 9h16M9 9v9"),
     (
         "Sinks",
         &["/sinks", "/sink"],

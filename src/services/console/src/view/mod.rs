@@ -5,6 +5,7 @@ pub(crate) mod form;
 pub(crate) mod format;
 pub(crate) mod heat_map;
 pub(crate) mod layout;
+pub(crate) mod result_chart;
 pub(crate) mod table;
 
 use maud::{Markup, html};

@@ -182,7 +182,7 @@ pub(crate) fn guard_filters(plan: LogicalPlan) -> Result<LogicalPlan> {
     Ok(guarded.data)
 }
 
-fn guard(filter: Expr) -> Result<Expr> {
+pub(crate) fn guard(filter: Expr) -> Result<Expr> {
     let can_fail = |it: &Expr| {
         it.exists(|it| Ok(matches!(it, Expr::ScalarFunction(_))))
             .unwrap_or(true)

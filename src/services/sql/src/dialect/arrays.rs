@@ -49,7 +49,34 @@ fn remove(arguments: &[Value]) -> Result<Option<Array>> {
     Ok(Some(kept.into()))
 }
 
+/// Interpolates linearly between the doubles of an array, as `percentile_cont` does.
+fn percentile(values: Rc<[Value]>, fraction: f64) -> Result<Option<f64>> {
+    if !(0.0..=1.0).contains(&fraction) {
+        return exec_err!("percentile value {fraction} is not between 0 and 1");
+    }
+    let mut values = Vec::from_iter(values.iter().filter_map(|it| {
+        if let Value::Float(value) = it {
+            Some(*value)
+        } else {
+            None
+        }
+    }));
+    values.sort_unstable_by(f64::total_cmp);
+    let position = fraction * values.len().saturating_sub(1) as f64;
+    let bounds = values
+        .get(position as usize)
+        .zip(values.get(position.ceil() as usize));
+    Ok(bounds.map(|(low, high)| {
+        if low == high {
+            *low
+        } else {
+            low + position.fract() * (high - low)
+        }
+    }))
+}
+
 pub(super) fn define(functions: &mut Functions) {
+    functions.add("#percentile", percentile);
     functions.add("@>", |a: Array, b: Array| {
         count_contained(&b, &a).map(|count| count == b.len())
     });

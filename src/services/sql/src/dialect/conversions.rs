@@ -90,6 +90,11 @@ impl ScalarUDFImpl for Conversion {
     fn return_type(&self, types: &[DataType]) -> Result<DataType> {
         use DataType::{Decimal128, Decimal256, Duration, Int64, Interval, UInt64};
         Ok(match (self.0, types) {
+            (CAST, [from, DataType::Timestamp(..)]) if from.is_numeric() => {
+                return plan_err!(
+                    "a number is not a timestamp; for a Unix time, use to_timestamp(x) or to_timestamp_millis(x)"
+                );
+            }
             (CAST | TRY_CAST | COERCE, [_, to]) | (OPAQUE, [to, ..]) => to.clone(),
             (ORDERED, [from]) if holds_json(from) => return unordered_json(),
             (SUMMAND | AVERAGED | ORDERED, [Interval(_)]) => Duration(TimeUnit::Microsecond),

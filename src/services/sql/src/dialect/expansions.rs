@@ -232,6 +232,42 @@ fn expand_call(function: &mut Function) -> Option<Expr> {
     {
         **operand = call("to_json", [operand.clone()]);
     }
+    // DataFusion interpolates with only six digits.
+    if let ("percentile_cont", [fraction], [key]) =
+        (name.as_str(), &operands[..], &function.within_group[..])
+    {
+        let values = Function {
+            filter: function.filter.clone(),
+            over: function.over.clone(),
+            ..super::syntax::function_call("array_agg", [template("$1::float8", [&key.expr])])
+        };
+        return Some(call(
+            "#percentile",
+            [
+                Expr::Function(values),
+                template(
+                    if key.options.asc == Some(false) {
+                        "1 - $1"
+                    } else {
+                        "$1"
+                    },
+                    [&**fraction],
+                ),
+            ],
+        ));
+    }
+    // The value itself breaks ties, so that the order of the records cannot.
+    if let ("crdt_register", [value, time, replica], None, None) = (
+        name.as_str(),
+        &operands[..],
+        &function.filter,
+        &function.over,
+    ) {
+        return Some(template(
+            "last_value($1 ORDER BY $2 NULLS FIRST, $3 NULLS FIRST, $1::text NULLS FIRST)",
+            [&**value, &**time, &**replica],
+        ));
+    }
     if let ("age", [time]) = (name.as_str(), &operands[..]) {
         return Some(template("age(current_date, $1)", [&**time]));
     }

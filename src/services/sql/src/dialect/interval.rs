@@ -49,13 +49,13 @@ impl Interval {
         Some(Self::new(0, days, micros % MICROS_PER_DAY))
     }
 
-    pub(super) fn span_micros(self) -> i128 {
+    pub(crate) fn span_micros(self) -> i128 {
         let days = i128::from(self.months) * i128::from(DAYS_PER_MONTH) + i128::from(self.days);
         days * i128::from(MICROS_PER_DAY) + i128::from(self.micros)
     }
 
     /// Parses quantities with units, such as `1 day 2 hours`, followed by an optional `HH:MM[:SS]`.
-    pub(super) fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let (units, clock) = match text.rsplit_once(' ').unwrap_or(("", text)) {
             (units, clock) if clock.contains(':') => (units, clock),
             _ => (text, ""),

@@ -27,7 +27,7 @@ pub(super) fn rewrite_expressions(statement: &mut Statement) {
 }
 
 /// Returns the expression `sql`, with `operands` in place of `$1`, `$2` and so on.
-pub(super) fn template<'a>(
+pub(crate) fn template<'a>(
     sql: &'static str,
     operands: impl IntoIterator<Item = &'a Expr>,
 ) -> Expr {
@@ -48,7 +48,7 @@ pub(super) fn template<'a>(
 }
 
 /// Returns the arguments that are plain expressions.
-pub(super) fn operands(arguments: &mut [FunctionArg]) -> Vec<&mut Expr> {
+pub(crate) fn operands(arguments: &mut [FunctionArg]) -> Vec<&mut Expr> {
     let operands = arguments.iter_mut().filter_map(|argument| match argument {
         FunctionArg::Unnamed(FunctionArgExpr::Expr(operand)) => Some(operand),
         _ => None,

@@ -244,6 +244,14 @@ fn age(end: NaiveDateTime, start: NaiveDateTime) -> Option<Interval> {
 
 pub(super) fn define(functions: &mut Functions) {
     functions.add("age", |end, start| checked(age(end, start)));
+    functions.add("#length", |it: Interval| {
+        match i64::try_from(it.span_micros()) {
+            Ok(micros @ 1..) if it.months == 0 => Ok(micros),
+            _ => {
+                exec_err!("the length of a window must be positive and have no months, unlike {it}")
+            }
+        }
+    });
     define_arithmetic(functions);
     let as_float = |field: Result<BigDecimal>| match convert(Value::Numeric(field?), Type::Float)? {
         Value::Float(float) => Ok(float),

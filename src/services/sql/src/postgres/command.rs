@@ -8,8 +8,9 @@ use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan};
 use tailwater_analytics_api::SqlPosition;
 
 use crate::error::QueryResult;
-use crate::parser::{is_whitespace, tokenize};
+use crate::parser::{significant_words, tokenize};
 use crate::planner::parameter_index;
+use crate::views::statement::ViewStatement;
 
 /// What a statement does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,6 +18,7 @@ pub(super) enum Command {
     #[default]
     Empty,
     Query,
+    ChangeView(ViewStatement),
     Begin,
     Commit,
     Rollback,
@@ -77,7 +79,8 @@ pub(super) fn split(sql: &str) -> QueryResult<Vec<StatementText>> {
             _ => None,
         });
         statements.push(StatementText {
-            command: classify(tokens),
+            command: ViewStatement::parse(&text)?
+                .map_or_else(|| classify(tokens), Command::ChangeView),
             sql: text.as_str().into(),
             start,
             parameter_count: parameters.max().unwrap_or(0),
@@ -90,16 +93,7 @@ pub(super) fn split(sql: &str) -> QueryResult<Vec<StatementText>> {
 }
 
 fn classify(tokens: &[TokenWithSpan]) -> Command {
-    let significant = tokens
-        .iter()
-        .filter(|token| !is_whitespace(token) && token.token != Token::SemiColon);
-    let words = significant.map(|token| match &token.token {
-        Token::Word(word) if word.quote_style.is_none() => word.value.to_lowercase(),
-        Token::Word(word) => word.value.clone(),
-        Token::SingleQuotedString(text) => text.clone(),
-        other => other.to_string(),
-    });
-    let words: Vec<String> = words.collect();
+    let words = significant_words(tokens);
     let set = |name: &str, value: &[&str]| {
         Command::Set(
             name.to_owned(),

@@ -455,6 +455,12 @@ impl<'a> Session<'a> {
                 "CLOSE CURSOR ALL"
             }
             Command::WithoutEffect(tag) => tag,
+            Command::ChangeView(_) if self.transaction != TransactionStatus::Idle => {
+                return Err(ErrorKind::Unsupported.error("a view cannot be created or dropped inside a transaction block; use autocommit"));
+            }
+            Command::ChangeView(statement) => {
+                Box::pin(statement.execute(&self.engine.config.jobs, self.caller)).await?
+            }
             Command::Set(name, value) => {
                 if let Some(warning) = self.settings.set(name, value.as_deref())? {
                     self.warn(warning)?;

@@ -21,6 +21,7 @@ pub(crate) use self::functions::{LatestFunction, SearchFunction};
 use self::scan::{ScanSpec, TopicScanExec};
 use crate::query::QueryContext;
 use crate::sample_dependence::FieldReferences;
+use crate::views::StoredTable;
 
 const SCORE: &str = "_score";
 
@@ -44,6 +45,8 @@ pub(crate) struct TopicTable {
     pub(crate) examined: Offsets,
     pub(crate) references: Arc<FieldReferences>,
     pub(crate) selection: RecordSelection,
+    /// Present if the columns are not inferred: for a view, and for the tables of a continuous query.
+    pub(crate) stored: Option<Arc<StoredTable>>,
 }
 
 #[async_trait]
@@ -66,7 +69,7 @@ impl TableProvider for TopicTable {
         filters: &[&Expr],
     ) -> Result<Vec<TableProviderFilterPushDown>> {
         let support = |filter: &&Expr| match self.selection {
-            RecordSelection::All => pushdown::support(filter),
+            RecordSelection::All if self.stored.is_none() => pushdown::support(filter),
             // A filter must not change which records are the latest or the best.
             _ => TableProviderFilterPushDown::Unsupported,
         };

@@ -21,6 +21,7 @@ use super::{RecordSelection, TopicTable};
 use crate::catalog::Misfit;
 use crate::error::{ErrorKind, QueryResult};
 use crate::query::{BATCH_ROWS, QueryContext};
+use crate::views::{FOREIGN_RECORD, is_written_by};
 use crate::worker::{SearchHit, WorkerMessage};
 
 /// The memory that `latest` needs for a key besides its record: hash table slots and allocation headers.
@@ -189,6 +190,8 @@ fn account<'a>(
 struct RangeFetcher<'a> {
     query: &'a QueryContext,
     reader: TopicReader,
+    /// The topic, if it is a view's.
+    view: Option<&'a str>,
     position: i64,
     memory: MemoryReservation,
 }
@@ -199,6 +202,7 @@ impl<'a> RangeFetcher<'a> {
         Ok(Self {
             query: &table.query,
             reader,
+            view: table.stored.as_ref().map(|_| &*table.topic.name),
             position: 0,
             memory: table.query.reservation("fetch"),
         })
@@ -210,13 +214,21 @@ impl<'a> RangeFetcher<'a> {
     }
 
     async fn next(&mut self) -> QueryResult<Option<Vec<Record>>> {
-        let Some(chunk) = self.reader.next().await? else {
+        let Some(mut chunk) = self.reader.next().await? else {
             self.memory.free();
             return Ok(None);
         };
         lock(&self.query.statistics).offsets_read += chunk.next_offset.abs_diff(self.position);
         self.position = chunk.next_offset;
         account(self.query, &self.memory, chunk.records.iter())?;
+        if let Some(view) = self.view {
+            for foreign in chunk.records.extract_if(.., |it| !is_written_by(view, it)) {
+                if !self.query.skips_invalid {
+                    return Err(ErrorKind::InvalidRecord.error(format!("invalid record in topic {view}, offset {}: {FOREIGN_RECORD}, or use --skip-invalid", foreign.offset)));
+                }
+                lock(&self.query.statistics).records_skipped += 1;
+            }
+        }
         Ok(Some(chunk.records))
     }
 }
@@ -323,6 +335,9 @@ impl<'a> RowWriter<'a> {
 
     fn needs_wider_types(&self, record: &Record) -> QueryResult<bool> {
         let table = &self.spec.table;
+        if table.stored.is_some() {
+            return Ok(false);
+        }
         let mut types = TopicTypes::clone(&table.types);
         types.observe(table.query.registry.as_ref(), std::slice::from_ref(record))?;
         Ok(

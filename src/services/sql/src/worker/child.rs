@@ -1,22 +1,20 @@
 //! The worker's side: its limits, its threads and its connection to the service.
 
-use std::sync::atomic::AtomicUsize;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{io, thread};
 
-use datafusion::execution::memory_pool::GreedyMemoryPool;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tailwater_client::Config;
-use tailwater_service::{WorkerChannel, client_config, lock};
+use tailwater_jobs::SettingsLoader;
+use tailwater_service::{WorkerChannel, lock};
 use tokio::runtime::Builder;
 
-use super::{SettingsLoader, Task, WorkerMessage, WorkerSetup};
+use super::{Task, WorkerMessage, WorkerSetup};
 use crate::error::{ErrorKind, QueryResult};
-use crate::http;
 use crate::query::QueryContext;
+use crate::{http, views};
 
 /// The memory that a worker gets beyond the query's limit, for the plan, buffers and batches in flight.
 const OVERHEAD_BYTES: usize = 256 << 20;
@@ -33,10 +31,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 /// # Errors
 /// Fails if standard input is not such a socket, `load` fails, or the limits cannot be applied.
 pub fn run_worker(load: SettingsLoader) -> io::Result<()> {
-    let service = Arc::new(ServiceChannel {
-        channel: WorkerChannel::open(c"tailwater-sql")?,
-        request: Mutex::default(),
-    });
+    let service = Arc::new(ServiceChannel::new(Arc::new(WorkerChannel::open(
+        c"tailwater-sql",
+    )?)));
     let mut setup: WorkerSetup = service.channel.receive()?;
     // RLIMIT_DATA counts whole stacks, also their unused pages.
     let stack_bytes = (setup.threads + BLOCKING_THREADS_MAX + 1) * STACK_BYTES;
@@ -45,30 +42,17 @@ pub fn run_worker(load: SettingsLoader) -> io::Result<()> {
             .memory_bytes
             .saturating_add(OVERHEAD_BYTES + stack_bytes),
     )?;
-    let (kafka, registry) = load(&setup.settings).map_err(io::Error::other)?;
+    let loaded = load(&setup.login.settings).map_err(io::Error::other)?;
     loop {
-        let brokers: Result<_, String> =
-            setup.brokers.iter().map(|broker| broker.parse()).collect();
-        let kafka = Config {
-            bootstrap: brokers.map_err(io::Error::other)?,
-            sasl: setup.credentials.map(Into::into),
-            ..client_config("analytics", kafka.clone())
-        };
         let query = QueryContext {
-            user: setup.user,
-            registry: registry
-                .as_ref()
-                .map(|it| it.with_credentials(kafka.sasl.as_ref())),
-            kafka,
-            service: Arc::clone(&service),
             skips_invalid: setup.skips_invalid,
-            started: Instant::now(),
             threads: setup.threads,
-            memory: Arc::new(GreedyMemoryPool::new(setup.memory_bytes)),
-            memory_bytes: setup.memory_bytes,
-            readers: AtomicUsize::new(0),
-            statistics: Mutex::default(),
-            misfit: Mutex::default(),
+            ..QueryContext::new(
+                setup.user,
+                setup.login.apply(&loaded)?,
+                Arc::clone(&service),
+                setup.memory_bytes,
+            )
         };
         run_query(setup.task, &Arc::new(query))?;
         setup = service.channel.receive()?;
@@ -113,6 +97,13 @@ fn run_query(task: Task, query: &Arc<QueryContext>) -> io::Result<()> {
 
 async fn run_task(task: Task, query: &Arc<QueryContext>) -> QueryResult<()> {
     match task {
+        Task::PlanView(sql) => Box::pin(views::plan::write_plan(&sql, query)).await,
+        Task::ExportView(spec, plan) => {
+            Box::pin(views::flink::write_statements(&spec, &plan, query)).await
+        }
+        Task::Query(request) if request.follow => {
+            Box::pin(views::follow::write_changes(&request, query)).await
+        }
         Task::Query(request) => Box::pin(http::write_result(&request, query)).await,
         Task::DescribeTable(name) => http::write_description(name, query).await,
         Task::DescribeStatement(statement) => Box::pin(statement.describe(query)).await,
@@ -122,12 +113,19 @@ async fn run_task(task: Task, query: &Arc<QueryContext>) -> QueryResult<()> {
 
 /// A worker's connection to the service. Its methods block, so a slow client pauses the query.
 pub(crate) struct ServiceChannel {
-    channel: WorkerChannel,
+    channel: Arc<WorkerChannel>,
     /// Held from a request to its reply.
     request: Mutex<()>,
 }
 
 impl ServiceChannel {
+    pub(crate) fn new(channel: Arc<WorkerChannel>) -> Self {
+        Self {
+            channel,
+            request: Mutex::default(),
+        }
+    }
+
     /// Sends a message that has no reply.
     pub(crate) fn send<T: Serialize>(&self, message: &WorkerMessage<T>) -> QueryResult<()> {
         self.channel

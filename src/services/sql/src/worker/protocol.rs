@@ -5,15 +5,15 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
-use tailwater_analytics_api::{QueryRequest, QueryStatistics, SearchRequest};
-use tailwater_client::{Header, SaslCredentials};
-use tailwater_security::Scram;
-use tailwater_security::tls::Secret;
+use tailwater_analytics_api::{JobSpec, QueryRequest, QueryStatistics, SearchRequest};
+use tailwater_client::Header;
+use tailwater_jobs::WorkerLogin;
 use tailwater_source::{Record, ScoredRecord};
 
 use crate::error::QueryResult;
 use crate::postgres::StatementTask;
 use crate::type_cache::EncodedTypes;
+use crate::views::ViewPlan;
 
 /// The work of one worker.
 #[derive(Serialize, Deserialize)]
@@ -26,17 +26,18 @@ pub(crate) enum Task {
     DescribeStatement(StatementTask),
     /// Outputs `ResultPart`s.
     ExecuteStatement(StatementTask),
+    /// Outputs the `ViewPlan` of a query.
+    PlanView(String),
+    /// Outputs the Flink statements of a view.
+    ExportView(Box<JobSpec>, ViewPlan),
 }
 
 /// Everything that a worker needs. It has the caller's credentials, and therefore does not implement `Debug`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct WorkerSetup {
     pub(crate) task: Task,
-    /// [`WorkerCommand::settings`](super::WorkerCommand::settings).
-    pub(crate) settings: String,
-    pub(crate) brokers: Vec<String>,
+    pub(crate) login: WorkerLogin,
     pub(crate) user: String,
-    pub(crate) credentials: Option<Credentials>,
     pub(crate) skips_invalid: bool,
     pub(crate) threads: usize,
     pub(crate) memory_bytes: usize,
@@ -54,70 +55,13 @@ pub(crate) enum WorkerMessage<T = ()> {
     /// The reply is a `QueryResult<EncodedTypes>` for the topic with this key.
     LoadTypes(String),
     StoreTypes(String, EncodedTypes),
+    /// The reply is a `QueryResult<Option<StoredTable>>`: the columns of the view that owns the topic with this ID.
+    FindView(uuid::Uuid),
     Done {
         statistics: QueryStatistics,
         outcome: QueryResult<()>,
         is_idle: bool,
     },
-}
-
-/// The serializable form of a caller's [`SaslCredentials`].
-#[derive(Serialize, Deserialize)]
-pub(crate) enum Credentials {
-    Scram {
-        mechanism: String,
-        user: String,
-        password: String,
-        by_token: bool,
-    },
-    Plain(String, String),
-    Bearer(String),
-}
-
-impl From<SaslCredentials> for Credentials {
-    fn from(credentials: SaslCredentials) -> Self {
-        match credentials {
-            SaslCredentials::Scram {
-                mechanism,
-                user,
-                password,
-                by_token,
-            } => Self::Scram {
-                mechanism: mechanism.name().to_owned(),
-                user,
-                password: password.0,
-                by_token,
-            },
-            SaslCredentials::Plain { user, password } => Self::Plain(user, password.0),
-            SaslCredentials::OAuthBearer(token) => Self::Bearer(token.0),
-            SaslCredentials::SaltedScram { .. } => {
-                unreachable!("callers log in with a password or a token")
-            }
-        }
-    }
-}
-
-impl From<Credentials> for SaslCredentials {
-    fn from(credentials: Credentials) -> Self {
-        match credentials {
-            Credentials::Scram {
-                mechanism,
-                user,
-                password,
-                by_token,
-            } => Self::Scram {
-                mechanism: Scram::from_name(&mechanism).expect("it is the name of a mechanism"),
-                user,
-                password: Secret(password),
-                by_token,
-            },
-            Credentials::Plain(user, password) => Self::Plain {
-                user,
-                password: Secret(password),
-            },
-            Credentials::Bearer(token) => Self::OAuthBearer(Secret(token)),
-        }
-    }
 }
 
 /// The serializable form of a [`ScoredRecord`].

@@ -1,0 +1,212 @@
+//! Transforms and views on the orders of the `analytics` workloads.
+
+use std::fs;
+use std::time::Instant;
+
+use anyhow::{Context as _, Result};
+use serde_json::json;
+
+use super::analytics::{Service, TOPIC, driver, run_driver};
+use super::services::start_bare_axum;
+use crate::clock::now_ns;
+use crate::deployment::Deployment;
+use crate::deployment::process::{command, output, script};
+use crate::histogram::LatencyHistogram;
+use crate::sample::{RECORD_RATE, RESIDENT, Sample};
+use crate::{http, machine};
+
+pub(crate) const CPU_RATE: &str = "records per CPU second";
+pub(crate) const FLINK_CPU_RATE: &str = "Flink, records per CPU second";
+pub(crate) const WINDOW: &str = "SELECT item, window_start, window_end, count(*) AS n, sum(price) AS total FROM tumble(orders, _timestamp, interval '1 minute') GROUP BY 1, 2, 3";
+/// It joins each order with one of the first 10,000, which have one customer each.
+pub(crate) const JOIN: &str = "SELECT o.id, o.price, c.item FROM orders o JOIN orders c ON o.customer = c.customer WHERE c.id < 10000";
+const TWO_KEYS_PER_ORDER: &str = "SELECT id, count(*) FROM (SELECT id FROM orders UNION ALL SELECT -1 - id FROM orders) GROUP BY id";
+const PYTHON_RECORDS_MAX: usize = 500_000;
+
+/// A job that has processed all orders. Dropping it deletes it.
+struct Job<'a> {
+    deployment: &'a Deployment,
+    service: Service,
+    kind: &'static str,
+    name: String,
+    records_per_second: f64,
+}
+
+impl<'a> Job<'a> {
+    /// Creates a job of the kind `views` or `transforms`, with further flags.
+    fn run(deployment: &'a mut Deployment, kind: &'static str, flags: &[&str]) -> Result<Self> {
+        let (service, name) = (Service::start(deployment)?, format!("job{}", now_ns()));
+        let mut job = Self {
+            deployment,
+            service,
+            kind,
+            name: name.clone(),
+            records_per_second: 0.0,
+        };
+        let (began, topics) = (
+            Instant::now(),
+            if kind == "views" {
+                &[][..]
+            } else {
+                &["--input", TOPIC, "--output", &name]
+            },
+        );
+        job.command("create", &[flags, topics, &["--wait"]].concat())?;
+        job.records_per_second = job.service.records as f64 / began.elapsed().as_secs_f64();
+        Ok(job)
+    }
+
+    fn command(&self, action: &str, flags: &[&str]) -> Result<String> {
+        output(
+            self.deployment
+                .tailwater(&format!(
+                    "{} {action} {} --analytics-url http://{}",
+                    self.kind, self.name, self.service.addr
+                ))
+                .args(flags),
+        )
+    }
+
+    fn worker_pid(&self) -> Result<u32> {
+        let parent = self.service.process.pid()?.to_string();
+        Ok(
+            output(command("pgrep", &[]).args(["-P", &parent, "tailwater-job"]))?
+                .trim()
+                .parse()?,
+        )
+    }
+}
+
+impl Drop for Job<'_> {
+    fn drop(&mut self) {
+        // If the service has failed, the workload reports that.
+        let _ = self.command("delete", &[]);
+    }
+}
+
+/// Measures the CPU time of a view, and then that of its export on Flink, after one run to warm that up.
+pub(crate) fn view(deployment: &mut Deployment, sql: &str) -> Result<Sample> {
+    let job = Job::run(deployment, "views", &["--sql", sql])?;
+    let cpu_ns = machine::cpu_ns(job.worker_pid()?) + machine::cpu_ns(job.service.process.pid()?);
+    let (file, records) = (
+        job.deployment.dir().join("flink.sql"),
+        job.service.records as f64,
+    );
+    fs::write(
+        &file,
+        job.command("export", &["--flink"])?.trim_end().to_owned() + "\n",
+    )?;
+    let printed =
+        output(command(script("../tests/system/analytics/flink/run"), &[]).args([&file, &file]))?;
+    let flink_ms: f64 = printed
+        .lines()
+        .last()
+        .context("Flink printed no time")?
+        .parse()?;
+    Ok(Sample::of(CPU_RATE, records * 1e9 / cpu_ns as f64)
+        .with(FLINK_CPU_RATE, records * 1e3 / flink_ms)
+        .with(RECORD_RATE, job.records_per_second))
+}
+
+/// Measures the peak memory of a view with 10 million keys.
+pub(crate) fn many_keys(deployment: &mut Deployment) -> Result<Sample> {
+    let job = Job::run(deployment, "views", &["--sql", TWO_KEYS_PER_ORDER])?;
+    Ok(Sample::of(
+        RESIDENT,
+        machine::status_bytes(job.worker_pid()?, "VmHWM") as f64 / 1e6,
+    )
+    .with(RECORD_RATE, job.records_per_second))
+}
+
+fn sequential_gets(deployment: &Deployment, url: &str) -> Result<Sample> {
+    let mut times = LatencyHistogram::default();
+    times.repeat_for(deployment.duration, || http::get(url).map(drop))?;
+    Ok(Sample::of_latency(&times))
+}
+
+pub(crate) fn lookup(deployment: &mut Deployment) -> Result<Sample> {
+    let job = Job::run(
+        deployment,
+        "views",
+        &[
+            "--sql",
+            "SELECT customer, sum(price) FROM orders GROUP BY customer",
+        ],
+    )?;
+    sequential_gets(
+        job.deployment,
+        &format!(
+            "http://{}/v1/views/{}/lookup?key=user7",
+            job.service.addr, job.name
+        ),
+    )
+}
+
+pub(crate) fn bare_lookup(deployment: &mut Deployment) -> Result<Sample> {
+    let (_server, addr) = start_bare_axum(deployment)?;
+    sequential_gets(deployment, &format!("http://{addr}/schemas/ids/1"))
+}
+
+pub(crate) fn jq_copy(deployment: &mut Deployment) -> Result<Sample> {
+    Ok(Sample::of(
+        RECORD_RATE,
+        Job::run(deployment, "transforms", &["--jq", "."])?.records_per_second,
+    ))
+}
+
+/// Measures the Rust template, which copies each record. It needs Cargo with the target `wasm32-unknown-unknown`.
+pub(crate) fn wasm_copy(deployment: &mut Deployment) -> Result<Sample> {
+    let dir = deployment.testbed.temp_dir()?;
+    output(
+        deployment
+            .tailwater("transforms init copy --language rust")
+            .current_dir(&dir),
+    )?;
+    output(
+        command("cargo", &[])
+            .args("build --release --target wasm32-unknown-unknown --target-dir ..".split(' '))
+            .current_dir(dir.path().join("copy")),
+    )?;
+    let module = dir.path().join("wasm32-unknown-unknown/release/copy.wasm");
+    Ok(Sample::of(
+        RECORD_RATE,
+        Job::run(
+            deployment,
+            "transforms",
+            &["--wasm", &module.to_string_lossy()],
+        )?
+        .records_per_second,
+    ))
+}
+
+pub(crate) fn python_copy(deployment: &mut Deployment) -> Result<Sample> {
+    let records = Service::start(deployment)?.records.min(PYTHON_RECORDS_MAX);
+    let (ms, _) = run_driver(driver("transactions").args([
+        &deployment.addrs[0].to_string(),
+        TOPIC,
+        &records.to_string(),
+    ]))?;
+    Ok(Sample::of(RECORD_RATE, records as f64 * 1e3 / ms))
+}
+
+/// Measures the time from a produce request until a `read_committed` consumer has the result of a transform.
+pub(crate) fn latency(deployment: &mut Deployment) -> Result<Sample> {
+    let (service, name) = (Service::start(deployment)?, format!("pings{}", now_ns()));
+    let (url, copies) = (
+        format!("http://{}/v1/transforms", service.addr),
+        format!("{name}-copies"),
+    );
+    deployment.create_named(&name, 1, &[])?;
+    http::post(
+        &url,
+        &json!({"name": name, "topic": name, "transform": {"jq": ".", "outputs": [copies]}}),
+    )?;
+    let (_, delays_ns) =
+        run_driver(driver("delays").args([&deployment.addrs[0].to_string(), &name, &copies]))?;
+    http::send("DELETE", &format!("{url}/{name}"), &[], &[])?;
+    let mut times = LatencyHistogram::default();
+    serde_json::from_value::<Vec<u64>>(delays_ns)?
+        .into_iter()
+        .for_each(|it| times.record(it));
+    Ok(Sample::of_latency(&times))
+}

@@ -1,0 +1,108 @@
+//! The flags of materialized views, and the subcommands that other jobs lack.
+
+use std::io::Write as _;
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use tailwater_analytics_api::{JobKind, LookupRequest};
+use tailwater_terminal::TerminalSafe;
+
+use super::job_options::{CommonOptions, JobOptions};
+use super::{Jobs, parse_duration_ms};
+
+#[derive(Debug, Args, Serialize)]
+pub(crate) struct QueryOptions {
+    /// SELECT statement
+    #[arg(long)]
+    sql: String,
+    /// Start with the oldest records, or with the next new ones
+    #[arg(long, default_value = "earliest", value_parser = ["earliest", "latest"])]
+    start: String,
+}
+
+#[derive(Debug, Args, Serialize)]
+pub(crate) struct ViewOptions {
+    /// Delay in event time up to which a record is never late [default: 1h]
+    #[arg(long = "lateness", value_name = "DURATION", value_parser = parse_duration_ms)]
+    lateness_ms: Option<u64>,
+    /// Time without records after which the watermark stops waiting for a partition [default: 1m]
+    #[arg(long = "idle-timeout", value_name = "DURATION", value_parser = parse_duration_ms)]
+    idle_timeout_ms: Option<u64>,
+    /// Topic to which late records are copied
+    #[arg(long, value_name = "TOPIC")]
+    late_topic: Option<String>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    common: CommonOptions,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ViewAction {
+    /// Print the row that has a key, as JSON
+    Get {
+        /// View name
+        name: String,
+        /// Value of each key column
+        #[arg(allow_negative_numbers = true)]
+        key: Vec<String>,
+        /// Treat an older row as missing
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration_ms)]
+        max_age: Option<u64>,
+        /// Timestamp column for --max-age [default: the only one]
+        #[arg(long, value_name = "COLUMN", requires = "max_age")]
+        time_column: Option<String>,
+    },
+    /// Print SQL with which another engine computes the view
+    Export {
+        /// View name
+        name: String,
+        /// Print a script for Apache Flink
+        #[arg(long, required = true)]
+        flink: bool,
+    },
+}
+
+impl JobOptions for ViewOptions {
+    const KIND: JobKind = JobKind::View;
+    type Immutable = QueryOptions;
+    type Action = ViewAction;
+}
+
+impl ViewAction {
+    pub(crate) fn run(&self, command: &Jobs<ViewOptions>) -> anyhow::Result<()> {
+        let text = match self {
+            Self::Export { name, .. } => command.client()?.flink_sql(name)?.join(";\n\n") + ";",
+            Self::Get {
+                name,
+                key,
+                max_age,
+                time_column,
+            } => {
+                let request = LookupRequest {
+                    keys: vec![serde_json::value::to_raw_value(key)?],
+                    max_age_ms: *max_age,
+                    time_column: time_column.clone(),
+                    forwarded: false,
+                };
+                let row = command
+                    .client()?
+                    .lookup(name, &request)?
+                    .rows
+                    .pop()
+                    .flatten();
+                row.with_context(|| {
+                    format!(
+                        "view {name} has no {}row with this key",
+                        if max_age.is_some() { "recent " } else { "" }
+                    )
+                })?
+                .to_string()
+            }
+        };
+        Ok(writeln!(
+            TerminalSafe::stdout(std::io::stdout().lock()),
+            "{text}"
+        )?)
+    }
+}

@@ -1,0 +1,3 @@
+module my_transform
+
+go 1.22

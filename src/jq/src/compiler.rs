@@ -1,0 +1,68 @@
+//! Compilation, with errors that show their position.
+
+use jaq_core::load::{Arena, Error as LoadError, File, Loader};
+use jaq_core::{Compiler, data};
+use jaq_json::Val;
+
+/// Filters that jaq lacks, or defines differently from jq: its `del` fails below null.
+const DEFINITIONS: &str = "
+    def del(f): . as $all | try (f |= empty) catch ($all | delpaths([path(f) | select(. as $p | $all | getpath($p[:-1]) != null)] | unique | reverse));
+    def IN(choices): . as $x | any(choices; . == $x);";
+
+pub(crate) type Filter = jaq_core::Filter<data::JustLut<Val>>;
+
+pub(crate) fn compile(code: &str, reads_environment: bool) -> Result<Filter, String> {
+    let defs = jaq_core::defs()
+        .chain(jaq_std::defs())
+        .chain(jaq_json::defs())
+        .chain(
+            jaq_core::load::parse(DEFINITIONS, |it| it.defs()).expect("the definitions are valid"),
+        );
+    let funs = jaq_core::funs()
+        .chain(jaq_std::funs())
+        .chain(jaq_json::funs())
+        .filter(|(name, ..)| reads_environment || *name != "env");
+    let arena = Arena::default();
+    let modules = Loader::new(defs).load(&arena, File { code, path: () });
+    let modules = modules.map_err(|errors| {
+        let first = errors.first().and_then(|(_, error)| match error {
+            LoadError::Io(all) => all.first().map(|(at, reason)| (*at, reason.clone())),
+            LoadError::Lex(all) => all
+                .first()
+                .map(|(expected, at)| (*at, format!("expected {}", expected.as_str()))),
+            LoadError::Parse(all) => all
+                .first()
+                .map(|(expected, at)| (*at, format!("expected {}", expected.as_str()))),
+        });
+        syntax_error(code, first)
+    })?;
+    let compiled = Compiler::default()
+        .with_funs(funs)
+        .with_global_vars(["$ENV"])
+        .compile(modules);
+    compiled.map_err(|errors| {
+        let first = errors.first().and_then(|(_, all)| all.first());
+        syntax_error(
+            code,
+            first.map(|(name, kind)| (*name, format!("undefined {} `{name}`", kind.as_str()))),
+        )
+    })
+}
+
+/// Describes an error in the jq expression `code`, given the part of it at which the error is and the reason.
+fn syntax_error(code: &str, found: Option<(&str, String)>) -> String {
+    let Some((part, reason)) = found else {
+        return format!("invalid jq expression `{code}`");
+    };
+    let offset = part.as_ptr().addr().checked_sub(code.as_ptr().addr());
+    let before = offset.and_then(|offset| code.get(..offset)).unwrap_or(code);
+    let line = before.matches('\n').count();
+    let column = before.chars().rev().take_while(|c| *c != '\n').count();
+    format!(
+        "invalid jq expression at line {}, column {}: {reason}\n{}\n{}^",
+        line + 1,
+        column + 1,
+        code.lines().nth(line).unwrap_or_default(),
+        " ".repeat(column)
+    )
+}

@@ -1,0 +1,149 @@
+//! jq expressions over records, for `tailwater consume --jq` and transforms.
+//!
+//! A record is `{topic, partition, offset, timestamp, key, value, headers: [{key, value}]}`. A key or value that is JSON is
+//! parsed. Otherwise UTF-8 becomes a string, and other bytes become `{"base64": "..."}`.
+//!
+//! ```
+//! let program = tailwater_jq::Program::new(".value.n + 1", None)?;
+//! let input = tailwater_jq::from_record("numbers", 0, &tailwater_client::Record::new(r#"{"n": 1}"#));
+//! assert_eq!(tailwater_jq::to_json(&program.run(input).next().unwrap()?), b"2");
+//! # Ok::<(), String>(())
+//! ```
+
+mod compiler;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use jaq_core::{Ctx, Vars, data};
+use jaq_json::{Num, read, write};
+use serde::de::IgnoredAny;
+use tailwater_client::Record;
+
+pub use jaq_json::Val;
+
+/// A compiled expression. Its errors are messages for the user.
+pub struct Program {
+    filter: compiler::Filter,
+    variables: Vec<(String, String)>,
+}
+
+impl Program {
+    /// Compiles an expression whose `$ENV` has `variables`. Only without them can it read the process's environment.
+    ///
+    /// # Errors
+    /// The expression is invalid.
+    pub fn new(code: &str, variables: Option<Vec<(String, String)>>) -> Result<Self, String> {
+        let inherited = std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        Ok(Self {
+            filter: compiler::compile(code, variables.is_none())?,
+            variables: variables
+                .unwrap_or_else(|| inherited.filter(|_| code.contains("$ENV")).collect()),
+        })
+    }
+
+    /// Returns the results for one input. Nothing limits their number, time or memory.
+    pub fn run(&self, input: Val) -> impl Iterator<Item = Result<Val, String>> {
+        let variables = object(
+            self.variables
+                .iter()
+                .map(|(name, value)| (name.clone(), value.clone().into())),
+        );
+        let context = Ctx::<data::JustLut<Val>>::new(&self.filter.lut, Vars::new([variables]));
+        self.filter.id.run((context, input)).map(|result| {
+            result.map_err(|it| {
+                it.get_err().map_or_else(
+                    |_| "the expression halted".to_owned(),
+                    |error| error.to_string(),
+                )
+            })
+        })
+    }
+}
+
+fn object(members: impl IntoIterator<Item = (impl Into<Bytes>, Val)>) -> Val {
+    Val::obj(
+        members
+            .into_iter()
+            .map(|(name, value)| (Val::utf8_str(name), value))
+            .collect(),
+    )
+}
+
+/// Returns a member of an object.
+#[must_use]
+pub fn member<'a>(object: &'a Val, name: &'static str) -> Option<&'a Val> {
+    match object {
+        Val::Obj(members) => members.get(&Val::utf8_str(name)),
+        _ => None,
+    }
+}
+
+/// Returns whether bytes are JSON that is not nested so deeply that parsing it could overflow the stack.
+fn is_json(bytes: &[u8]) -> bool {
+    const DEPTH_MAX: usize = 128;
+    match bytes.iter().filter(|it| matches!(it, b'[' | b'{')).count() {
+        ..DEPTH_MAX => serde_json::from_slice::<IgnoredAny>(bytes).is_ok(),
+        _ => serde_json::from_slice::<serde_json::Value>(bytes).is_ok(),
+    }
+}
+
+fn from_bytes(bytes: Option<&Bytes>, parses_json: bool) -> Val {
+    let Some(bytes) = bytes else { return Val::Null };
+    if str::from_utf8(bytes).is_err() {
+        return object([("base64", BASE64_STANDARD.encode(bytes).into())]);
+    }
+    let parsed = (parses_json && is_json(bytes)).then(|| read::parse_single(bytes).ok());
+    parsed
+        .flatten()
+        .unwrap_or_else(|| Val::utf8_str(bytes.clone()))
+}
+
+/// Returns the input of an expression for a record.
+#[must_use]
+pub fn from_record(topic: &str, partition: i32, record: &Record) -> Val {
+    let number = |it: i64| Val::Num(Num::from_integral(it));
+    let headers = record.headers.iter().map(|it| {
+        object([
+            ("key", from_bytes(Some(&it.key), false)),
+            ("value", from_bytes(it.value.as_ref(), false)),
+        ])
+    });
+    object([
+        ("topic", topic.to_owned().into()),
+        ("partition", number(partition.into())),
+        ("offset", number(record.offset)),
+        ("timestamp", number(record.timestamp)),
+        ("key", from_bytes(record.key.as_ref(), true)),
+        ("value", from_bytes(record.value.as_ref(), true)),
+        ("headers", headers.collect()),
+    ])
+}
+
+/// Returns a value as compact JSON, which jq extends with `NaN` and `Infinity`.
+#[must_use]
+pub fn to_json(value: &Val) -> Vec<u8> {
+    let mut json = Vec::new();
+    write::write(&mut json, &write::Pp::default(), 0, value).expect("writing to a vector succeeds");
+    json
+}
+
+/// Returns the bytes of a key, value or header: none for null, the content of a string or of `{"base64": ..}`, or else JSON.
+///
+/// # Errors
+/// The value has invalid Base64, or something that JSON lacks.
+pub fn to_bytes(value: &Val) -> Result<Option<Bytes>, String> {
+    Ok(Some(match (value, member(value, "base64")) {
+        (Val::Null, _) => return Ok(None),
+        (Val::TStr(text) | Val::BStr(text), _) => Bytes::clone(text),
+        (Val::Obj(members), Some(Val::TStr(text))) if members.len() == 1 => BASE64_STANDARD
+            .decode(&**text)
+            .map_err(|error| format!("invalid Base64: {error}"))?
+            .into(),
+        _ => Some(to_json(value))
+            .filter(|it| is_json(it))
+            .ok_or("the result is not valid JSON: it may have NaN or an infinity")?
+            .into(),
+    }))
+}

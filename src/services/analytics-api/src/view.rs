@@ -1,0 +1,47 @@
+//! The settings of a materialized view, and lookups in it.
+
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+
+/// The settings of a materialized view.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ViewSpec {
+    /// The `SELECT` statement.
+    pub sql: String,
+    /// How far the watermark stays behind the event time of the slowest partition. The default is an hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lateness_ms: Option<u64>,
+    /// The time without rows after which the watermark ignores a completely read partition. The default is a minute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_timeout_ms: Option<u64>,
+    /// The topic to which late records are copied, with the headers of dead letters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub late_topic: Option<String>,
+}
+
+/// The body of `POST /v1/views/NAME/lookup`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LookupRequest {
+    /// Up to 1,000 keys. Each is a value, an array with one for each key column, or an object with their names.
+    pub keys: Vec<Box<RawValue>>,
+    /// The age of `time_column` from which a row counts as missing.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_age_ms: Option<u64>,
+    /// A timestamp column. The default is the view's only one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_column: Option<String>,
+    /// Whether another instance has sent the request, so that it must not be forwarded again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forwarded: bool,
+}
+
+/// The result of a lookup.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LookupResponse {
+    /// An object or null for each key, all from the same commit.
+    pub rows: Vec<Option<Box<RawValue>>>,
+    /// The offsets that the view had not processed at its last report.
+    pub lag: i64,
+}

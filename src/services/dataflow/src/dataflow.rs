@@ -1,0 +1,183 @@
+//! A compiled plan, and its execution.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use datafusion::arrow::array::RecordBatch;
+use datafusion::arrow::datatypes::SchemaRef;
+use tailwater_client::Record;
+
+use crate::operators::{KeySpace, Operator, Step};
+use crate::watermark::Watermark;
+use crate::{Changes, PartitionId, Result, StateStore, WatermarkPolicy};
+
+/// The version of the operators' keys and values.
+const STATE_VERSION: u32 = 1;
+
+/// Consecutive records of one partition.
+#[derive(Clone, Copy)]
+pub struct Input<'a> {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The records.
+    pub records: &'a [Record],
+    /// A row for each record, with the topic's columns in [`Dataflow::inputs`].
+    pub rows: &'a RecordBatch,
+}
+
+pub(crate) struct Node {
+    pub(crate) operator: Box<dyn Operator>,
+    pub(crate) input_count: usize,
+    pub(crate) schema: SchemaRef,
+    pub(crate) watermark: Option<Watermark>,
+}
+
+/// The operators of one plan.
+#[derive(Default)]
+pub struct Dataflow {
+    /// In postfix order.
+    pub(crate) nodes: Vec<Node>,
+    /// The topics, each with the positions of the columns that are read.
+    pub inputs: Vec<(String, BTreeSet<usize>)>,
+    /// Columns of the result in which no two rows agree, if any are known.
+    pub key: Option<Vec<usize>>,
+    /// Whether no row of the result is ever deleted.
+    pub is_append_only: bool,
+    /// The topics whose tombstones delete rows.
+    pub tables: BTreeSet<String>,
+    /// The last thing that was odd about a record, as a message for the user.
+    pub warning: Option<&'static str>,
+}
+
+impl Dataflow {
+    /// Describes the stored state. That of a dataflow with another description must not be used.
+    #[must_use]
+    pub fn layout(&self) -> String {
+        let nodes = self.nodes.iter().map(|node| {
+            let columns = node
+                .schema
+                .fields()
+                .iter()
+                .map(|it| format!("{} {},", it.name(), it.data_type()));
+            format!(
+                "({} {} {})",
+                node.input_count,
+                node.watermark.is_some(),
+                String::from_iter(columns)
+            )
+        });
+        format!(
+            "{STATE_VERSION} {:?} {}",
+            self.key,
+            String::from_iter(nodes)
+        )
+    }
+
+    /// Processes records, and passes the result's changes to `emit`. The first step must have no input: it loads the watermarks,
+    /// and emits the rows of an empty input unless an earlier run has.
+    ///
+    /// # Errors
+    /// An operator or `emit` has failed. The store is unchanged.
+    pub fn step(
+        &mut self,
+        store: &mut StateStore,
+        input: Option<Input<'_>>,
+        emit: impl FnOnce(&mut StateStore, Changes) -> Result<()>,
+    ) -> Result<()> {
+        let mut times = Vec::new();
+        store.atomically(|store| {
+            let mut stack = Vec::<Changes>::new();
+            for (index, node) in self.nodes.iter_mut().enumerate() {
+                let (inputs, keys) = (
+                    stack.split_off(stack.len() - node.input_count),
+                    KeySpace::new(index),
+                );
+                if let (None, Some(watermark)) = (input, &mut node.watermark) {
+                    watermark.time = store.load(&keys.watermark())?.unwrap_or(i64::MIN);
+                }
+                let watermark = node.watermark.as_ref().map_or(i64::MIN, |it| it.time);
+                let mut step = Step {
+                    store,
+                    keys,
+                    input,
+                    schema: &node.schema,
+                    watermark,
+                    last_time: None,
+                    warning: None,
+                };
+                stack.push(
+                    match input.is_some()
+                        && !inputs.is_empty()
+                        && inputs.iter().all(|it| it.len() == 0)
+                    {
+                        true => Changes::empty(&node.schema),
+                        false => node.operator.apply(&inputs, &mut step)?,
+                    },
+                );
+                times.push(step.last_time);
+                self.warning = step.warning.or(self.warning);
+            }
+            emit(store, stack.pop().expect("a plan has a root"))
+        })?;
+        for (node, time) in self.nodes.iter_mut().zip(times) {
+            if let (Some(watermark), Some(time), Some(input)) = (&mut node.watermark, time, input) {
+                watermark.observe(input.partition, time);
+            }
+        }
+        Ok(())
+    }
+
+    /// Advances the watermarks and drops state behind them. `is_read` says for every partition whether it has been read to its
+    /// high watermark. Returns the number of idle partitions, or `None` if no operator has a watermark.
+    ///
+    /// # Errors
+    /// The store has failed.
+    pub fn advance(
+        &mut self,
+        store: &mut StateStore,
+        is_read: &BTreeMap<PartitionId, bool>,
+        policy: WatermarkPolicy,
+    ) -> Result<Option<usize>> {
+        let mut idle = None::<BTreeSet<_>>;
+        for (index, node) in self.nodes.iter_mut().enumerate() {
+            let Some(watermark) = &mut node.watermark else {
+                continue;
+            };
+            let (before, keys) = (watermark.time, KeySpace::new(index));
+            idle.get_or_insert_default()
+                .extend(watermark.advance(is_read, policy));
+            if watermark.time != before {
+                store.save(keys.watermark(), Some(watermark.time))?;
+            }
+            node.operator.expire(store, keys, watermark.time)?;
+        }
+        Ok(idle.map(|it| it.len()))
+    }
+
+    fn watermarks(&self) -> impl Iterator<Item = &Watermark> {
+        self.nodes.iter().filter_map(|it| it.watermark.as_ref())
+    }
+
+    /// Returns the latest watermark in Unix milliseconds.
+    #[must_use]
+    pub fn watermark_ms(&self) -> Option<i64> {
+        self.watermarks()
+            .map(|it| it.time)
+            .max()
+            .filter(|it| *it >= 0)
+            .map(|it| it / 1000)
+    }
+
+    /// Returns those of the partitions with a backlog that should wait, because their state could not be dropped. It never
+    /// returns all, which is why only one watermark decides.
+    #[must_use]
+    pub fn partitions_ahead(
+        &self,
+        lagging: &[PartitionId],
+        policy: WatermarkPolicy,
+    ) -> Vec<PartitionId> {
+        self.watermarks()
+            .next()
+            .map(|it| it.ahead(lagging, policy))
+            .unwrap_or_default()
+    }
+}

@@ -1,0 +1,207 @@
+//! The graph of topics, jobs, groups and tables.
+
+use std::collections::BTreeSet;
+
+use tailwater_analytics_api::{
+    ErrorPolicy, JobKind, JobOutput, JobSpec, JobState, LineageEdge, LineageNode, NodeKind,
+};
+use tailwater_client::{Client, Tokio};
+use tailwater_security::Operation;
+use tailwater_service::Caller;
+use tailwater_source::TopicSnapshot;
+
+use crate::state::StoredJob;
+use crate::{JobError, access, topics};
+
+/// Each group takes a request.
+const GROUPS_MAX: usize = 10_000;
+
+fn node(kind: NodeKind, name: &str) -> LineageNode {
+    LineageNode {
+        kind,
+        name: name.to_owned(),
+    }
+}
+
+fn job_edges<'a>(spec: &JobSpec, inputs: impl IntoIterator<Item = &'a str>) -> Vec<LineageEdge> {
+    let job = node(NodeKind::Job(spec.kind()), &spec.name);
+    let table = if let JobOutput::Sink(sink) = &spec.output {
+        Some(node(NodeKind::Table, &sink.destination()))
+    } else {
+        None
+    };
+    let outputs = spec
+        .written_topics()
+        .into_iter()
+        .map(|it| node(NodeKind::Topic, it))
+        .chain(table);
+    let inputs = inputs.into_iter().map(|it| LineageEdge {
+        from: node(NodeKind::Topic, it),
+        to: job.clone(),
+    });
+    inputs
+        .chain(outputs.map(|to| LineageEdge {
+            from: job.clone(),
+            to,
+        }))
+        .collect()
+}
+
+fn stored_edges(job: &StoredJob) -> Vec<LineageEdge> {
+    job_edges(
+        &job.settings.spec,
+        topics::known(&job.settings.spec, &job.status()),
+    )
+}
+
+/// Removes and returns the edges on all paths that leave `start`, or with `is_upstream` that lead to it, nearest first.
+fn take_reachable(
+    edges: &mut Vec<LineageEdge>,
+    start: &LineageNode,
+    is_upstream: bool,
+) -> Vec<LineageEdge> {
+    let (mut reached, mut frontier) = (Vec::new(), BTreeSet::from([start.clone()]));
+    while !frontier.is_empty() {
+        let next = Vec::from_iter(edges.extract_if(.., |it| {
+            frontier.contains(if is_upstream { &it.to } else { &it.from })
+        }));
+        frontier = next
+            .iter()
+            .map(|it| {
+                if is_upstream {
+                    it.from.clone()
+                } else {
+                    it.to.clone()
+                }
+            })
+            .collect();
+        reached.extend(next);
+    }
+    reached
+}
+
+/// Checks that a job with these settings makes no cycle with `jobs`, and that only a view writes to its topic.
+pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobError> {
+    let others = jobs.iter().filter(|it| {
+        (it.settings.spec.kind(), &it.settings.spec.name) != (spec.kind(), &spec.name)
+    });
+    let mut pairs = others
+        .clone()
+        .flat_map(|it| [(spec, &it.settings.spec), (&it.settings.spec, spec)]);
+    if let Some((view, _)) = pairs.find(|(view, other)| {
+        view.kind() == JobKind::View && other.written_topics().contains(&&*view.name)
+    }) {
+        return Err(JobError::Invalid(format!(
+            "a view and another job cannot both write to topic {}",
+            view.name
+        )));
+    }
+    let (mut edges, job) = (
+        job_edges(spec, topics::selectors(spec)),
+        node(NodeKind::Job(spec.kind()), &spec.name),
+    );
+    edges.extend(others.flat_map(stored_edges));
+    match take_reachable(&mut edges, &job, false)
+        .into_iter()
+        .find(|it| it.to == job)
+    {
+        Some(last) => Err(JobError::Invalid(format!(
+            "{} {} would make a cycle: what it writes comes back to it through topic {}",
+            job.kind, job.name, last.from.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the views that have failed, are retrying or lack rows, and those that read such a view and are not paused.
+pub(crate) fn invalid_views(jobs: &[StoredJob]) -> BTreeSet<String> {
+    let mut invalid = BTreeSet::new();
+    // A view is younger than those that it reads.
+    for job in jobs
+        .iter()
+        .filter(|it| it.settings.spec.kind() == JobKind::View && !it.settings.is_paused)
+    {
+        let spec = &job.settings.spec;
+        let lacks_rows = spec.on_error == ErrorPolicy::Stop
+            && job
+                .report
+                .as_ref()
+                .is_some_and(|it| it.status.failed_rows > 0);
+        if lacks_rows
+            || matches!(
+                job.reported_state(),
+                Some(JobState::Failed | JobState::Retrying)
+            )
+            || topics::selectors(spec).any(|it| invalid.contains(it))
+        {
+            invalid.insert(spec.name.clone());
+        }
+    }
+    invalid
+}
+
+async fn group_edges(client: &mut Client<Tokio>) -> Result<BTreeSet<LineageEdge>, JobError> {
+    let (groups, mut edges) = (client.list_groups().await?, BTreeSet::new());
+    if groups.len() > GROUPS_MAX {
+        return Err(JobError::Invalid(format!(
+            "lineage is limited to {GROUPS_MAX} groups"
+        )));
+    }
+    for listed in groups {
+        let partitions = match listed.kind.as_str() {
+            "share" => client
+                .share_offsets(&listed.group)
+                .await
+                .map(|it| Vec::from_iter(it.into_keys())),
+            _ => client
+                .committed(&listed.group)
+                .await
+                .map(|it| Vec::from_iter(it.into_keys())),
+        };
+        let partitions = partitions.or_else(|error| {
+            if error.is_unauthorized() {
+                Ok(Vec::new())
+            } else {
+                Err(error)
+            }
+        })?;
+        edges.extend(partitions.iter().map(|it| LineageEdge {
+            from: node(NodeKind::Topic, &it.0),
+            to: node(NodeKind::Group, &listed.group),
+        }));
+    }
+    Ok(edges)
+}
+
+/// Returns the paths through a topic, without the jobs, topics and groups that the caller may not see.
+pub(crate) async fn of_topic(
+    jobs: &[StoredJob],
+    caller: &Caller,
+    topic: &str,
+) -> Result<Vec<LineageEdge>, JobError> {
+    let may_describe = async |name: &str| {
+        caller
+            .topic_operations(&[name])
+            .await
+            .map(|it| it.concat().contains(&Operation::Describe))
+    };
+    if !may_describe(topic).await? {
+        return Err(JobError::Forbidden(format!(
+            "to see its lineage, you need Describe on topic {topic}"
+        )));
+    }
+    TopicSnapshot::load(&mut *caller.client().await?, topic).await?;
+    let mut edges = Vec::from_iter(Box::pin(group_edges(&mut *caller.client().await?)).await?);
+    for job in jobs {
+        if access::may_see(caller, job).await? {
+            for edge in stored_edges(job) {
+                if edge.to.kind != NodeKind::Topic || may_describe(&edge.to.name).await? {
+                    edges.push(edge);
+                }
+            }
+        }
+    }
+    let [upstream, downstream] =
+        [true, false].map(|it| take_reachable(&mut edges, &node(NodeKind::Topic, topic), it));
+    Ok(upstream.into_iter().rev().chain(downstream).collect())
+}

@@ -1,0 +1,71 @@
+//! Clients of the other instances, for the requests that only a job's own instance can answer.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tailwater_analytics_api::{AnalyticsClient, Job};
+use tailwater_security::tls::Keystore;
+use tailwater_service::{Caller, lock};
+
+use crate::JobError;
+
+const PEERS_MAX: usize = 64;
+const TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The connections to the other instances.
+#[derive(Default)]
+pub struct Peers {
+    trust: Option<Keystore>,
+    allows_insecure: bool,
+    /// By URL, without authorization.
+    clients: Mutex<HashMap<String, AnalyticsClient>>,
+}
+
+impl Peers {
+    /// Trusts the CAs in `trust`, or else the system's. With `allows_insecure`, credentials may reach another host without TLS.
+    #[must_use]
+    pub fn new(trust: Option<Keystore>, allows_insecure: bool) -> Self {
+        Self {
+            trust,
+            allows_insecure,
+            clients: Mutex::default(),
+        }
+    }
+
+    /// Returns a client of the instance that has `job`, with the caller's credentials.
+    ///
+    /// # Errors
+    /// No instance has the job, the request `was_forwarded` already, or the credentials would not be safe.
+    pub fn client(
+        &self,
+        job: &Job,
+        caller: &Caller,
+        was_forwarded: bool,
+    ) -> Result<AnalyticsClient, JobError> {
+        let (kind, name, authorization) = (job.spec.kind(), &job.spec.name, caller.authorization());
+        let Some(url) = job.instance.as_ref().filter(|_| !was_forwarded) else {
+            return Err(JobError::Unavailable(format!(
+                "{kind} {name} is being assigned to an instance; retry, and check --analytics-advertise if this persists"
+            )));
+        };
+        if authorization.is_some()
+            && !self.allows_insecure
+            && !tailwater_schema::is_confidential(url)
+        {
+            return Err(JobError::Unavailable(format!(
+                "{kind} {name} is at {url}, where your credentials would be sent unencrypted: enable TLS, or accept the risk with --services-allow-insecure"
+            )));
+        }
+        let mut clients = lock(&self.clients);
+        if !clients.contains_key(url) {
+            if clients.len() >= PEERS_MAX {
+                clients.clear();
+            }
+            let client = AnalyticsClient::new(url, self.trust.as_ref())
+                .map_err(|error| JobError::Unavailable(error.to_string()))?;
+            clients.insert(url.clone(), client.with_timeout(Some(TIMEOUT)));
+        }
+        Ok(clients[url].with_authorization(authorization))
+    }
+}

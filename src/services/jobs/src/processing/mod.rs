@@ -1,0 +1,126 @@
+//! Processors: the jobs that write to topics (docs/decisions/processing.md).
+//!
+//! `provision` creates a processor's topics. The `supervisor` starts a worker process with the owner's credentials. There the
+//! `driver` passes `inputs` to a [`Processor`], and commits its `outputs`.
+//!
+//! **Invariant:** output, state, dead letters, counts and offsets are committed in one transaction under one transactional ID. A
+//! worker fences that ID before it reads the state topic.
+
+mod driver;
+mod inputs;
+mod outputs;
+mod protocol;
+pub(crate) mod provision;
+pub(crate) mod supervisor;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use tailwater_analytics_api::{JobKind, JobSpec, JobStatus};
+use tailwater_client::{Config, Record};
+use tailwater_service::{Caller, WorkerChannel};
+use tailwater_source::RegistryClient;
+
+pub use self::driver::run_processor;
+pub use self::inputs::{InputPartition, Inputs};
+pub use self::outputs::Outputs;
+pub use self::protocol::{ProcessorLimits, ProcessorSetup};
+use crate::JobError;
+
+/// The part of a kind of processor that runs in the service.
+#[async_trait]
+pub trait ProcessorType: Send + Sync {
+    /// Returns the kind, whose name is also the role of its workers.
+    fn kind(&self) -> JobKind;
+
+    /// Returns the CPU time that one call of a [`Processor`] may take.
+    fn cpu_time_max(&self) -> Duration;
+
+    /// Checks and completes the settings of a new job, or of one that has had `old` ones.
+    async fn prepare(
+        &self,
+        spec: &mut JobSpec,
+        old: Option<&JobSpec>,
+        caller: &Caller,
+    ) -> Result<Prepared, JobError>;
+}
+
+/// What a processor needs besides its settings.
+#[derive(Default)]
+pub struct Prepared {
+    /// Text that is stored with a new job, and never changes.
+    pub plan: String,
+    /// Records for its state topic.
+    pub records: Vec<Record>,
+}
+
+/// The settings and clients of a worker.
+pub struct ProcessorContext {
+    /// The job.
+    pub setup: ProcessorSetup,
+    /// The client configuration, with the owner's credentials.
+    pub kafka: Config,
+    /// The schema registry, with the owner's credentials.
+    pub registry: Option<RegistryClient>,
+    /// The connection to the service, which the driver reads.
+    pub channel: Arc<WorkerChannel>,
+}
+
+/// The outcome of [`Processor::process`].
+pub enum Processed {
+    /// This many records are done, possibly none.
+    Records(usize),
+    /// The first record cannot be processed for this reason, and has had no effect.
+    Rejected(String),
+    /// The first record is behind the watermark, and has had no effect.
+    Late,
+}
+
+/// A function from a request to its response, both JSON. It runs on a thread of its own.
+pub type RequestHandler = Box<dyn Fn(&str) -> Result<String, JobError> + Send + Sync>;
+
+/// The part of a processor that runs in its worker. Calls may block. After an error the process ends without a commit.
+pub trait Processor {
+    /// Returns the offset of the state topic from which it needs records.
+    fn restore_offset(&self) -> i64 {
+        0
+    }
+
+    /// Returns whether its output stays wrong if it misses a tombstone in `topic`.
+    fn needs_tombstones(&self, _topic: &str) -> bool {
+        false
+    }
+
+    /// Applies a record of the state topic. The key `checkpoint` is the driver's.
+    fn restore(&mut self, record: &Record) -> Result<(), JobError>;
+
+    /// Prepares for input after the last restored record. Returns its handler of requests, if it takes any.
+    fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>, JobError>;
+
+    /// Processes some of the first `records`, of which there is at least one.
+    fn process(
+        &mut self,
+        input: &InputPartition,
+        records: &[Record],
+        outputs: &mut Outputs,
+    ) -> Result<Processed, JobError>;
+
+    /// Returns whether it needs a commit before more records.
+    fn is_full(&self) -> bool {
+        false
+    }
+
+    /// Adds what it has held back to the next commit, and updates `status`. It may pause inputs.
+    fn flush(
+        &mut self,
+        inputs: &mut Inputs,
+        outputs: &mut Outputs,
+        status: &mut JobStatus,
+    ) -> Result<(), JobError>;
+
+    /// Notes that all flushed output is committed, with a checkpoint at this offset of the state topic.
+    fn committed(&mut self, _offset: i64) -> Result<(), JobError> {
+        Ok(())
+    }
+}

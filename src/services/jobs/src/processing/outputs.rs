@@ -1,0 +1,234 @@
+//! The records of a processor's next transaction.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tailwater_analytics_api::STATE_TOPIC_PREFIX;
+use tailwater_client::{Client, Error, Record, Tokio, TransactionalProducer, partition_of_key};
+use uuid::Uuid;
+
+use super::provision::find;
+use crate::{JobError, now_ms};
+
+/// The size of the buffered records at which they are committed.
+const BUFFER_BYTES: usize = 16 << 20;
+/// Kafka's default `max.message.bytes`.
+const DEFAULT_BATCH_BYTES: usize = 1_048_588;
+/// Upper bounds on the framing of a batch with one record, and of a header.
+const BATCH_OVERHEAD_BYTES: usize = 100;
+const HEADER_OVERHEAD_BYTES: usize = 10;
+
+struct OutputTopic {
+    id: Uuid,
+    partitions: i32,
+    bytes_max: usize,
+    cleanup_policy: String,
+    /// How far a timestamp may be before and after the present.
+    timestamp_limits_ms: [i64; 2],
+}
+
+/// The topics that a processor writes to, and its uncommitted records.
+pub struct Outputs {
+    pub(super) state_topic: Arc<str>,
+    topics: BTreeMap<Arc<str>, OutputTopic>,
+    records: Vec<(Arc<str>, i32, Record)>,
+    bytes: usize,
+    /// The results since the driver last counted them.
+    pub(super) written: u64,
+}
+
+impl Outputs {
+    /// Returns an upper bound on the size of a batch that has only this record.
+    #[must_use]
+    pub fn size_bytes(record: &Record) -> usize {
+        let headers = record.headers.iter().map(|it| {
+            HEADER_OVERHEAD_BYTES + it.key.len() + it.value.as_deref().map_or(0, <[u8]>::len)
+        });
+        BATCH_OVERHEAD_BYTES
+            + record
+                .key
+                .iter()
+                .chain(&record.value)
+                .map(|it| it.len())
+                .chain(headers)
+                .sum::<usize>()
+    }
+
+    pub(super) fn new(state_topic: String) -> Self {
+        Self {
+            state_topic: state_topic.into(),
+            topics: BTreeMap::new(),
+            records: Vec::new(),
+            bytes: 0,
+            written: 0,
+        }
+    }
+
+    /// Requests the current partitions and limits of the state topic and of `names`.
+    pub(super) async fn refresh(
+        &mut self,
+        client: &mut Client<Tokio>,
+        names: &[&str],
+    ) -> Result<(), JobError> {
+        for name in [names, &[&self.state_topic]].concat() {
+            let missing = || {
+                JobError::NotFound(format!(
+                    "topic {name} does not exist; if it was a view or its name starts with {STATE_TOPIC_PREFIX}, delete this job and create a new one"
+                ))
+            };
+            let (topic, configs) = (
+                find(client, name).await?.ok_or_else(missing)?,
+                client.configs(name).await?,
+            );
+            let text = |key| {
+                configs
+                    .iter()
+                    .find(|it| it.name == key)
+                    .and_then(|it| it.value.as_deref())
+                    .unwrap_or_default()
+            };
+            let limit = |key| {
+                text(key)
+                    .parse()
+                    .ok()
+                    .filter(|_| text("message.timestamp.type") == "CreateTime")
+                    .unwrap_or(i64::MAX)
+            };
+            let output = OutputTopic {
+                id: topic.id,
+                partitions: topic.partitions.len() as i32,
+                bytes_max: text("max.message.bytes")
+                    .parse()
+                    .unwrap_or(DEFAULT_BATCH_BYTES)
+                    .min(BUFFER_BYTES),
+                cleanup_policy: text("cleanup.policy").to_owned(),
+                timestamp_limits_ms: [
+                    "message.timestamp.before.max.ms",
+                    "message.timestamp.after.max.ms",
+                ]
+                .map(limit),
+            };
+            self.topics.insert(topic.name, output);
+        }
+        Ok(())
+    }
+
+    pub(super) fn topic_ids(&self) -> BTreeMap<String, Uuid> {
+        self.topics
+            .iter()
+            .map(|(name, it)| (name.to_string(), it.id))
+            .collect()
+    }
+
+    /// Checks that a topic which was created for the job still has all its records.
+    pub(super) fn check_own(&self, name: &str, id: Uuid) -> Result<(), JobError> {
+        let topic = &self.topics[name];
+        if topic.id != id {
+            Err(JobError::Fatal(format!(
+                "topic {name} was deleted and created again; delete this job and create a new one"
+            )))
+        } else if *name == *self.state_topic && topic.cleanup_policy != "compact" {
+            Err(JobError::Fatal(format!(
+                "topic {name} would lose the job's state: set cleanup.policy=compact"
+            )))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns a size of batches that all topics accept.
+    pub(super) fn batch_bytes_max(&self) -> usize {
+        self.topics
+            .values()
+            .map(|it| it.bytes_max)
+            .fold(DEFAULT_BATCH_BYTES, usize::min)
+            / 2
+    }
+
+    /// Checks that a topic would accept a record.
+    ///
+    /// # Errors
+    /// The reason for rejecting the input from which the record came.
+    pub fn check(&self, name: &str, record: &Record) -> Result<(), String> {
+        let (topic, bytes) = (&self.topics[name], Self::size_bytes(record));
+        let [before_ms, after_ms] = topic.timestamp_limits_ms;
+        if record.timestamp > 0 && !(-before_ms..=after_ms).contains(&(record.timestamp - now_ms()))
+        {
+            Err(format!(
+                "topic {name} does not accept the timestamp {} (message.timestamp.before.max.ms and .after.max.ms)",
+                record.timestamp
+            ))
+        } else if bytes > topic.bytes_max {
+            Err(format!(
+                "its result has {bytes} bytes, and the limit for topic {name} is {} (max.message.bytes)",
+                topic.bytes_max
+            ))
+        } else if record.key.is_none() && topic.cleanup_policy.contains("compact") {
+            Err(format!(
+                "its result has no key, which the compacted topic {name} requires"
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Adds a result for one of the job's topics. Its key decides its partition, or else that of its input.
+    pub fn push(&mut self, name: &str, input_partition: i32, record: Record) {
+        self.written += 1;
+        self.push_uncounted(name, input_partition, record);
+    }
+
+    pub(super) fn push_uncounted(&mut self, name: &str, input_partition: i32, record: Record) {
+        let (name, topic) = self
+            .topics
+            .get_key_value(name)
+            .expect("the topic is one of the job's");
+        let partition = match &record.key {
+            _ if topic.partitions == 1 || *name == self.state_topic => 0,
+            Some(key) => partition_of_key(key, topic.partitions),
+            None => input_partition % topic.partitions,
+        };
+        self.bytes += Self::size_bytes(&record);
+        self.records.push((Arc::clone(name), partition, record));
+    }
+
+    /// Sets or deletes a key of the state topic.
+    pub fn push_state(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) {
+        self.push_uncounted(
+            &Arc::clone(&self.state_topic),
+            0,
+            Record {
+                key: Some(key.into()),
+                value: value.map(Into::into),
+                ..Record::default()
+            },
+        );
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes >= BUFFER_BYTES
+    }
+
+    /// Commits the records and then `checkpoint`, whose offset in the state topic it returns.
+    pub(super) async fn commit(
+        &mut self,
+        producer: &mut TransactionalProducer,
+        checkpoint: Record,
+    ) -> Result<i64, Error> {
+        producer.begin()?;
+        self.bytes = 0;
+        for (topic, partition, record) in self.records.drain(..) {
+            // The commit reports failed deliveries.
+            let _delivery = producer.send(&topic, Some(partition), record).await?;
+        }
+        let delivery = producer
+            .send(&self.state_topic, Some(0), checkpoint)
+            .await?;
+        producer.commit().await?;
+        Ok(delivery.await?.offset.unwrap_or(0))
+    }
+}

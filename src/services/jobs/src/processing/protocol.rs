@@ -1,0 +1,90 @@
+//! The messages between the service and a processor's worker. The first is a [`ProcessorSetup`].
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use tailwater_analytics_api::{JobSpec, JobStatus};
+use tailwater_source::Offsets;
+use uuid::Uuid;
+
+use crate::{JobError, WorkerLogin};
+
+/// The operator's limits on each processor.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct ProcessorLimits {
+    /// The size of its local state.
+    pub state_bytes: u64,
+    /// Whether local state may come from topics that are encrypted at rest. It is not encrypted.
+    pub stores_encrypted_topics: bool,
+}
+
+/// Everything that a worker needs.
+#[derive(Serialize, Deserialize)]
+pub struct ProcessorSetup {
+    pub(super) login: WorkerLogin,
+    pub(super) id: Uuid,
+    pub(super) inputs: BTreeMap<String, InputSetup>,
+    /// The topics that were created for the job, with their IDs.
+    pub(super) own_topics: BTreeMap<String, Uuid>,
+    /// The job's settings.
+    pub spec: JobSpec,
+    /// See [`Prepared::plan`](super::Prepared::plan).
+    pub plan: String,
+    /// A file in which state may be cached. It is deleted when the job leaves this instance.
+    pub state_file: PathBuf,
+    /// The limits.
+    pub limits: ProcessorLimits,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct InputSetup {
+    pub(super) id: Uuid,
+    pub(super) start: Offsets,
+    /// The offsets below which the loss of deleted records is accepted.
+    pub(super) skip_to: Offsets,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum ToWorker {
+    /// Commit and end.
+    Stop,
+    Request(String),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum FromWorker {
+    /// The worker is restoring its state.
+    Restoring,
+    /// The status as of the last commit.
+    Progress(Box<JobStatus>),
+    /// Responses have the order of the requests.
+    Response(Result<String, Failure>),
+    Done(Result<(), Failure>),
+}
+
+/// The serializable form of a [`JobError`].
+#[derive(Serialize, Deserialize)]
+pub(super) struct Failure {
+    is_permanent: bool,
+    message: String,
+}
+
+impl From<JobError> for Failure {
+    fn from(error: JobError) -> Self {
+        Self {
+            is_permanent: error.is_permanent(),
+            message: crate::shorten(&error.to_string()),
+        }
+    }
+}
+
+impl From<Failure> for JobError {
+    fn from(failure: Failure) -> Self {
+        if failure.is_permanent {
+            Self::Fatal(failure.message)
+        } else {
+            Self::Unavailable(failure.message)
+        }
+    }
+}

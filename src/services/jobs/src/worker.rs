@@ -1,0 +1,126 @@
+//! The way in which the worker process of a query or a job logs in as its user.
+
+use std::io;
+
+use serde::{Deserialize, Serialize};
+use tailwater_client::{Config, SaslCredentials};
+use tailwater_security::Scram;
+use tailwater_security::tls::Secret;
+use tailwater_service::client_config;
+use tailwater_source::RegistryClient;
+
+/// How to start a worker.
+#[derive(Clone)]
+pub struct WorkerCommand {
+    /// The service to which it belongs.
+    pub service: &'static str,
+    /// The input of the [`SettingsLoader`]. It is sent over a socket, so it may contain secrets.
+    pub settings: String,
+}
+
+/// A function that builds the Kafka configuration and the registry client, both without credentials, from
+/// [`WorkerCommand::settings`]. Its error is a message for the operator.
+pub type SettingsLoader = fn(&str) -> Result<(Config, Option<RegistryClient>), String>;
+
+/// A worker's brokers and credentials. It therefore does not implement `Debug`.
+#[derive(Serialize, Deserialize)]
+pub struct WorkerLogin {
+    /// See [`WorkerCommand::settings`].
+    pub settings: String,
+    brokers: Vec<String>,
+    credentials: Option<Credentials>,
+}
+
+impl WorkerLogin {
+    /// Takes the brokers and credentials of `kafka`.
+    #[must_use]
+    pub fn new(command: &WorkerCommand, kafka: Config) -> Self {
+        Self {
+            settings: command.settings.clone(),
+            brokers: kafka.bootstrap.iter().map(ToString::to_string).collect(),
+            credentials: kafka.sasl.map(Into::into),
+        }
+    }
+
+    /// Adds the brokers and credentials to the result of a [`SettingsLoader`].
+    ///
+    /// # Errors
+    /// An address is invalid.
+    pub fn apply(
+        &self,
+        (kafka, registry): &(Config, Option<RegistryClient>),
+    ) -> io::Result<(Config, Option<RegistryClient>)> {
+        let brokers: Result<_, String> = self.brokers.iter().map(|it| it.parse()).collect();
+        let sasl = self.credentials.clone().map(Into::into);
+        let registry = registry
+            .as_ref()
+            .map(|it| it.with_credentials(sasl.as_ref()));
+        Ok((
+            Config {
+                bootstrap: brokers.map_err(io::Error::other)?,
+                sasl,
+                ..client_config("analytics", kafka.clone())
+            },
+            registry,
+        ))
+    }
+}
+
+/// The serializable form of a caller's [`SaslCredentials`].
+#[derive(Clone, Serialize, Deserialize)]
+enum Credentials {
+    Scram {
+        mechanism: String,
+        user: String,
+        password: String,
+        by_token: bool,
+    },
+    Plain(String, String),
+    Bearer(String),
+}
+
+impl From<SaslCredentials> for Credentials {
+    fn from(credentials: SaslCredentials) -> Self {
+        match credentials {
+            SaslCredentials::Scram {
+                mechanism,
+                user,
+                password,
+                by_token,
+            } => Self::Scram {
+                mechanism: mechanism.name().to_owned(),
+                user,
+                password: password.0,
+                by_token,
+            },
+            SaslCredentials::Plain { user, password } => Self::Plain(user, password.0),
+            SaslCredentials::OAuthBearer(token) => Self::Bearer(token.0),
+            SaslCredentials::SaltedScram { .. } => {
+                unreachable!("callers log in with a password or a token")
+            }
+        }
+    }
+}
+
+impl From<Credentials> for SaslCredentials {
+    fn from(credentials: Credentials) -> Self {
+        match credentials {
+            Credentials::Scram {
+                mechanism,
+                user,
+                password,
+                by_token,
+            } => Self::Scram {
+                mechanism: Scram::from_name(&mechanism).expect("it is the name of a mechanism"),
+                user,
+                password: Secret(password),
+                by_token,
+            },
+            Credentials::Plain(user, password) => Self::Plain {
+                user,
+                password: Secret(password),
+            },
+            Credentials::Bearer(token) => Self::OAuthBearer(Secret(token)),
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! The export of a view as Flink SQL 2.2: tables for its topics here, and its query in `translation`.
+
+mod translation;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use datafusion::arrow::datatypes::{DataType, Field};
+use datafusion::sql::sqlparser::ast::Ident;
+use tailwater_analytics_api::{JobSpec, StartPosition};
+
+use self::translation::{Translation, translate};
+use super::continuous::{ContinuousQuery, watermark_policy};
+use super::{StoredTable, ViewPlan, settings};
+use crate::error::{ErrorKind, QueryResult};
+use crate::formats::type_name;
+use crate::query::QueryContext;
+use crate::streaming::table_functions::comma_separated;
+
+const RECORD_KEY: &str = "_record_key";
+const TIMESTAMP: &str = "TIMESTAMP_LTZ(3)";
+
+fn untranslatable<T>(what: impl std::fmt::Display) -> QueryResult<T> {
+    Err(ErrorKind::Unsupported.error(format!(
+        "the view cannot be exported: {what} has no translation to Flink SQL with the same result"
+    )))
+}
+
+fn quoted(name: &str) -> Ident {
+    Ident::with_quote('`', name)
+}
+
+/// Returns an interval literal. Flink's have at most two digits in each field but the days.
+fn interval(millis: u128) -> String {
+    let [days, hours, minutes, seconds] =
+        [86_400_000, 3_600_000, 60_000, 1000].map(|it| millis / it);
+    format!(
+        "INTERVAL '{days} {:02}:{:02}:{:02}.{:03}' DAY(3) TO SECOND(3)",
+        hours % 24,
+        minutes % 60,
+        seconds % 60,
+        millis % 1000
+    )
+}
+
+fn flink_type(field: &Field) -> QueryResult<String> {
+    Ok(match field.data_type() {
+        DataType::Utf8 => "STRING".to_owned(),
+        DataType::Float32 => "FLOAT".to_owned(),
+        DataType::Timestamp(..) => TIMESTAMP.to_owned(),
+        DataType::Decimal128(precision, scale) => format!("DECIMAL({precision}, {scale})"),
+        DataType::List(item) => format!("ARRAY<{}>", flink_type(item)?),
+        DataType::Struct(fields) => format!(
+            "ROW<{}>",
+            fields
+                .iter()
+                .map(|it| declaration(it))
+                .collect::<QueryResult<Vec<_>>>()?
+                .join(", ")
+        ),
+        same if same.is_numeric() || matches!(same, DataType::Boolean | DataType::Date32) => {
+            type_name(same).to_uppercase()
+        }
+        other => {
+            return untranslatable(format_args!(
+                "column {} of type {}",
+                field.name(),
+                type_name(other)
+            ));
+        }
+    })
+}
+
+fn declaration(field: &Field) -> QueryResult<String> {
+    Ok(format!("{} {}", quoted(field.name()), flink_type(field)?))
+}
+
+/// A `CREATE TABLE` statement for a topic.
+struct KafkaTable {
+    elements: Vec<String>,
+    options: Vec<(String, String)>,
+}
+
+impl KafkaTable {
+    fn new(topic: &str, query: &QueryContext, is_upsert: bool) -> Self {
+        let mut table = Self {
+            elements: Vec::new(),
+            options: Vec::new(),
+        };
+        table.set(
+            "connector",
+            if is_upsert { "upsert-kafka" } else { "kafka" },
+        );
+        table.set("topic", topic);
+        table.set(
+            "properties.bootstrap.servers",
+            &comma_separated(&query.kafka.bootstrap),
+        );
+        table
+    }
+
+    fn set(&mut self, key: &str, value: &str) {
+        self.options.push((key.to_owned(), value.to_owned()));
+    }
+
+    fn set_format(&mut self, format: &str) {
+        self.set("value.format", format);
+        self.set(
+            &format!("value.{format}.timestamp-format.standard"),
+            "ISO-8601",
+        );
+    }
+
+    /// Makes a record's key a column. A view's key columns can be null, which those of a primary key cannot.
+    fn set_key(&mut self, name: &str, is_upsert: bool) {
+        self.elements.push(format!(
+            "{} STRING{}",
+            quoted(name),
+            if is_upsert {
+                " PRIMARY KEY NOT ENFORCED"
+            } else {
+                ""
+            }
+        ));
+        self.set("key.format", "raw");
+        self.set("value.fields-include", "EXCEPT_KEY");
+        if !is_upsert {
+            self.set("key.fields", name);
+        }
+    }
+
+    fn statement(self, name: &str) -> String {
+        let options = Vec::from_iter(
+            self.options
+                .iter()
+                .map(|(key, value)| format!("'{key}' = '{value}'")),
+        );
+        format!(
+            "CREATE TABLE {} (\n  {}\n) WITH (\n  {}\n)",
+            quoted(name),
+            self.elements.join(",\n  "),
+            options.join(",\n  ")
+        )
+    }
+}
+
+/// Declares a topic, with the columns that the query names or `reads`.
+fn source(
+    topic: &str,
+    stored: &StoredTable,
+    is_latest: bool,
+    reads: &BTreeSet<usize>,
+    translation: &Translation,
+    spec: &JobSpec,
+    query: &QueryContext,
+) -> QueryResult<KafkaTable> {
+    let is_upsert = if stored.is_view {
+        !stored.is_append_only
+    } else {
+        is_latest
+    };
+    if stored.has_key_schema || stored.has_value_schema {
+        return untranslatable(format_args!(
+            "topic {topic}, which has a schema in the registry,"
+        ));
+    } else if is_upsert && spec.start == StartPosition::Latest {
+        return untranslatable("a table that starts at the latest offset");
+    }
+    let (mut table, columns, time) = (
+        KafkaTable::new(topic, query, is_upsert),
+        stored.columns()?,
+        translation.time_columns.get(topic),
+    );
+    let has_raw_key = is_upsert
+        || !stored.is_view
+            && (translation.names.contains("_key")
+                || columns
+                    .arrow()
+                    .index_of("_key")
+                    .is_ok_and(|it| reads.contains(&it)));
+    for (index, field) in columns.arrow().fields().iter().enumerate() {
+        table.elements.push(match field.name().as_str() {
+            name if !(reads.contains(&index) || translation.names.contains(name)) => {
+                continue;
+            }
+            "_key" if !stored.is_view => continue,
+            name @ ("_timestamp" | "_partition" | "_offset") if !stored.is_view => format!(
+                "{} METADATA FROM '{}' VIRTUAL",
+                declaration(field)?,
+                &name[1..]
+            ),
+            name @ ("_value" | "_headers") if !stored.is_view => {
+                return untranslatable(format_args!("column {name}"));
+            }
+            name if time.is_some_and(|it| it == name) => format!("{} {TIMESTAMP}", quoted(name)),
+            _ => declaration(field)?,
+        });
+    }
+    if has_raw_key {
+        table.set_key(if stored.is_view { RECORD_KEY } else { "_key" }, is_upsert);
+    }
+    let lateness = interval(watermark_policy(settings(spec)).lateness.as_millis());
+    table
+        .elements
+        .extend(time.map(|it| format!("WATERMARK FOR {0} AS {0} - {lateness}", quoted(it))));
+    table.set_format("json");
+    table.set("properties.isolation.level", "read_committed");
+    if !is_upsert {
+        table.set(
+            "scan.startup.mode",
+            if spec.start == StartPosition::Latest {
+                "latest-offset"
+            } else {
+                "earliest-offset"
+            },
+        );
+    }
+    Ok(table)
+}
+
+/// Outputs the statements that compute a view into the topic `NAME_flink`, in a worker.
+pub(crate) async fn write_statements(
+    spec: &JobSpec,
+    plan: &ViewPlan,
+    query: &Arc<QueryContext>,
+) -> QueryResult<()> {
+    let (view, mut names) = (
+        settings(spec),
+        BTreeSet::from(["window_start", "window_end"].map(str::to_owned)),
+    );
+    for table in plan.tables.values() {
+        names.extend(
+            table
+                .columns()?
+                .arrow()
+                .fields()
+                .iter()
+                .map(|it| it.name().clone()),
+        );
+    }
+    let (inputs, translation) = (
+        Box::pin(ContinuousQuery::compile(&view.sql, plan, query))
+            .await?
+            .dataflow
+            .inputs,
+        translate(&view.sql, names)?,
+    );
+    let idle_ms = watermark_policy(view).idle_timeout.as_millis();
+    let mut statements = vec![
+        "SET 'table.local-time-zone' = 'UTC'".to_owned(),
+        format!("SET 'table.exec.source.idle-timeout' = '{idle_ms} ms'"),
+    ];
+    for (name, (topic, is_latest)) in &translation.tables {
+        // Any other name is that of a WITH query.
+        if let Some(stored) = plan.tables.get(topic) {
+            let reads = inputs
+                .iter()
+                .filter(|it| it.0 == *topic)
+                .flat_map(|it| it.1.clone())
+                .collect();
+            statements.push(
+                source(topic, stored, *is_latest, &reads, &translation, spec, query)?
+                    .statement(name),
+            );
+        }
+    }
+    let (name, columns, key) = (
+        format!("{}_flink", spec.name),
+        plan.result.columns()?,
+        plan.result.key.as_deref(),
+    );
+    let (mut sink, fields) = (
+        KafkaTable::new(&name, query, key.is_some()),
+        columns.arrow().fields(),
+    );
+    sink.elements = fields
+        .iter()
+        .map(|it| declaration(it))
+        .collect::<QueryResult<_>>()?;
+    sink.set_format(if key.is_some() || plan.result.is_append_only {
+        "json"
+    } else {
+        "debezium-json"
+    });
+    let mut casts: Vec<_> = fields
+        .iter()
+        .map(|it| {
+            Ok(format!(
+                "CAST({} AS {})",
+                quoted(it.name()),
+                flink_type(it)?
+            ))
+        })
+        .collect::<QueryResult<_>>()?;
+    if let Some(key) = key {
+        let members = key
+            .iter()
+            .map(|it| fields[*it].name())
+            .map(|it| format!("'{}' VALUE {}", it.replace('\'', "''"), quoted(it)));
+        casts.push(format!("JSON_OBJECT({})", comma_separated(members)));
+        sink.set_key(RECORD_KEY, true);
+    }
+    let names = comma_separated(fields.iter().map(|it| quoted(it.name())));
+    statements.extend(translation.views);
+    statements.extend([
+        sink.statement(&name),
+        format!(
+            "INSERT INTO {}\nSELECT {}\nFROM (\n  {}\n) AS `query` ({names})",
+            quoted(&name),
+            casts.join(", "),
+            translation.query
+        ),
+    ]);
+    query.service.output(statements)
+}

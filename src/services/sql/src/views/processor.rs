@@ -1,0 +1,206 @@
+//! A running view. Its store is a cache of its state topic: it is committed after each transaction, so it is never ahead.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use ring::digest::{SHA256, digest};
+use tailwater_analytics_api::JobStatus;
+use tailwater_client::Record;
+use tailwater_dataflow::{DataflowError, StateStore, WatermarkPolicy, failed_rows};
+use tailwater_jobs::{
+    InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
+    RequestHandler,
+};
+use tailwater_service::now_ms;
+use tokio::runtime::Handle;
+use tokio::task::block_in_place;
+
+use super::continuous::{ContinuousQuery, watermark_policy};
+use super::lookup::Lookup;
+use super::rows::RowWriter;
+use super::{StoredTable, ViewPlan, settings};
+use crate::error::QueryError;
+use crate::query::QueryContext;
+use crate::worker::ServiceChannel;
+
+const PLANNING_BYTES: usize = 64 << 20;
+const LAYOUT_KEY: &[u8] = b"layout";
+/// The offset of the last cached record, and when it was cached. It is only in the file.
+const POSITION_KEY: &[u8] = b"position";
+/// An older cache is rebuilt, because compaction may have removed tombstones that it needs.
+const CACHE_AGE_MAX_MS: u64 = 12 * 3600 * 1000;
+
+struct View {
+    query: ContinuousQuery,
+    result: StoredTable,
+    rows: RowWriter,
+    policy: WatermarkPolicy,
+    store: StateStore,
+    file: PathBuf,
+    file_bytes_max: u64,
+    cached_offset: i64,
+}
+
+fn failed(error: DataflowError) -> JobError {
+    QueryError::from(error).into()
+}
+
+/// Opens the cache, or an empty one in place of one that is corrupt or old. Returns it with the offset of its last record.
+fn open_cache(file: &Path) -> Result<(StateStore, i64), DataflowError> {
+    if let Ok(store) = StateStore::open(file)
+        && let Ok(Some((offset, cached_ms))) = store.load(POSITION_KEY)
+        && now_ms().abs_diff(cached_ms) < CACHE_AGE_MAX_MS
+    {
+        return Ok((store, offset));
+    }
+    let emptied = if file.exists() {
+        fs::remove_file(file)
+    } else {
+        fs::create_dir_all(file.parent().unwrap_or(file))
+    };
+    emptied.map_err(|error| DataflowError::Storage(error.to_string()))?;
+    Ok((StateStore::open(file)?, 0))
+}
+
+/// Creates the processor of a view's worker.
+///
+/// # Errors
+/// The query cannot be planned, or the state file cannot be used.
+pub fn open_view(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobError> {
+    let (setup, service) = (
+        &context.setup,
+        Arc::new(ServiceChannel::new(Arc::clone(&context.channel))),
+    );
+    let (spec, plan) = (settings(&setup.spec), ViewPlan::parse(&setup.plan)?);
+    let session = Arc::new(QueryContext::new(
+        plan.user.clone(),
+        (context.kafka.clone(), context.registry.clone()),
+        service,
+        PLANNING_BYTES,
+    ));
+    let query = block_in_place(|| {
+        Handle::current().block_on(ContinuousQuery::compile(&spec.sql, &plan, &session))
+    })?;
+    let (store, cached_offset) = open_cache(&setup.state_file).map_err(failed)?;
+    let rows = RowWriter::new(&setup.spec.name, &plan.result)?;
+    Ok(Box::new(View {
+        query,
+        result: plan.result,
+        rows,
+        policy: watermark_policy(spec),
+        store,
+        file: setup.state_file.clone(),
+        file_bytes_max: setup.limits.state_bytes,
+        cached_offset,
+    }))
+}
+
+impl View {
+    fn file_bytes(&self) -> u64 {
+        fs::metadata(&self.file).map_or(0, |it| it.len())
+    }
+
+    fn commit_cache(&mut self) -> Result<(), JobError> {
+        self.store
+            .save(POSITION_KEY.into(), Some((self.cached_offset, now_ms())))
+            .and_then(|()| self.store.commit())
+            .map_err(failed)?;
+        match self.file_bytes() <= self.file_bytes_max {
+            true => Ok(()),
+            false => Err(JobError::Fatal(format!(
+                "the view's state exceeds {} MiB; raise --analytics-view-state and resume it",
+                self.file_bytes_max >> 20
+            ))),
+        }
+    }
+}
+
+impl Processor for View {
+    fn restore_offset(&self) -> i64 {
+        self.cached_offset
+    }
+
+    fn needs_tombstones(&self, topic: &str) -> bool {
+        self.query.dataflow.tables.contains(topic)
+    }
+
+    fn restore(&mut self, record: &Record) -> Result<(), JobError> {
+        self.cached_offset = record.offset;
+        self.store
+            .put(
+                record.key.as_deref().unwrap_or_default().into(),
+                record.value.as_deref().map(Into::into),
+            )
+            .map_err(failed)?;
+        if self.store.is_full() {
+            self.commit_cache()
+        } else {
+            Ok(())
+        }
+    }
+
+    fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>, JobError> {
+        self.commit_cache()?;
+        let layout = digest(&SHA256, self.query.dataflow.layout().as_bytes());
+        match self.store.get(LAYOUT_KEY).map_err(failed)? {
+            None => self.store.put(LAYOUT_KEY.into(), Some(layout.as_ref().into())).map_err(failed)?,
+            Some(stored) if stored == layout.as_ref() => {}
+            Some(_) => return Err(JobError::Fatal("this version plans the query differently, and cannot use the view's state; delete the view and create it again".to_owned())),
+        }
+        self.query
+            .dataflow
+            .step(&mut self.store, None, |store, changes| {
+                self.rows.write(store, changes, outputs)
+            })
+            .map_err(failed)?;
+        let lookup = Lookup::new(&self.result, self.store.reader())?;
+        Ok(Some(Box::new(move |request| Ok(lookup.respond(request)?))))
+    }
+
+    fn process(
+        &mut self,
+        input: &InputPartition,
+        records: &[Record],
+        outputs: &mut Outputs,
+    ) -> Result<Processed, JobError> {
+        Ok(self
+            .query
+            .process(&mut self.store, input, records, |store, changes| {
+                self.rows.write(store, changes, outputs)
+            })?)
+    }
+
+    fn is_full(&self) -> bool {
+        self.store.is_full() || self.rows.is_full()
+    }
+
+    fn flush(
+        &mut self,
+        inputs: &mut Inputs,
+        outputs: &mut Outputs,
+        status: &mut JobStatus,
+    ) -> Result<(), JobError> {
+        status.idle_partitions = self.query.advance(&mut self.store, inputs, self.policy)?;
+        (status.watermark_ms, status.state_bytes) =
+            (self.query.dataflow.watermark_ms(), Some(self.file_bytes()));
+        status.warning =
+            status
+                .warning
+                .take()
+                .or(self.query.dataflow.warning.take().map(str::to_owned));
+        (status.failed_rows, status.error) = failed_rows(&self.store)
+            .map_err(failed)?
+            .map_or((0, None), |(count, reason)| (count, Some(reason)));
+        self.rows.flush(&self.store, outputs).map_err(failed)?;
+        self.store
+            .pending()
+            .for_each(|(key, value)| outputs.push_state(key.into(), value.map(Into::into)));
+        Ok(())
+    }
+
+    fn committed(&mut self, offset: i64) -> Result<(), JobError> {
+        self.cached_offset = offset;
+        self.commit_cache()
+    }
+}

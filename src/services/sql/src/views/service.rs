@@ -1,0 +1,246 @@
+//! Views in the service's process: their job type, and their routes besides those of all jobs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use axum::extract::{Path, Query, State};
+use axum::http::header;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Extension, Json, Router};
+use serde_json::json;
+use tailwater_analytics_api::{AnalyticsError, JobKind, JobSpec, LookupRequest};
+use tailwater_jobs::{JobDirectory, JobError, PlacedJob, Prepared, ProcessorType};
+use tailwater_security::Operation;
+use tailwater_service::{Budget, Caller, ServiceError, reserve_memory, with_permit};
+use uuid::Uuid;
+
+use super::{StoredTable, ViewPlan, settings};
+use crate::engine::QueryEngine;
+use crate::error::{ErrorKind, QueryResult};
+use crate::worker::Task;
+
+/// A plan is part of a record of the jobs topic.
+const PLAN_BYTES_MAX: usize = 512 << 10;
+/// Maximum lookups in progress, in total and of one user. Further ones wait.
+const LOOKUPS_MAX: usize = 256;
+const LOOKUPS_PER_USER_MAX: usize = 16;
+
+pub(crate) struct Views {
+    engine: Arc<QueryEngine>,
+    /// For local and for forwarded lookups. With one budget, two instances could wait for each other.
+    lookups: [Budget; 2],
+}
+
+#[async_trait]
+impl ProcessorType for Views {
+    fn kind(&self) -> JobKind {
+        JobKind::View
+    }
+
+    fn cpu_time_max(&self) -> Duration {
+        Duration::from_mins(5)
+    }
+
+    async fn prepare(
+        &self,
+        spec: &mut JobSpec,
+        old: Option<&JobSpec>,
+        caller: &Caller,
+    ) -> Result<Prepared, JobError> {
+        if let Some(old) = old {
+            spec.topic.clone_from(&old.topic);
+            return Ok(Prepared::default());
+        }
+        let plan: ViewPlan = self
+            .engine
+            .run(caller.clone(), Task::PlanView(settings(spec).sql.clone()))
+            .await?;
+        spec.topic = plan.inputs.join(",");
+        match json!(plan).to_string() {
+            plan if plan.len() <= PLAN_BYTES_MAX => Ok(Prepared {
+                plan,
+                records: Vec::new(),
+            }),
+            _ => Err(JobError::Invalid(
+                "the view's topics have too many columns".to_owned(),
+            )),
+        }
+    }
+}
+
+fn check_valid(view: &PlacedJob) -> Result<(), String> {
+    let name = &view.job.spec.name;
+    match view.is_invalid {
+        true => Err(format!(
+            "view {name} or its input has failed, so its rows are incomplete: see `tailwater views status {name}`"
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Returns the columns of the view that owns a topic.
+pub(crate) async fn table_of(
+    jobs: &JobDirectory,
+    topic_id: Uuid,
+) -> QueryResult<Option<StoredTable>> {
+    let Some(placed) = find(jobs, |it| it.topic_id == Some(topic_id)).await? else {
+        return Ok(None);
+    };
+    check_valid(&placed)
+        .map_err(|it| ErrorKind::TopicChanged.error(it + ", or pause it to read them"))?;
+    Ok(Some(ViewPlan::parse(&placed.plan)?.result))
+}
+
+async fn find(
+    jobs: &JobDirectory,
+    is_wanted: impl Fn(&PlacedJob) -> bool,
+) -> Result<Option<PlacedJob>, JobError> {
+    let known = || jobs.jobs(JobKind::View).into_iter().find(&is_wanted);
+    match known() {
+        // Another instance may have just created it.
+        None => jobs.sync().await.map(|()| known()),
+        found => Ok(found),
+    }
+}
+
+async fn check_read(caller: &Caller, topic: &str) -> Result<(), JobError> {
+    if !caller
+        .topic_operations(&[topic])
+        .await?
+        .concat()
+        .contains(&Operation::Read)
+    {
+        caller.audit_denial("read", "topic", topic);
+        return Err(JobError::Forbidden(format!(
+            "you need Read on topic {topic}"
+        )));
+    }
+    Ok(())
+}
+
+impl Views {
+    pub(crate) fn new(engine: Arc<QueryEngine>) -> Self {
+        Self {
+            engine,
+            lookups: [(); 2].map(|()| Budget::with_share(LOOKUPS_MAX, LOOKUPS_PER_USER_MAX)),
+        }
+    }
+
+    pub(crate) fn router(self: Arc<Self>) -> Router {
+        Router::new()
+            .route("/v1/views/{name}/lookup", get(lookup_one).post(lookup))
+            .route("/v1/views/{name}/flink", get(export))
+            .with_state(self)
+    }
+
+    async fn readable(&self, caller: &Caller, name: &str) -> Result<PlacedJob, JobError> {
+        check_read(caller, name).await?;
+        find(&self.engine.config.jobs, |it| it.job.spec.name == name)
+            .await?
+            .ok_or_else(|| JobError::NotFound(format!("view {name} does not exist")))
+    }
+}
+
+async fn lookup_one(
+    views: State<Arc<Views>>,
+    caller: Extension<Caller>,
+    name: Path<String>,
+    Query(parameters): Query<Vec<(String, String)>>,
+) -> Result<Response, JobError> {
+    let (mut request, mut key) = (json!({}), Vec::new());
+    for (name, value) in parameters {
+        match (name.as_str(), value.parse::<u64>()) {
+            ("key", _) => key.push(value),
+            ("max_age_ms", Ok(age)) => request[name] = json!(age),
+            ("time_column", _) => request[name] = json!(value),
+            _ => {
+                return Err(JobError::Invalid(format!(
+                    "invalid parameter {name}: expected key for each key column, a number in max_age_ms, or time_column"
+                )));
+            }
+        }
+    }
+    request["keys"] = json!([key]);
+    lookup(views, caller, name, request.to_string()).await
+}
+
+async fn lookup(
+    State(views): State<Arc<Views>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    request: String,
+) -> Result<Response, JobError> {
+    let (config, placed, principal) = (
+        &views.engine.config,
+        views.readable(&caller, &name).await?,
+        caller.principal(),
+    );
+    check_valid(&placed).map_err(JobError::Unavailable)?;
+    let permit = views.lookups[usize::from(placed.is_local)]
+        .acquire(&principal, 1)
+        .await;
+    let body = if placed.is_local {
+        format!(
+            "{{\"rows\":{},\"lag\":{}}}",
+            config.jobs.call(&placed, request).await?,
+            placed.job.status.lag()
+        )
+    } else {
+        let request: LookupRequest = serde_json::from_str(&request)
+            .map_err(|error| JobError::Invalid(format!("invalid lookup: {error}")))?;
+        let client = config
+            .peers
+            .client(&placed.job, &caller, request.forwarded)?;
+        let forward = move || {
+            (
+                client.lookup(
+                    &name,
+                    &LookupRequest {
+                        forwarded: true,
+                        ..request
+                    },
+                ),
+                permit,
+            )
+                .0
+        };
+        match tokio::task::spawn_blocking(forward)
+            .await
+            .map_err(|_| ServiceError::Internal)?
+        {
+            Ok(response) => serde_json::to_string(&response).expect("the rows are JSON"),
+            Err(AnalyticsError::Rejected {
+                status: 400,
+                message,
+                ..
+            }) => return Err(JobError::Invalid(message)),
+            Err(error) => return Err(JobError::Unavailable(error.to_string())),
+        }
+    };
+    let memory = reserve_memory(&principal, body.len())?;
+    Ok((
+        [(header::CONTENT_TYPE, "application/json")],
+        with_permit(body.into(), memory),
+    )
+        .into_response())
+}
+
+async fn export(
+    State(views): State<Arc<Views>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<Json<Vec<String>>, JobError> {
+    let placed = views.readable(&caller, &name).await?;
+    let plan = ViewPlan::parse(&placed.plan)?;
+    for topic in plan.tables.keys() {
+        check_read(&caller, topic).await?;
+    }
+    Ok(Json(
+        views
+            .engine
+            .run(caller, Task::ExportView(placed.job.spec.into(), plan))
+            .await?,
+    ))
+}

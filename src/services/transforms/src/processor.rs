@@ -1,0 +1,189 @@
+//! A running transform. Its state topic has its module, in chunks under its digest, and a ring of log lines.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tailwater_analytics_api::{
+    JobOutput, JobSpec, JobStatus, LOG_KEY_PREFIX, TransformSpec, module_digest,
+};
+use tailwater_client::Record;
+use tailwater_jobs::{
+    InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
+    RequestHandler,
+};
+use tailwater_source::RegistryClient;
+
+use crate::program::{self, Fault, Program};
+
+const MODULE_KEY_PREFIX: &str = "module/";
+const CHUNK_BYTES: usize = 512 << 10;
+const LOG_LINES_KEPT: usize = 1000;
+const LOG_LINES_PER_SECOND: usize = 100;
+
+pub(crate) fn settings(spec: &JobSpec) -> &TransformSpec {
+    let JobOutput::Transform(transform) = &spec.output else {
+        unreachable!("jobs are selected by their kind")
+    };
+    transform
+}
+
+pub(crate) fn module_records(digest: &str, module: &Bytes) -> impl Iterator<Item = Record> {
+    module
+        .chunks(CHUNK_BYTES)
+        .enumerate()
+        .map(move |(index, chunk)| Record {
+            timestamp: tailwater_service::now_ms().cast_signed(),
+            ..Record::new(module.slice_ref(chunk))
+                .with_key(format!("{MODULE_KEY_PREFIX}{digest}/{index:04}"))
+        })
+}
+
+/// Creates the processor of a transform's worker. It loads its program once it has been restored.
+pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobError> {
+    let log = Log {
+        next: 0,
+        second: Instant::now(),
+        lines: 0,
+    };
+    Ok(Box::new(Transform {
+        spec: context.setup.spec.clone(),
+        registry: context.registry.clone(),
+        chunks: BTreeMap::new(),
+        program: None,
+        log,
+    }))
+}
+
+struct Transform {
+    spec: JobSpec,
+    registry: Option<RegistryClient>,
+    /// The offset of each stored chunk, and its bytes if it belongs to the current module.
+    chunks: BTreeMap<String, (i64, Option<Bytes>)>,
+    program: Option<Box<dyn Program>>,
+    log: Log,
+}
+
+struct Log {
+    /// The position in the ring.
+    next: usize,
+    /// The start of the current second, and the lines since then.
+    second: Instant,
+    lines: usize,
+}
+
+impl Log {
+    fn write(&mut self, lines: Vec<String>, outputs: &mut Outputs) {
+        for mut line in lines {
+            if self.second.elapsed() >= Duration::from_secs(1) {
+                (self.second, self.lines) = (Instant::now(), 0);
+            }
+            self.lines += 1;
+            match self.lines {
+                ..LOG_LINES_PER_SECOND => {}
+                LOG_LINES_PER_SECOND => {
+                    line = "(further lines in this second are dropped)".to_owned()
+                }
+                _ => continue,
+            }
+            outputs.push_state(
+                format!("{LOG_KEY_PREFIX}{}", self.next).into(),
+                Some(line.into()),
+            );
+            self.next = (self.next + 1) % LOG_LINES_KEPT;
+        }
+    }
+}
+
+impl Processor for Transform {
+    fn restore(&mut self, record: &Record) -> Result<(), JobError> {
+        let key = String::from_utf8_lossy(record.key.as_deref().unwrap_or_default());
+        if let Some(Ok(position)) = key.strip_prefix(LOG_KEY_PREFIX).map(str::parse::<u16>) {
+            self.log.next = (usize::from(position) + 1) % LOG_LINES_KEPT;
+        } else if record.value.is_none() {
+            self.chunks.remove(&*key);
+        } else if let Some(name) = key.strip_prefix(MODULE_KEY_PREFIX) {
+            let is_current = settings(&self.spec)
+                .wasm
+                .as_ref()
+                .is_some_and(|it| name.starts_with(it));
+            self.chunks.insert(
+                key.into_owned(),
+                (record.offset, record.value.clone().filter(|_| is_current)),
+            );
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>, JobError> {
+        let (spec, chunks) = (settings(&self.spec), std::mem::take(&mut self.chunks));
+        let module = Vec::from_iter(chunks.values().filter_map(|it| it.1.as_deref())).concat();
+        if spec
+            .wasm
+            .as_ref()
+            .is_some_and(|it| *it != module_digest(&module))
+        {
+            return Err(JobError::Fatal(
+                "the state topic does not have the module; upload it again with `alter --wasm`"
+                    .to_owned(),
+            ));
+        }
+        // A later module may be an upgrade in progress.
+        let first = chunks
+            .values()
+            .filter(|it| it.1.is_some())
+            .map(|it| it.0)
+            .min();
+        chunks
+            .into_iter()
+            .filter(|(_, it)| Some(it.0) < first)
+            .for_each(|(key, _)| outputs.push_state(key.into(), None));
+        let program = program::load(spec, &self.spec.topic, &module, self.registry.clone())
+            .map_err(JobError::Fatal)?;
+        self.program.insert(program).start().map(|()| None)
+    }
+
+    fn process(
+        &mut self,
+        input: &InputPartition,
+        records: &[Record],
+        outputs: &mut Outputs,
+    ) -> Result<Processed, JobError> {
+        let (program, topics) = (
+            self.program.as_mut().expect("the job has started"),
+            &settings(&self.spec).outputs,
+        );
+        let results = program.apply(input, &records[0]).and_then(|results| {
+            results
+                .records
+                .iter()
+                .try_for_each(|(index, record)| outputs.check(&topics[*index], record))?;
+            Ok(results.records)
+        });
+        self.log.write(program.take_log(), outputs);
+        match results {
+            Ok(results) => results
+                .into_iter()
+                .for_each(|(index, record)| outputs.push(&topics[index], input.1, record)),
+            Err(Fault::Record(reason)) => return Ok(Processed::Rejected(reason)),
+            Err(Fault::Job(error)) => return Err(error),
+        }
+        Ok(Processed::Records(1))
+    }
+
+    fn flush(
+        &mut self,
+        _: &mut Inputs,
+        outputs: &mut Outputs,
+        _: &mut JobStatus,
+    ) -> Result<(), JobError> {
+        self.log.write(
+            self.program
+                .as_mut()
+                .expect("the job has started")
+                .take_log(),
+            outputs,
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,163 @@
+"""Generated views over generated changes equal the results of DuckDB, of batch SQL and of Flink. VIEW_SEED varies the test."""
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import subprocess
+from datetime import datetime
+from decimal import Decimal
+from pathlib import Path
+
+import duckdb
+import pytest
+
+from system.analytics.processors import signal_workers, suspended, table
+
+pytestmark = pytest.mark.brokers("standalone", "kafka")
+
+SEED = int(os.environ.get("VIEW_SEED", "1"))
+# Each placeholder has the choices of its name. A pair has our SQL and DuckDB's.
+CHOICES = {
+    "source": ["{a}", "latest('{a}')", "latest('{b}')", "(SELECT * FROM latest('{b}') WHERE {test})"],
+    "test": ["n > 2", "g <> 'g1' OR x < 3", "x IS NOT NULL", "n BETWEEN 1 AND 7"],
+    "aggregate": ["count(*)", "count(x)", "sum(n)", "sum(x)", "avg(n)", "avg(x)", "min(n)", "max(x)", "max(g)", "count(DISTINCT n)", "sum(DISTINCT n)", "median(x)", "var_pop(x)",
+                  "bool_or(n > 7)", "sum(n) FILTER (WHERE {test})", ("last_value(n ORDER BY id)", "last(n ORDER BY id)"), "string_agg(g, '' ORDER BY id)"],
+    "join": ["JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN"],
+    "order": ["n DESC NULLS FIRST, id", "x, id DESC NULLS FIRST"],
+    "not": ["", "NOT"],
+    "tumble": [("tumble({a}, _timestamp, interval '1 minute')", "(SELECT *, time_bucket(interval 1 minute, _timestamp) window_start FROM {a})")],
+    "hop": [("hop({b}, _timestamp, interval '1 minute', interval '3 minutes')", "(SELECT *, time_bucket(interval 1 minute, _timestamp) - i * interval 1 minute window_start FROM {b}, range(3) r(i))")],
+    "session": [("session({a}, _timestamp, interval '30 seconds', g)", """(
+        SELECT *, min(_timestamp) OVER w window_start, max(_timestamp) OVER w + interval 30 second window_end FROM (
+            SELECT *, count(*) FILTER (gap > interval 30 second) OVER (PARTITION BY g ORDER BY _timestamp) s
+            FROM (SELECT *, _timestamp - lag(_timestamp) OVER (PARTITION BY g ORDER BY _timestamp) gap FROM {a}))
+        WINDOW w AS (PARTITION BY g, s))""")],
+    "as_of": [("ASOF JOIN {b} r MATCH_CONDITION (l._timestamp >= r._timestamp) ON", "ASOF LEFT JOIN {b} r ON l._timestamp >= r._timestamp AND")],
+}
+TEMPLATES = [
+    "SELECT g, n + 1, x FROM {source} WHERE {test}",
+    "SELECT {aggregate}, {aggregate}, {aggregate} FROM {source}",
+    "SELECT g, {aggregate}, {aggregate}, {aggregate}, {aggregate} FROM latest('{a}') GROUP BY g HAVING count(*) > 1",
+    "SELECT g, window_start, {aggregate}, {aggregate}, {aggregate} FROM {tumble} GROUP BY g, window_start",
+    "SELECT window_start, {aggregate} FROM {hop} WHERE {test} GROUP BY window_start",
+    "SELECT g, window_start, window_end, {aggregate} FROM {session} GROUP BY g, window_start, window_end",
+    "SELECT id, window_start, window_end FROM {session} WHERE {test}",
+    "SELECT g, id, place FROM (SELECT *, row_number() OVER (PARTITION BY g ORDER BY {order}) place FROM {source}) WHERE place <= 3",
+    "SELECT id, n FROM {source} WHERE id > 0 ORDER BY {order} LIMIT 4 OFFSET 1",
+    "SELECT l.g, l.n, r._key FROM {source} l {join} latest('{b}') r ON l.g = r.g AND l.n < r.n",
+    "SELECT l._key, count(r.id), max(r.x) FROM latest('{a}') l {join} {source} r ON l._key = r._key GROUP BY 1",
+    "SELECT l.id, r.id FROM {a} l {join} {b} r ON l.g = r.g AND r._timestamp BETWEEN l._timestamp - interval '10 seconds' AND l._timestamp + interval '40 seconds'",
+    "SELECT l.id, r.id, r.x FROM {a} l {as_of} l._key = r._key",
+    "SELECT id FROM {source} l WHERE {not} EXISTS (SELECT 1 FROM latest('{b}') r WHERE r.n = l.n AND r.g = l.g)",
+    "SELECT g, n FROM {source} UNION SELECT g, lag(n) OVER (PARTITION BY g ORDER BY _timestamp) FROM {source}",
+]
+
+
+def canonical(rows):
+    def cell(value):
+        value = datetime.fromisoformat(value) if isinstance(value, str) and re.match(r"\d{4}-", value) else value
+        value = value.timestamp() if isinstance(value, datetime) else value
+        # The offset keeps exact fractions away from where they are rounded.
+        return round(float(value) + 1.234e-7, 5) if isinstance(value, int | float | Decimal) else value
+
+    return sorted(([cell(it) for it in row] for row in rows), key=repr)
+
+
+class Workload:
+    """Two topics with updates, tombstones and nulls, whose times are out of order by up to a minute."""
+
+    def __init__(self, broker, deletion_rate=0.15):
+        self.random, self.oracle, self.count, self.producer, self.deletion_rate = random.Random(SEED), duckdb.connect(), 0, broker.producer(), deletion_rate
+        self.topics = {name: broker.topic(partitions, {"retention.ms": -1}) for name, partitions in (("a", 3), ("b", 1))}
+        self.oracle.sql("CREATE MACRO latest(t) AS TABLE FROM query_table(t) QUALIFY sequence = max(sequence) OVER (PARTITION BY _key) AND id IS NOT NULL")
+        for topic in self.topics.values():
+            self.oracle.sql(f"CREATE TABLE {topic} (sequence int, _key text, _timestamp timestamptz, id int, g text, n int, x double)")
+
+    def produce(self, count):
+        pick = self.random.choice
+        for _ in range(count):
+            self.count += 1
+            topic, key, time = pick(list(self.topics.values())), f"k{pick(range(20))}", 1_750_000_000_000 + (3 * self.count + pick(range(60))) * 1000 + self.count % 997
+            row = {"id": self.count, "g": pick(["g0", "g1", "g2", None]), "n": pick([*range(9), None]), "x": pick([0.25, 2.0, -7.75, 100.5, None])}
+            is_deleted = self.random.random() < self.deletion_rate
+            self.producer.produce(topic, None if is_deleted else json.dumps(row), key, timestamp=time)
+            self.oracle.execute(f"INSERT INTO {topic} VALUES (?, ?, make_timestamptz(?), ?, ?, ?, ?)", [self.count, key, time * 1000, *([None] * 4 if is_deleted else row.values())])
+        assert self.producer.flush(60) == 0
+
+    def expand(self, template):
+        """Returns our SQL and DuckDB's."""
+        pair = template, template
+        while found := re.search(r"{(\w{2,})}", pair[0]):
+            choice = self.random.choice(CHOICES[found[1]])
+            pair = [sql.replace(found[0], part, 1) for sql, part in zip(pair, choice if isinstance(choice, tuple) else [choice] * 2)]
+        return [sql.format(**self.topics) for sql in pair]
+
+    def expected(self, sql):
+        return canonical(self.oracle.sql(sql).fetchall())
+
+
+def test_views_equal_batch_results_through_failures(broker, service, start_service, views, queries):
+    workload = Workload(broker)
+    workload.produce(80)
+    # The watermarks drop state, but no record is late.
+    created = {views.create(sql=ours, lateness_ms=65_000, idle_timeout_ms=3_600_000): (ours, theirs) for ours, theirs in map(workload.expand, TEMPLATES)}
+    name, (_, theirs) = list(created.items())[3]
+    stacked = "SELECT g, count(*), max(window_start) FROM {} GROUP BY g"
+    created[views.create(sql=stacked.format(name))] = (stacked.format(name), stacked.format(f"({theirs})"))
+
+    def check():
+        for name, (ours, theirs) in created.items():
+            assert canonical(views.rows(name)) == workload.expected(theirs), ours
+
+    def lose_state():
+        service.kill()
+        shutil.rmtree(service.directory / "state")
+        service.start()
+
+    def instances():
+        return {job["instance"] for job in views.request("GET", "").ok() if job["status"]["state"] == "running"}
+
+    for disturb in (lambda: signal_workers(service, signal.SIGKILL), lose_state):
+        check()
+        workload.produce(80)
+        disturb()
+    other = start_service()
+    broker.wait("both instances run views", lambda: len(instances()) == 2)
+    workload.produce(80)
+    check()
+    assert [it.request("POST", f"/v1/views/{list(created)[-1]}/lookup", {"keys": ["g0"]}).ok()["rows"][0]["g"] for it in (service, other)] == ["g0"] * 2
+    workload.produce(40)
+    with suspended(other):
+        workload.produce(40)
+        check()
+    workload.produce(80)
+    check()
+    assert sum("watermark_ms" in views.caught_up(name) for name in created) >= 5
+    for name, (ours, theirs) in created.items():
+        assert canonical(queries.rows(ours)) == canonical(queries.rows(f"SELECT * FROM {name}")) == workload.expected(theirs), ours
+
+
+@pytest.mark.slow
+def test_flink_computes_the_same_from_the_export(broker, cli, views):
+    # Flink skips the tombstones of a stream.
+    workload = Workload(broker, deletion_rate=0)
+    workload.produce(300)
+    templates = [TEMPLATES[index].replace("{source}", "latest('{a}')").replace("{aggregate}", "avg(n), max(x)") for index in (0, 3, 4, 5, 7, 10, 11, 12)]
+    names = [views.create(sql=workload.expand(it)[0]) for it in templates]
+    for name in names:
+        broker.topic(name=f"{name}_flink", configs={"retention.ms": -1})
+        (broker.work / name).write_text(cli.text("views", "export", name, "--flink"))
+    subprocess.run([Path(__file__).with_name("flink") / "run", *names], cwd=broker.work, check=True)
+    for name in names:
+        if (messages := broker.consume(f"{name}_flink"))[0].key():
+            rows = table(broker, f"{name}_flink")
+        else:
+            rows = []
+            for change in (json.loads(it.value()) for it in messages):
+                if change.get("op") == "d":
+                    rows.remove(list(change["before"].values()))
+                else:
+                    rows.append(list(change.get("after", change).values()))
+        assert canonical(rows) == canonical(views.rows(name)), (broker.work / name).read_text()
