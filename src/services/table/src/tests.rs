@@ -117,14 +117,14 @@ fn converts_a_value_exactly_or_rejects_it() {
         for json in rejected {
             let reason = rejection(&mut builder, &format!(r#"{{"a": {json}}}"#));
             assert!(
-                reason.starts_with("column a ") && reason.ends_with(json),
+                reason.starts_with("column a ") && reason.contains(&format!("cannot hold {json}")),
                 "{reason}"
             );
         }
         for (json, cell) in accepted {
-            builder
-                .append(0, &record(&format!(r#"{{"a":{json}}}"#)))
-                .expect(json);
+            let mut record = record(&format!(r#"{{"a":{json}}}"#));
+            record.timestamp = 1_700_000_000_000;
+            builder.append(0, &record).expect(json);
             assert_eq!(cells(&builder.finish(), "a"), [*cell]);
         }
     };
@@ -181,7 +181,7 @@ fn converts_a_value_exactly_or_rejects_it() {
             ),
             ("1700000000", "2023-11-14T22:13:20Z"),
         ],
-        &["20240301", "\"soon\""],
+        &["20240301", "1600000000", "\"soon\""],
     );
     check(
         DataType::LargeBinary,
