@@ -8,7 +8,7 @@
 //! use tailwater_cli::{augment, run};
 //!
 //! let matches = augment(clap::Command::new("tailwater")).get_matches_from(["tailwater", "bench", "--list"]);
-//! assert_eq!(run(&matches, augment)?, 0);
+//! assert_eq!(run(&matches, augment, None)?, 0);
 //! # Ok::<(), clap::Error>(())
 //! ```
 
