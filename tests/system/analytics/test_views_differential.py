@@ -119,6 +119,9 @@ def test_views_equal_batch_results_through_failures(broker, service, start_servi
     def instances():
         return {job["instance"] for job in views.request("GET", "").ok() if job["status"]["state"] == "running"}
 
+    # A watermark needs two steps in one process, which the failures below may not allow.
+    check()
+    workload.produce(120)
     for disturb in (lambda: signal_workers(service, signal.SIGKILL), lose_state):
         check()
         workload.produce(80)
