@@ -59,12 +59,12 @@ def service_recovers(queries):
     assert queries.column("SELECT item FROM orders") == ["apple"]
 
 
-def workers(service):
+def workers(service, threads_min=3):
     """Returns the IDs of the service's child processes that have a query. An idle one has only two threads."""
     found = []
     for status in Path("/proc").glob("[0-9]*/status"):
         with contextlib.suppress(OSError):
-            if f"PPid:\t{service.process.pid}\n" in (text := status.read_text()) and int(text.split("Threads:")[1].split()[0]) > 2:
+            if f"PPid:\t{service.process.pid}\n" in (text := status.read_text()) and int(text.split("Threads:")[1].split()[0]) >= threads_min:
                 found.append(int(status.parent.name))
     return found
 
@@ -135,7 +135,7 @@ def test_one_users_statements_and_results_have_a_share_of_the_memory(start_servi
 def test_worker_is_reused(service, queries):
     def children():
         assert queries.column("SELECT 1") == [1]
-        return {child for task in Path(f"/proc/{service.process.pid}/task").iterdir() for child in (task / "children").read_text().split()}
+        return set(workers(service, threads_min=2))
 
     # A first query can be long enough to cost its worker the priority.
     wait_until("a query starts no process", lambda: (before := children()) and children() <= before)

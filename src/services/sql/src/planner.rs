@@ -435,6 +435,11 @@ pub(crate) fn parameter_index(name: &str) -> Option<usize> {
     usize::from(name.strip_prefix('$')?.parse::<u16>().ok()?).checked_sub(1)
 }
 
+/// Builds what all sessions share, which the first query would otherwise do.
+pub(crate) fn initialize() {
+    LazyLock::force(&TEMPLATE);
+}
+
 /// Creates a session without tables, object stores or temporary files.
 fn new_session(query: &Arc<QueryContext>, topics: &Arc<TopicCatalog>) -> Result<SessionContext> {
     let runtime = RuntimeEnvBuilder::new()

@@ -107,15 +107,14 @@ fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
     Ok((UnixStream::from_std(ours)?, theirs.into()))
 }
 
-/// Returns the CPU time of a process: `utime` plus `stime` in `proc_pid_stat(5)`, or 0 if it has exited.
-fn cpu_ticks(id: u32) -> u64 {
-    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-    let fields = stat
-        .rsplit(')')
-        .next()
-        .unwrap_or_default()
-        .split_whitespace();
-    fields.skip(11).take(2).flat_map(str::parse::<u64>).sum()
+/// Returns the CPU time of a worker: `utime` plus `stime` in `proc_pid_stat(5)`. Returns `None` if it has exited, or is still
+/// starting: it has only one thread until it opens its channel.
+fn cpu_ticks(id: u32) -> Option<u64> {
+    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).ok()?;
+    let fields = stat.rsplit(')').next()?.split_whitespace();
+    let field = |number: usize| fields.clone().nth(number - 3)?.parse::<u64>().ok();
+    let (user, system, threads) = (field(14)?, field(15)?, field(20)?);
+    (threads > 1).then_some(user + system)
 }
 
 /// Gives all threads of a worker the lowest priority, for good. A sandbox may forbid that.
@@ -210,18 +209,23 @@ impl WorkerProcess {
     /// because the services are at their memory limit.
     pub fn usage(&self) -> impl Fn() -> Option<Duration> + use<> {
         let id = self.id;
-        move || WorkerMemory::measure(id).map(|_| Duration::from_millis(10 * cpu_ticks(id)))
+        move || {
+            WorkerMemory::measure(id)
+                .map(|_| Duration::from_millis(10 * cpu_ticks(id).unwrap_or(0)))
+        }
     }
 
     /// Returns a future to poll while the worker has a task. It lowers the priority of a long task, and completes if the
     /// worker must be stopped because the services are at their memory limit.
     pub fn watch(&self) -> impl Future<Output = ()> + use<> {
-        let (id, mut ticks_at_start) = (self.id, Some(cpu_ticks(self.id)));
+        // If startup counted, a slow machine would lower the priority of every new worker, and reuse none.
+        let (id, mut ticks_at_start) = (self.id, cpu_ticks(self.id));
         async move {
             loop {
                 sleep(MEASUREMENT_INTERVAL).await;
-                let is_long = |start: &mut u64| cpu_ticks(id) >= *start + FOREGROUND_TICKS_MAX;
-                if ticks_at_start.take_if(is_long).is_some() {
+                if cpu_ticks(id).is_some_and(|now| {
+                    now >= *ticks_at_start.get_or_insert(now) + FOREGROUND_TICKS_MAX
+                }) {
                     lower_priority(id);
                 }
                 if WorkerMemory::measure(id).is_none() {

@@ -31,6 +31,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
 /// # Errors
 /// Fails if standard input is not such a socket, `load` fails, or the limits cannot be applied.
 pub fn run_worker(load: SettingsLoader) -> io::Result<()> {
+    // CPU time counts against a query once the channel is open.
+    crate::planner::initialize();
     let service = Arc::new(ServiceChannel::new(Arc::new(WorkerChannel::open(
         c"tailwater-sql",
     )?)));
