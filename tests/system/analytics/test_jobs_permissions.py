@@ -1,6 +1,7 @@
 """The permissions of jobs and of their callers."""
 
 import pytest
+from confluent_kafka import KafkaException
 
 from system.analytics.jobs import UNDECODABLE, orders
 from system.harness.deployment import unique
@@ -57,6 +58,20 @@ def test_job_can_log_in_with_a_secret(broker, service, jobs):
     service.request("POST", "/v1/sinks", jobs.sink_spec(broker.topic(), credentials_secret="loader"), service.root).rejected(40301, "the job's user needs Read")
     name = jobs.create(jobs.sink_spec(topic, credentials_secret="loader", on_error="dead-letter", dead_letter_topic=dead), service.root)
     assert jobs.assert_delivered(name, range(3), user=service.root)["records_rejected"] == 1
+
+
+def test_grant_for_a_dead_letter_topic_fences_no_job_of_another(broker, cli, jobs):
+    broker.produce(topic := broker.topic(), [*orders(3), UNDECODABLE])
+    users, prefix = [], unique("dead")
+    for dead in (prefix, f"{prefix}-other"):
+        users.append(new_reader(broker, topic, "cluster=alter", f"topic:{dead}=all", f"transactional-id:tailwater-dlq-{dead}-/*=write"))
+        name = jobs.create(jobs.sink_spec(topic, on_error="dead-letter", dead_letter_topic=dead), users[-1])
+        assert jobs.assert_delivered(name, range(3), user=users[-1])["records_rejected"] == 1
+    (victim,) = [it for it in cli.text("transactions", "list").split() if f"{prefix}-other" in it]
+    user, password = users[0].split(":")
+    login = {"bootstrap.servers": broker.sasl_bootstrap, "security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "SCRAM-SHA-256", "sasl.username": user, "sasl.password": password}
+    with pytest.raises(KafkaException, match="TRANSACTIONAL_ID_AUTHORIZATION_FAILED"):
+        broker.producer({"transactional.id": victim, **login}).init_transactions(60)
 
 
 def test_views_and_transforms_have_only_their_owners_permissions(broker, service, cli, views, transforms):
