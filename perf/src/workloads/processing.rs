@@ -92,10 +92,13 @@ pub(crate) fn view(deployment: &mut Deployment, sql: &str) -> Result<Sample> {
         job.deployment.dir().join("flink.sql"),
         job.service.records as f64,
     );
-    fs::write(
-        &file,
-        job.command("export", &["--flink"])?.trim_end().to_owned() + "\n",
-    )?;
+    // The input has no tombstones, so Flink is spared its second pass for them.
+    let exported = job.command("export", &["--flink"])?;
+    let lines = exported
+        .trim_end()
+        .lines()
+        .map(|it| if it.starts_with("UNION ALL") { ";" } else { it });
+    fs::write(&file, Vec::from_iter(lines).join("\n") + "\n")?;
     let printed =
         output(command(script("../tests/system/analytics/flink/run"), &[]).args([&file, &file]))?;
     let flink_ms: f64 = printed

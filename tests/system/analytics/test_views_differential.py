@@ -17,6 +17,7 @@ from system.analytics.processors import signal_workers, suspended, table
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
+FLINK = Path(__file__).with_name("flink") / "run"
 SEED = int(os.environ.get("VIEW_SEED", "1"))
 # Each placeholder has the choices of its name. A pair has our SQL and DuckDB's.
 CHOICES = {
@@ -68,8 +69,8 @@ def canonical(rows):
 class Workload:
     """Two topics with updates, tombstones and nulls, whose times are out of order by up to a minute."""
 
-    def __init__(self, broker, deletion_rate=0.15):
-        self.random, self.oracle, self.count, self.producer, self.deletion_rate = random.Random(SEED), duckdb.connect(), 0, broker.producer(), deletion_rate
+    def __init__(self, broker):
+        self.random, self.oracle, self.count, self.producer = random.Random(SEED), duckdb.connect(), 0, broker.producer()
         self.topics = {name: broker.topic(partitions, {"retention.ms": -1}) for name, partitions in (("a", 3), ("b", 1))}
         self.oracle.sql("CREATE MACRO latest(t) AS TABLE FROM query_table(t) QUALIFY sequence = max(sequence) OVER (PARTITION BY _key) AND id IS NOT NULL")
         for topic in self.topics.values():
@@ -81,7 +82,7 @@ class Workload:
             self.count += 1
             topic, key, time = pick(list(self.topics.values())), f"k{pick(range(20))}", 1_750_000_000_000 + (3 * self.count + pick(range(60))) * 1000 + self.count % 997
             row = {"id": self.count, "g": pick(["g0", "g1", "g2", None]), "n": pick([*range(9), None]), "x": pick([0.25, 2.0, -7.75, 100.5, None])}
-            is_deleted = self.random.random() < self.deletion_rate
+            is_deleted = self.random.random() < 0.15
             self.producer.produce(topic, None if is_deleted else json.dumps(row), key, timestamp=time)
             self.oracle.execute(f"INSERT INTO {topic} VALUES (?, ?, make_timestamptz(?), ?, ?, ?, ?)", [self.count, key, time * 1000, *([None] * 4 if is_deleted else row.values())])
         assert self.producer.flush(60) == 0
@@ -144,15 +145,16 @@ def test_views_equal_batch_results_through_failures(broker, service, start_servi
 
 @pytest.mark.slow
 def test_flink_computes_the_same_from_the_export(broker, cli, views):
-    # Flink skips the tombstones of a stream.
-    workload = Workload(broker, deletion_rate=0)
+    workload = Workload(broker)
     workload.produce(300)
-    templates = [TEMPLATES[index].replace("{source}", "latest('{a}')").replace("{aggregate}", "avg(n), max(x)") for index in (0, 3, 4, 5, 7, 10, 11, 12)]
+    templates = [TEMPLATES[index].replace("{source}", "latest('{a}')").replace("{aggregate}", "count(*), avg(n), max(x)") for index in (0, 3, 4, 5, 7, 10, 11, 12)]
+    broker.produce(timed := broker.topic(), [json.dumps({"at": f"2026-01-01T00:{it:02}:30Z"}) for it in range(9)])
+    templates += ["SELECT count(*) FROM {a}", f"SELECT window_start, count(*) FROM tumble({timed}, at, interval '2 minutes') GROUP BY 1"]
     names = [views.create(sql=workload.expand(it)[0]) for it in templates]
     for name in names:
         broker.topic(name=f"{name}_flink", configs={"retention.ms": -1})
         (broker.work / name).write_text(cli.text("views", "export", name, "--flink"))
-    subprocess.run([Path(__file__).with_name("flink") / "run", *names], cwd=broker.work, check=True)
+    subprocess.run([FLINK, *names], cwd=broker.work, check=True)
     for name in names:
         if (messages := broker.consume(f"{name}_flink"))[0].key():
             rows = table(broker, f"{name}_flink")
@@ -164,3 +166,5 @@ def test_flink_computes_the_same_from_the_export(broker, cli, views):
                 else:
                     rows.append(list(change.get("after", change).values()))
         assert canonical(rows) == canonical(views.rows(name)), (broker.work / name).read_text()
+    broker.produce(timed, [None])
+    assert "a record has no event time" in subprocess.run([FLINK, names[-1]], cwd=broker.work, capture_output=True, text=True).stderr

@@ -5,11 +5,11 @@ mod translation;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::{DataType, Field};
+use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
 use datafusion::sql::sqlparser::ast::Ident;
 use tailwater_analytics_api::{JobSpec, StartPosition};
 
-use self::translation::{Translation, translate};
+use self::translation::translate;
 use super::continuous::{ContinuousQuery, watermark_policy};
 use super::{StoredTable, ViewPlan, settings};
 use crate::error::{ErrorKind, QueryResult};
@@ -76,6 +76,7 @@ fn declaration(field: &Field) -> QueryResult<String> {
 }
 
 /// A `CREATE TABLE` statement for a topic.
+#[derive(Clone)]
 struct KafkaTable {
     elements: Vec<String>,
     options: Vec<(String, String)>,
@@ -144,78 +145,116 @@ impl KafkaTable {
     }
 }
 
-/// Declares a topic, with the columns that the query names or `reads`.
-fn source(
-    topic: &str,
-    stored: &StoredTable,
+/// A topic that the query reads.
+struct Source<'a> {
+    topic: &'a str,
+    stored: &'a StoredTable,
     is_latest: bool,
-    reads: &BTreeSet<usize>,
-    translation: &Translation,
-    spec: &JobSpec,
-    query: &QueryContext,
-) -> QueryResult<KafkaTable> {
-    let is_upsert = if stored.is_view {
-        !stored.is_append_only
-    } else {
-        is_latest
-    };
-    if stored.has_key_schema || stored.has_value_schema {
-        return untranslatable(format_args!(
-            "topic {topic}, which has a schema in the registry,"
-        ));
-    } else if is_upsert && spec.start == StartPosition::Latest {
-        return untranslatable("a table that starts at the latest offset");
-    }
-    let (mut table, columns, time) = (
-        KafkaTable::new(topic, query, is_upsert),
-        stored.columns()?,
-        translation.time_columns.get(topic),
-    );
-    let has_raw_key = is_upsert
-        || !stored.is_view
-            && (translation.names.contains("_key")
-                || columns
-                    .arrow()
-                    .index_of("_key")
-                    .is_ok_and(|it| reads.contains(&it)));
-    for (index, field) in columns.arrow().fields().iter().enumerate() {
-        table.elements.push(match field.name().as_str() {
-            name if !(reads.contains(&index) || translation.names.contains(name)) => {
-                continue;
+    /// The columns that the query names or reads.
+    fields: Vec<FieldRef>,
+    /// The column that needs a watermark.
+    time: Option<&'a str>,
+}
+
+impl Source<'_> {
+    /// Returns the statements that declare it as `name`.
+    fn statements(
+        &self,
+        name: &str,
+        spec: &JobSpec,
+        query: &QueryContext,
+    ) -> QueryResult<Vec<String>> {
+        let Self { topic, stored, .. } = self;
+        let is_upsert = if stored.is_view {
+            !stored.is_append_only
+        } else {
+            self.is_latest
+        };
+        if stored.has_key_schema || stored.has_value_schema {
+            return untranslatable(format_args!(
+                "topic {topic}, which has a schema in the registry,"
+            ));
+        } else if is_upsert && spec.start == StartPosition::Latest {
+            return untranslatable("a table that starts at the latest offset");
+        }
+        let (mut table, mut in_value) = (KafkaTable::new(topic, query, is_upsert), Vec::new());
+        if is_upsert {
+            table.set_key(if stored.is_view { RECORD_KEY } else { "_key" }, true);
+        } else if spec.start == StartPosition::Latest {
+            table.set("scan.startup.mode", "latest-offset");
+        } else {
+            table.set("scan.startup.mode", "earliest-offset");
+        }
+        table.set("properties.isolation.level", "read_committed");
+        for field in &self.fields {
+            match (field.name().as_str(), stored.is_view) {
+                ("_key", false) if is_upsert => {}
+                ("_key", false) => table.set_key("_key", false),
+                (name @ ("_timestamp" | "_partition" | "_offset"), false) => {
+                    table.elements.push(format!(
+                        "{} METADATA FROM '{}' VIRTUAL",
+                        declaration(field)?,
+                        &name[1..]
+                    ))
+                }
+                (name @ ("_value" | "_headers"), false) => {
+                    return untranslatable(format_args!("column {name}"));
+                }
+                (name, _) if self.time == Some(name) => in_value.push((name, TIMESTAMP.to_owned())),
+                (name, _) => in_value.push((name, flink_type(field)?)),
             }
-            "_key" if !stored.is_view => continue,
-            name @ ("_timestamp" | "_partition" | "_offset") if !stored.is_view => format!(
-                "{} METADATA FROM '{}' VIRTUAL",
-                declaration(field)?,
-                &name[1..]
-            ),
-            name @ ("_value" | "_headers") if !stored.is_view => {
-                return untranslatable(format_args!("column {name}"));
-            }
-            name if time.is_some_and(|it| it == name) => format!("{} {TIMESTAMP}", quoted(name)),
-            _ => declaration(field)?,
-        });
-    }
-    if has_raw_key {
-        table.set_key(if stored.is_view { RECORD_KEY } else { "_key" }, is_upsert);
-    }
-    let lateness = interval(watermark_policy(settings(spec)).lateness.as_millis());
-    table
-        .elements
-        .extend(time.map(|it| format!("WATERMARK FOR {0} AS {0} - {lateness}", quoted(it))));
-    table.set_format("json");
-    table.set("properties.isolation.level", "read_committed");
-    if !is_upsert {
-        table.set(
-            "scan.startup.mode",
-            if spec.start == StartPosition::Latest {
-                "latest-offset"
-            } else {
-                "earliest-offset"
-            },
+        }
+        let lateness = interval(watermark_policy(settings(spec)).lateness.as_millis());
+        let watermark = self
+            .time
+            .map(|it| format!("WATERMARK FOR {0} AS {0} - {lateness}", quoted(it)));
+        let mut raw = self.raw_table(table.clone(), &in_value);
+        raw.elements.extend(watermark.clone());
+        table.elements.extend(
+            in_value
+                .iter()
+                .map(|(name, data_type)| format!("{} {data_type}", quoted(name)))
+                .chain(watermark),
         );
+        table.set_format("json");
+        if is_upsert || stored.is_view {
+            return Ok(vec![table.statement(name)]);
+        }
+        // A tombstone of a stream is a row of nulls. Flink's JSON format skips it, and only its raw format does not.
+        let (json_name, raw_name) = (format!("json({topic})"), format!("raw({topic})"));
+        let columns = comma_separated(self.fields.iter().map(|it| quoted(it.name())));
+        let union = format!(
+            "CREATE VIEW {} AS\nSELECT {columns} FROM {}\nUNION ALL SELECT {columns} FROM {} WHERE `_value` IS NULL",
+            quoted(name),
+            quoted(&json_name),
+            quoted(&raw_name)
+        );
+        Ok(vec![
+            table.statement(&json_name),
+            raw.statement(&raw_name),
+            union,
+        ])
     }
-    Ok(table)
+
+    /// Adds the undecoded value to a table, and a null for each name and type `in_value`.
+    fn raw_table(&self, mut table: KafkaTable, in_value: &[(&str, String)]) -> KafkaTable {
+        table.set("value.format", "raw");
+        table.elements.push("`_value` STRING".to_owned());
+        for (name, data_type) in in_value {
+            // Flink has no null event time. The cast of this text fails the job, instead of misplacing the row.
+            let value = match self.time == Some(name) {
+                true => format!(
+                    "COALESCE(REPLACE(REPLACE(JSON_VALUE(`_value`, '$[\"{}\"]'), 'T', ' '), 'Z', ''), 'a record has no event time')",
+                    name.replace('\'', "''")
+                ),
+                false => "NULL".to_owned(),
+            };
+            table
+                .elements
+                .push(format!("{} AS CAST({value} AS {data_type})", quoted(name)));
+        }
+        table
+    }
 }
 
 /// Outputs the statements that compute a view into the topic `NAME_flink`, in a worker.
@@ -253,15 +292,30 @@ pub(crate) async fn write_statements(
     for (name, (topic, is_latest)) in &translation.tables {
         // Any other name is that of a WITH query.
         if let Some(stored) = plan.tables.get(topic) {
-            let reads = inputs
-                .iter()
-                .filter(|it| it.0 == *topic)
-                .flat_map(|it| it.1.clone())
-                .collect();
-            statements.push(
-                source(topic, stored, *is_latest, &reads, &translation, spec, query)?
-                    .statement(name),
-            );
+            let is_used = |(index, field): &(usize, &FieldRef)| {
+                // A table needs a column, even if the query only counts its rows.
+                field.name() == "_offset"
+                    || translation.names.contains(field.name())
+                    || inputs
+                        .iter()
+                        .any(|it| it.0 == *topic && it.1.contains(index))
+            };
+            let source = Source {
+                topic,
+                stored,
+                is_latest: *is_latest,
+                fields: stored
+                    .columns()?
+                    .arrow()
+                    .fields()
+                    .iter()
+                    .enumerate()
+                    .filter(is_used)
+                    .map(|it| Arc::clone(it.1))
+                    .collect(),
+                time: translation.time_columns.get(topic).map(String::as_str),
+            };
+            statements.extend(source.statements(name, spec, query)?);
         }
     }
     let (name, columns, key) = (
