@@ -14,7 +14,7 @@ from pathlib import Path
 
 from clients import JAVA, SCRATCH, clients
 from lane import TestGroup
-from run import PROTOCOLS, Steps, begin, finish, shared
+from run import PROTOCOLS, finish, start_groups
 from world import TestBroker
 
 import brokers
@@ -108,10 +108,7 @@ def main():
                 lanes.append(lane)
         world.topics([lane.topic for lane in lanes])
         check("each shard is advertised as a broker", brokers_are_shards, world)
-        steps = Steps(lanes)
-        world.produce([lane.topic for lane in lanes])
-        steps.all("two members split the partitions", begin("a", "b"), shared)
-        finish(world, steps)
+        finish(world, start_groups(world, lanes))
         check("a Java producer to many partitions", java_producer, world)
         check("kafka-log-dirs lists each partition once, with its size", log_dirs, world)
         check("kafka-consumer-groups lists each group once", consumer_groups, world, [lane.group for lane in lanes])

@@ -135,10 +135,17 @@ def finish(world, steps):
     steps.all("all leave, with everything committed", leave)
 
 
-def rebalances(world, lanes):
+def start_groups(world, lanes):
+    """Starts two members of each group, and then the producer. On a slow machine, its load would starve the starting JVMs."""
     steps = Steps(lanes)
+    steps.all("a member joins", begin("a", "b"), lambda lane, _: lane.moves)
     world.produce([lane.topic for lane in lanes])
-    steps.all("two members split the partitions", begin("a", "b"), shared)
+    steps.all("two members split the partitions", lambda lane: None, shared)
+    return steps
+
+
+def rebalances(world, lanes):
+    steps = start_groups(world, lanes)
     steps.all("a third joins", begin("c"), shared)
     steps.all("one leaves", gone("b", lambda lane, name: lane.leave(name)), shared)
 

@@ -168,7 +168,7 @@ public final class GroupTools {
         Member last = new Member(bootstrap, "empty", "last", "classic");
         last.start();
         await(() -> last.owns(2));
-        await(() -> run(bootstrap, "--describe --group empty").contains(" 25 25 0 "));
+        await(() -> run(bootstrap, "--describe --group empty").split(" 25 25 0 ").length == 3);
         last.ended = true;
         last.join();
         List<Member> live = new ArrayList<>();

@@ -43,7 +43,7 @@ def configure(*pairs):
 
 
 commit(0, 0, FIRST)  # Creates __consumer_offsets.
-configure("segment.ms=86400000", *sys.argv[4:])
+configure("segment.ms=86400000", "min.compaction.lag.ms=86400000")
 for offset in range(FIRST + 1, FIRST + ROUNDS):
     for group in range(GROUPS):
         for partition in range(2):
@@ -54,5 +54,7 @@ for group in range(GROUPS):
     for partition in range(2):
         commit(group, partition, FIRST + ROUNDS)
         print(f"{TOPIC}-{group} {TOPIC} {partition} {FIRST + ROUNDS}")
+# If the cleaner could run earlier, its first pass might leave these commits out.
+configure(*sys.argv[4:])
 for each in members:
     each.close()
