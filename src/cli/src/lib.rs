@@ -128,6 +128,8 @@ pub(crate) enum Command {
     /// Manage the jobs that index topics for search
     #[command(alias = "index")]
     Indexes(analytics::Jobs<analytics::IndexOptions>),
+    /// Manage change data capture, which copies PostgreSQL tables and their changes to topics
+    Cdc(analytics::Jobs<analytics::CdcOptions>),
     /// Manage the jobs that filter, change or route records with jq or WebAssembly
     #[command(alias = "transform")]
     Transforms(analytics::Jobs<analytics::TransformOptions>),
@@ -247,6 +249,7 @@ pub fn run(
         Command::Transforms(transforms) => {
             transforms.run(|action| action.run(transforms, load_transform))
         }
+        Command::Cdc(captures) => captures.run(|action| action.run(captures)),
         Command::Views(views) => views.run(|action| action.run(views)),
         Command::Lineage(lineage) => lineage.run(),
         Command::Dlq(dlq::Dlq::Replay(replay)) => replay.run(),

@@ -22,4 +22,5 @@ mod provider;
 mod store;
 
 pub use error::{OpenError, classify_lookup, describe};
+pub use provider::aws_credentials;
 pub use store::{CloudStore, open_bucket};

@@ -1,11 +1,12 @@
 //! Builds a provider's client from its environment variables.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::str::FromStr;
 use std::time::Duration;
 
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AwsCredentialProvider};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::list::PaginatedListStore;
@@ -22,7 +23,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) type Environment = BTreeMap<String, String>;
 
 /// A provider's client for one bucket.
-pub(crate) trait ProviderClient: object_store::ObjectStore + PaginatedListStore {}
+pub(crate) trait ProviderClient:
+    object_store::ObjectStore + PaginatedListStore + Any
+{
+}
 
 impl<T: object_store::ObjectStore + PaginatedListStore> ProviderClient for T {}
 
@@ -85,6 +89,19 @@ pub(crate) fn build_client(
         }
         _ => return Err(OpenError::InvalidUrl),
     })
+}
+
+/// Returns the source of the credentials that an S3 client with these environment variables would use. It sends no request.
+///
+/// # Errors
+/// A variable or a credentials file is invalid.
+pub fn aws_credentials(
+    variables: impl IntoIterator<Item = (OsString, OsString)>,
+) -> Result<AwsCredentialProvider, OpenError> {
+    // `object_store` builds its chain of providers only as part of a client.
+    let client: Box<dyn Any> = build_client("s3", "unused", variables, 2)?;
+    let client: &AmazonS3 = client.downcast_ref().expect("the scheme is s3");
+    Ok(client.credentials().clone())
 }
 
 /// Returns the variables that start with `prefix` and are options of the provider.

@@ -2,9 +2,11 @@ import functools
 
 import pytest
 
+from system.analytics.captures import PASSWORD, Database
 from system.analytics.indexes import Indexes
 from system.analytics.jobs import Jobs
 from system.analytics.lake import Lake
+from system.analytics.postgres import Postgres
 from system.analytics.processors import Processors
 from system.analytics.queries import Queries
 from system.analytics.seaweedfs import Lakehouse
@@ -76,3 +78,16 @@ def lakehouse(shared_store):
 @pytest.fixture
 def lake(service, lakehouse, cleanup):
     return Lake(service, lakehouse, cleanup)
+
+
+@pytest.fixture(scope="module")
+def database_server():
+    with Postgres(wal_level="logical") as server:
+        with server.connect() as connection:
+            connection.execute(f"CREATE ROLE cdc LOGIN REPLICATION PASSWORD '{PASSWORD}'")
+        yield server
+
+
+@pytest.fixture
+def database(database_server, service, cli, cleanup):
+    return Database(database_server, service, cli, cleanup)

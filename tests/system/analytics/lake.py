@@ -6,6 +6,14 @@ from deltalake import DeltaTable
 
 from system.harness.deployment import unique
 
+UNCHANGED = "__debezium_unavailable_value"
+
+
+def change(op, **row):
+    """Returns the key and the value of a Debezium event."""
+    key = {"id": row["id"]} if row else None
+    return key, {"before": key if op == "d" else None, "after": row if op in "rcu" else None, "source": {"db": "shop"}, "op": op}
+
 
 class Table:
     """A table, and the name of the sink that writes it."""
@@ -17,6 +25,9 @@ class Table:
 
     def rows(self):
         return sorted(self.read().to_pylist(), key=lambda row: (row["_partition"], row["_offset"]))
+
+    def select(self, *names):
+        return sorted(tuple(row[name] for name in names) for row in self.read().to_pylist())
 
     def column(self, name):
         return [row[name] for row in self.rows()]
@@ -66,6 +77,9 @@ class Lake:
 
     def formats(self):
         return [Iceberg(self), Delta(self), Parquet(self)]
+
+    def mutable_formats(self):
+        return [Iceberg(self), Delta(self)]
 
     def create(self, topic, tables, on_error="stop", **settings):
         """Creates a sink for each table, until the end of the test."""

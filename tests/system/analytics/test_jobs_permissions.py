@@ -42,6 +42,7 @@ def test_callers_see_and_change_only_what_they_may(broker, service, jobs):
     request("POST", "/v1/sinks", jobs.sink_spec(topic), owner).rejected(40301, "Alter on the cluster")
     request("POST", "/v1/indexes", jobs.index_spec(topic, credentials_secret="any"), owner).rejected(40301, "Alter on the cluster")
     request("POST", "/v1/indexes", jobs.index_spec(topic, on_error="dead-letter", dead_letter_topic="dead"), owner).rejected(40301, "on topic dead")
+    request("POST", "/v1/cdc", {"name": "c", "cdc": {"postgres": "postgres://u@127.0.0.1:1/d", "tables": ["s.t"]}}, owner).rejected(40301, "Alter on the cluster")
     request("GET", path, user=reader).ok()
     request("DELETE", path, user=reader).rejected(40301, "its owner")
     request("POST", f"{path}/pause", user=owner).ok()

@@ -191,6 +191,7 @@ def test_invalid_settings_are_rejected(broker, service, lakehouse):
         ({"iceberg": url, "table": "orders"}, "NAMESPACE.NAME"),
         ({"parquet": "/a", "table": "a.b"}, "need --iceberg"),
         ({"parquet": "/a", "partition_by": "week(x)"}, "cannot partition"),
+        ({"parquet": "/a", "mode": "merge"}, "need --iceberg or --delta"),
         ({"parquet": "/a", "commit_interval_ms": 0}, "commit interval"),
         ({"parquet": "s3://bucket", "storage_secret": "missing"}, "cannot read secret"),
     ]:

@@ -4,17 +4,14 @@ import math
 import os
 import random
 import re
-import shutil
-import subprocess
-import tempfile
 from decimal import Decimal
 from pathlib import Path
 
-import brokers
 import psycopg
 import pytest
 
 from system.analytics import expressions
+from system.analytics.postgres import Postgres
 
 pytestmark = pytest.mark.brokers("standalone")
 
@@ -28,22 +25,8 @@ ERRORS_OF_POSTGRES_ONLY = (psycopg.errors.NumericValueOutOfRange, psycopg.Progra
 
 @pytest.fixture(scope="module")
 def oracle():
-    programs = max(Path("/usr/lib/postgresql").glob("*/bin/initdb")).parent
-    user, port = "nobody" if os.geteuid() == 0 else None, brokers.free_port()
-    with tempfile.TemporaryDirectory() as directory:
-        if user:
-            shutil.chown(directory, user)
-
-        def run(program, *arguments):
-            subprocess.run([programs / program, "-D", f"{directory}/data", *arguments], user=user, cwd=directory, check=True, stdout=subprocess.DEVNULL)
-
-        run("initdb", "--no-sync", "--auth=trust", "--username=postgres", "--locale=C.UTF-8")
-        run("pg_ctl", "start", "-o", f"-p {port} -k {directory} -c timezone=UTC")
-        try:
-            with psycopg.connect(f"postgresql://postgres@127.0.0.1:{port}", autocommit=True, prepare_threshold=None) as connection:
-                yield connection
-        finally:
-            run("pg_ctl", "stop", "-m", "immediate")
+    with Postgres() as server, server.connect() as connection:
+        yield connection
 
 
 @pytest.fixture

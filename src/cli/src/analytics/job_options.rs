@@ -9,7 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Value, json};
-use tailwater_analytics_api::{JobKind, JobSettings, MODULE_BYTES_MAX, module_digest};
+use tailwater_analytics_api::{Job, JobKind, JobSettings, MODULE_BYTES_MAX, module_digest};
 
 use super::parse_duration_ms;
 use crate::completions;
@@ -21,6 +21,9 @@ pub(crate) trait JobOptions: Args + Debug + Serialize {
     type Immutable: Args + Debug + Serialize;
     /// The subcommands that only this kind has.
     type Action: Subcommand + Debug;
+
+    /// Reports the side effects of changing a job to `new`, or of deleting it.
+    fn explain(_old: &Job, _new: Option<&Job>) {}
 }
 
 #[derive(Debug, Subcommand)]
@@ -88,6 +91,9 @@ pub(crate) struct TableOptions {
     /// Store _key as text, decoded with its schema if it has one, and its bytes in _raw_key
     #[arg(long)]
     decode_keys: bool,
+    /// Add a row for each record, keep the latest row of each key, or replace the table's rows and then append [default: append]
+    #[arg(long, value_parser = ["append", "merge", "overwrite"])]
+    mode: Option<String>,
 }
 
 #[derive(Debug, Args, Serialize)]
@@ -107,6 +113,9 @@ pub(crate) struct SinkOptions {
     /// Adapt the table to a record that does not fit, or reject the record [default: add-columns]
     #[arg(long, value_name = "MODE", value_parser = ["add-columns", "strict"])]
     schema_mode: Option<String>,
+    /// Combine the small files of an Iceberg or Delta Lake table, as --mode merge always does
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    compact: Option<bool>,
     /// File in the service's secrets directory with the Iceberg catalog's credentials
     #[arg(long, value_name = "NAME")]
     catalog_secret: Option<String>,

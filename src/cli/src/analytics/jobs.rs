@@ -1,4 +1,4 @@
-//! The subcommands that `sinks`, `indexes`, `transforms` and `views` share.
+//! The subcommands that all kinds of job share.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -46,7 +46,7 @@ enum Action<O: JobOptions> {
         immutable: O::Immutable,
         #[command(flatten)]
         options: O,
-        /// Wait until the records that are now in the topic are committed
+        /// Wait until the current records of the source are committed
         #[arg(long)]
         wait: bool,
     },
@@ -57,7 +57,7 @@ enum Action<O: JobOptions> {
     Status {
         /// Job name
         name: String,
-        /// First wait until the records that are now in the topic are committed
+        /// First wait until the current records of the source are committed
         #[arg(long)]
         wait: bool,
     },
@@ -83,7 +83,7 @@ enum Action<O: JobOptions> {
         #[arg(long)]
         skip_deleted: bool,
     },
-    /// Delete a job. What it has written is kept, except a view's topic
+    /// Delete a job. What it has written is kept, except a view's topic. A capture loses its replication slot
     Delete {
         /// Job name
         name: String,
@@ -92,11 +92,14 @@ enum Action<O: JobOptions> {
     Own(O::Action),
 }
 
-const COLUMNS: [Column; 19] = [
+const COLUMNS: [Column; 23] = [
     Column("name", "job name"),
     Column("topic", "topic that the job reads"),
     Column("state", "starting, running, retrying, paused or failed"),
-    Column("lag", "offsets that are not committed yet"),
+    Column(
+        "lag",
+        "offsets, or bytes of a database's log, that are not committed yet",
+    ),
     Column("written", "records committed to the output"),
     Column(
         "rejected",
@@ -119,6 +122,13 @@ const COLUMNS: [Column; 19] = [
         "partitions that the watermark does not wait for",
     ),
     Column("state_bytes", "size of a view's local state"),
+    Column("bytes_rewritten", "size of the files that a sink rewrote"),
+    Column(
+        "retained_bytes",
+        "size of the log that the database retains for a capture",
+    ),
+    Column("slot", "replication slot of a capture"),
+    Column("snapshot", "progress of a capture's snapshot"),
     Column("last_commit", "time of the last commit"),
     Column("owner", "principal that created the job"),
     Column("instance", "service instance that runs the job"),
@@ -130,15 +140,16 @@ const COLUMNS: [Column; 19] = [
 ];
 /// The number of leading columns in the table of `list`, and in the summary of `status`.
 const LIST_COLUMNS: usize = 7;
-const SUMMARY_COLUMNS: usize = 17;
+const SUMMARY_COLUMNS: usize = 21;
 
 fn row(job: &Job) -> Row {
     let Job { spec, status, .. } = job;
+    let source = status.source.as_ref();
     vec![
         json!(spec.name),
-        json!(spec.topic),
+        json!(source.is_none().then_some(&spec.topic)),
         json!(status.state),
-        json!(status.lag()),
+        source.map_or(json!(status.lag()), |it| json!(it.lag_bytes())),
         json!(status.records_written),
         json!(status.records_rejected),
         json!(spec.output_summary()),
@@ -149,6 +160,10 @@ fn row(job: &Job) -> Row {
         json!(status.watermark_ms.map(format_time)),
         json!(status.idle_partitions),
         json!(status.state_bytes),
+        json!((spec.kind() == JobKind::Sink).then_some(status.bytes_rewritten)),
+        json!(source.and_then(|it| it.retained_bytes)),
+        json!(source.map(|it| &it.slot)),
+        json!(source.and_then(|it| Some(it.snapshot.as_ref()?.to_string()))),
         json!(status.last_commit_ms.map(format_time)),
         json!(job.owner),
         json!(job.instance),
@@ -191,14 +206,21 @@ impl<O: JobOptions> Jobs<O> {
                     Ok(job)
                 })?;
                 if *wait && !self.output.is_help() {
-                    warn_of_error(&catch_up(&self.client()?, kind, name, backlog)?);
+                    let job = catch_up(&self.client()?, kind, name, backlog)?;
+                    warn_of_error(&job);
+                    if let (JobKind::Sink, Some(warning)) = (kind, &job.status.warning) {
+                        notice!("warning: {name}: {warning}");
+                    }
                 }
                 Ok(())
             }
             Action::Alter { name, options } => self.change(name, "altered", |client| {
-                let mut settings = client.job(kind, name)?.spec.settings();
+                let old = client.job(kind, name)?;
+                let mut settings = old.spec.settings();
                 merge(&mut settings, options)?;
-                Ok(client.alter_job(&JobSpec::from_settings(kind, name, settings)?)?)
+                let new = client.alter_job(&JobSpec::from_settings(kind, name, settings)?)?;
+                O::explain(&old, Some(&new));
+                Ok(new)
             }),
             Action::Pause { name } => {
                 self.change(name, "paused", |client| Ok(client.pause_job(kind, name)?))
@@ -213,8 +235,11 @@ impl<O: JobOptions> Jobs<O> {
                 )?)
             }),
             Action::Delete { name } => self.output.change(name, || {
-                self.client()?.delete_job(kind, name)?;
+                let client = self.client()?;
+                let old = client.job(kind, name)?;
+                client.delete_job(kind, name)?;
                 notice!("deleted {kind} {name}");
+                O::explain(&old, None);
                 Ok(true)
             }),
         }
@@ -224,7 +249,7 @@ impl<O: JobOptions> Jobs<O> {
         self.service.client(&self.target)
     }
 
-    fn change(
+    pub(super) fn change(
         &self,
         name: &str,
         done: &str,
@@ -232,7 +257,12 @@ impl<O: JobOptions> Jobs<O> {
     ) -> anyhow::Result<()> {
         self.output.change(name, || {
             let client = self.client()?;
-            let mut job = change(&client)?;
+            let mut job = change(&client).map_err(|error| match O::KIND {
+                JobKind::Cdc if !self.output.is_non_default() => {
+                    super::cdc::print_statements(error)
+                }
+                _ => error,
+            })?;
             notice!("{done} {} {name}", O::KIND);
             for _ in 0..STARTUP_POLLS_MAX {
                 if job.status.state != JobState::Starting {
@@ -244,6 +274,7 @@ impl<O: JobOptions> Jobs<O> {
                 };
                 job = current;
             }
+            warn_of_source(&job);
             warn_of_error(&job);
             Ok(true)
         })
@@ -256,11 +287,13 @@ impl<O: JobOptions> Jobs<O> {
         let rows = jobs.iter().map(|job| row(job)[..LIST_COLUMNS].to_vec());
         self.output
             .print(&COLUMNS[..LIST_COLUMNS], rows.collect())?;
+        jobs.iter().for_each(warn_of_source);
         jobs.iter().for_each(warn_of_error);
         Ok(())
     }
 
     fn status(&self, job: &Job) -> anyhow::Result<()> {
+        warn_of_source(job);
         if self.output.is_non_default() {
             return self.output.print(&COLUMNS, vec![row(job)]);
         }
@@ -270,6 +303,9 @@ impl<O: JobOptions> Jobs<O> {
         writeln!(out, "{}\nsettings:", table::block(&columns, &values))?;
         for (key, value) in job.spec.settings() {
             writeln!(out, "  {key}: {}", one_line(&setting_text(&value)))?;
+        }
+        if O::KIND == JobKind::Cdc {
+            return Ok(());
         }
         writeln!(out)?;
         let columns =
@@ -286,6 +322,12 @@ impl<O: JobOptions> Jobs<O> {
             ]
         });
         self.output.print(&columns, rows.collect())
+    }
+}
+
+fn warn_of_source(job: &Job) {
+    for warning in job.status.source.iter().flat_map(|it| &it.warnings) {
+        notice!("warning: {}: {warning}", job.spec.name);
     }
 }
 
@@ -309,7 +351,11 @@ fn catch_up(
     name: &str,
     mut goal: Vec<PartitionProgress>,
 ) -> anyhow::Result<Job> {
-    let progress = Progress::waiting("waiting for a commit");
+    let progress = match kind {
+        JobKind::Cdc => Progress::steps("capturing", 1),
+        _ => Progress::waiting("waiting for a commit"),
+    };
+    let mut log_goal = None;
     // A terminal shows errors in the progress line. Elsewhere, the first one explains the wait.
     let mut is_explained = std::io::stderr().is_terminal();
     loop {
@@ -324,12 +370,26 @@ fn catch_up(
             .map(|it| (it.name(), it.committed_offset))
             .collect();
         // A pattern may match no topic, and a topic that it matched may have been deleted.
-        let is_reached = (!committed.is_empty() || job.spec.has_several_topics())
+        let mut is_reached = (!committed.is_empty() || job.spec.has_several_topics())
             && goal.iter().all(|goal| {
                 committed
                     .get(&goal.name())
                     .is_none_or(|now| *now >= goal.end_offset)
             });
+        let mut activity = format!("lag {}", status.lag());
+        if let Some(source) = &status.source {
+            log_goal = log_goal.or(source.end_position);
+            is_reached =
+                source.snapshot.is_none() && log_goal.is_some() && source.position >= log_goal;
+            activity = source.snapshot.as_ref().map_or_else(
+                || "reading the log".to_owned(),
+                |snapshot| {
+                    progress.set_total(snapshot.estimated_rows.max(1));
+                    progress.set_position(snapshot.rows);
+                    snapshot.to_string()
+                },
+            );
+        }
         let error = status.error.as_deref().unwrap_or_default();
         match status.state {
             JobState::Running if is_reached => return Ok(job),
@@ -343,7 +403,7 @@ fn catch_up(
                 notice!("waiting while {kind} {name} retries: {error}");
                 is_explained = true;
             }
-            state => progress.set_status(&format!("{state}, lag {} {error}", status.lag())),
+            state => progress.set_status(&format!("{state}, {activity} {error}")),
         }
         std::thread::sleep(POLL_INTERVAL);
     }

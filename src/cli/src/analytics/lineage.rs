@@ -89,7 +89,7 @@ fn run_event(job: &Job, cluster: &str) -> Value {
         "run": {"runId": job.id},
         "job": {"namespace": "tailwater", "name": format!("{}.{}", job.spec.kind(), job.spec.name)},
         "inputs": Vec::from_iter(inputs.into_iter().map(topic)),
-        "outputs": Vec::from_iter(job.spec.written_topics().into_iter().map(topic).chain(table(job))),
+        "outputs": Vec::from_iter(job.spec.written_topics().iter().map(|it| topic(it)).chain(table(job))),
     })
 }
 

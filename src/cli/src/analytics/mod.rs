@@ -1,5 +1,6 @@
 //! The commands that use the analytics service. They are HTTP clients, so they need none of its engines.
 
+mod cdc;
 mod job_options;
 mod jobs;
 mod lineage;
@@ -15,6 +16,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde::de::DeserializeOwned;
 use tailwater_analytics_api::{AnalyticsClient, AnalyticsError};
 
+pub(super) use self::cdc::CdcOptions;
 pub(super) use self::job_options::{IndexOptions, SinkOptions, resolve_paths};
 pub(super) use self::jobs::Jobs;
 pub(super) use self::lineage::Lineage;

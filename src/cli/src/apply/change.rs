@@ -59,6 +59,9 @@ impl Change {
                 Some("producers can then no longer use its schemas")
             }
             Action::Job(change) if change.verb() == "delete" => Some(match change.spec.kind() {
+                JobKind::Cdc => {
+                    "this drops its replication slot, so no job can continue its topics"
+                }
                 JobKind::View => "this deletes all its rows",
                 _ => "this stops it and forgets its settings",
             }),

@@ -23,7 +23,7 @@ pub(super) fn run(
     client: &mut BlockingClient,
     registry: Option<&RegistryClient>,
     is_named: bool,
-    [sinks, indexes, transforms, views]: [Option<JobEntries>; 4],
+    [sinks, indexes, transforms, views, cdc]: [Option<JobEntries>; 5],
 ) -> anyhow::Result<()> {
     let schemas = match registry.map(schemas::export).transpose() {
         Err(RegistryError::Unreachable(_)) if !is_named => None,
@@ -70,6 +70,7 @@ pub(super) fn run(
         indexes,
         transforms,
         views,
+        cdc,
     };
     let text = serde_yaml_ng::to_string(&file)?;
     Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
@@ -79,13 +80,14 @@ pub(super) fn run(
 pub(super) fn job_sections(
     service: Option<&AnalyticsClient>,
     is_named: bool,
-) -> Result<[Option<JobEntries>; 4], AnalyticsError> {
+) -> Result<[Option<JobEntries>; 5], AnalyticsError> {
     let sections = service.map(|service| {
         Ok([
             jobs::export(service, JobKind::Sink)?,
             jobs::export(service, JobKind::Index)?,
             jobs::export(service, JobKind::Transform)?,
             jobs::export(service, JobKind::View)?,
+            jobs::export(service, JobKind::Cdc)?,
         ])
     });
     match sections {

@@ -14,7 +14,7 @@ pub(super) const DEFAULT: &str = "default";
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,
-    expecting = "a mapping with topics, brokers, acls, quotas, schemas, sinks, indexes, transforms or views"
+    expecting = "a mapping with topics, brokers, acls, quotas, schemas, sinks, indexes, transforms, views or cdc"
 )]
 pub(super) struct ClusterFile {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -37,6 +37,8 @@ pub(super) struct ClusterFile {
     pub(super) transforms: Option<JobEntries>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) views: Option<JobEntries>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cdc: Option<JobEntries>,
 }
 
 /// Jobs of one kind by name. A setting that is absent has its default.

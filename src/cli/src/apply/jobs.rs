@@ -135,7 +135,7 @@ fn reads(reader: &JobSpec, writer: &JobSpec) -> bool {
         _ => &reader.topic,
     };
     let mut words = text.split(|it: char| !it.is_alphanumeric() && !"._-".contains(it));
-    reader != writer && words.any(|it| writer.written_topics().contains(&it))
+    reader != writer && words.any(|it| writer.written_topics().iter().any(|topic| topic == it))
 }
 
 /// Sorts the changes so that a job is created after those whose topics it reads, and deleted before them.

@@ -90,6 +90,7 @@ impl Spec {
             (JobKind::Index, file.indexes),
             (JobKind::Transform, file.transforms),
             (JobKind::View, file.views),
+            (JobKind::Cdc, file.cdc),
         ];
         let jobs = sections.into_iter().filter_map(|(kind, all)| {
             Some((kind, jobs::parse(kind, all?, directory, &mut problems)))
@@ -111,7 +112,7 @@ impl Spec {
             && spec.schemas.is_none()
             && spec.jobs.is_empty()
         {
-            let message = "the file has no topics, brokers, acls, quotas, schemas, sinks, indexes, transforms or views: start with `tailwater apply export`";
+            let message = "the file has no topics, brokers, acls, quotas, schemas, sinks, indexes, transforms, views or cdc: start with `tailwater apply export`";
             problems.push(Problem::new(&[], message.to_owned()));
         }
         if problems.is_empty() {

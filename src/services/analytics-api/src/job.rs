@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{IndexSpec, SinkSpec, TransformSpec, ViewSpec};
+use crate::{CdcSpec, IndexSpec, SinkSpec, SourceStatus, TransformSpec, ViewSpec};
 
 /// The start of the names of all state topics.
 pub const STATE_TOPIC_PREFIX: &str = "_tailwater-state-";
@@ -21,16 +21,24 @@ pub enum JobKind {
     Transform,
     /// A job that maintains the result of an SQL query in a topic.
     View,
+    /// A job that captures the changes of database tables in topics.
+    Cdc,
 }
 
 impl JobKind {
     /// All kinds.
-    pub const ALL: [Self; 4] = [Self::Sink, Self::Index, Self::Transform, Self::View];
+    pub const ALL: [Self; 5] = [
+        Self::Sink,
+        Self::Index,
+        Self::Transform,
+        Self::View,
+        Self::Cdc,
+    ];
 
     /// Returns whether such a job writes to topics, and has a state topic.
     #[must_use]
     pub fn is_processor(self) -> bool {
-        matches!(self, Self::Transform | Self::View)
+        matches!(self, Self::Transform | Self::View | Self::Cdc)
     }
 
     /// Returns the plural, as in `/v1/sinks` and `tailwater sinks`.
@@ -41,6 +49,7 @@ impl JobKind {
             Self::Index => "indexes",
             Self::Transform => "transforms",
             Self::View => "views",
+            Self::Cdc => "cdc",
         }
     }
 }
@@ -58,7 +67,7 @@ pub struct JobSpec {
     /// The name: up to 100 letters, digits, `.`, `_` and `-`.
     pub name: String,
     /// The topic that the job reads. A sink can have several, separated by commas, in which `*` matches any characters.
-    /// A transform can have several names. The service sets those of a view.
+    /// A transform can have several names. The service sets those of a view, and a capture has none.
     #[serde(default)]
     pub topic: String,
     /// The position at which the job starts to read.
@@ -90,6 +99,8 @@ pub enum JobOutput {
     Transform(Box<TransformSpec>),
     /// A materialized view.
     View(Box<ViewSpec>),
+    /// The changes of database tables.
+    Cdc(Box<CdcSpec>),
 }
 
 impl JobSpec {
@@ -101,21 +112,29 @@ impl JobSpec {
             JobOutput::Index(_) => JobKind::Index,
             JobOutput::Transform(_) => JobKind::Transform,
             JobOutput::View(_) => JobKind::View,
+            JobOutput::Cdc(_) => JobKind::Cdc,
         }
     }
 
     /// Returns the topics to which the job writes its results, late records and dead letters.
     #[must_use]
-    pub fn written_topics(&self) -> Vec<&str> {
-        let own = match &self.output {
-            JobOutput::Transform(transform) => Vec::from_iter(&transform.outputs),
-            JobOutput::View(view) => [&self.name].into_iter().chain(&view.late_topic).collect(),
+    pub fn written_topics(&self) -> Vec<String> {
+        let mut topics = match &self.output {
+            JobOutput::Transform(transform) => transform.outputs.clone(),
+            JobOutput::View(view) => [&self.name]
+                .into_iter()
+                .chain(&view.late_topic)
+                .cloned()
+                .collect(),
+            JobOutput::Cdc(cdc) => cdc
+                .tables
+                .iter()
+                .map(|it| CdcSpec::topic(&self.name, it))
+                .collect(),
             JobOutput::Sink(_) | JobOutput::Index(_) => Vec::new(),
         };
-        own.into_iter()
-            .chain(&self.dead_letter_topic)
-            .map(String::as_str)
-            .collect()
+        topics.extend(self.dead_letter_topic.clone());
+        topics
     }
 
     /// Returns the name of a processor's state topic, which is also its transactional ID. No processor's name has `..`, so an ACL
@@ -136,7 +155,7 @@ impl JobSpec {
     pub fn is_privileged(&self) -> bool {
         self.credentials_secret.is_some()
             || match &self.output {
-                JobOutput::Sink(_) => true,
+                JobOutput::Sink(_) | JobOutput::Cdc(_) => true,
                 JobOutput::Index(index) => index.is_privileged(),
                 JobOutput::Transform(_) | JobOutput::View(_) => false,
             }
@@ -154,6 +173,7 @@ impl JobSpec {
             (JobOutput::Index(_), JobOutput::Index(_)) => None,
             (JobOutput::Transform(_), JobOutput::Transform(_)) => None,
             (JobOutput::View(old), JobOutput::View(new)) => (old.sql != new.sql).then_some("sql"),
+            (JobOutput::Cdc(old), JobOutput::Cdc(new)) => old.immutable_difference(new),
             _ => Some("kind"),
         }
     }
@@ -237,6 +257,9 @@ pub struct JobStatus {
     /// Written records of which a value fit no column, and is in `_overflow`.
     #[serde(default)]
     pub records_overflowed: u64,
+    /// The size of the data files that a sink has rewritten to merge or compact. A crash can leave the last commits uncounted.
+    #[serde(default)]
+    pub bytes_rewritten: u64,
     /// Records that a view has left out because they were behind its watermark.
     #[serde(default)]
     pub records_late: u64,
@@ -252,6 +275,9 @@ pub struct JobStatus {
     /// The size of a view's state on the instance's disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_bytes: Option<u64>,
+    /// A capture's progress in its database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<SourceStatus>,
     /// The time of the last commit, in Unix milliseconds.
     pub last_commit_ms: Option<i64>,
     /// The progress in each partition.

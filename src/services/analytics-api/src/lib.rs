@@ -10,6 +10,7 @@
 //! # Ok::<(), serde_json::Error>(())
 //! ```
 
+mod cdc;
 mod client;
 pub mod dead_letter;
 mod index;
@@ -22,6 +23,7 @@ mod sink;
 mod transform;
 mod view;
 
+pub use cdc::*;
 pub use client::{AnalyticsClient, AnalyticsError, QueryEvents};
 pub use index::*;
 pub use job::*;

@@ -69,8 +69,12 @@ impl JobSpec {
                 None => _ = settings.insert(key.clone(), value.clone()),
             }
         }
-        settings
-            .retain(|key, _| key != "module" && (key != "topic" || self.kind() != JobKind::View));
+        settings.retain(|key, _| {
+            !matches!(
+                (key.as_str(), self.kind()),
+                ("module", _) | ("topic", JobKind::View) | ("topic" | "start", JobKind::Cdc)
+            )
+        });
         settings
     }
 
@@ -83,6 +87,7 @@ impl JobSpec {
             JobOutput::Index(_) => "text".to_owned(),
             JobOutput::Transform(transform) => transform.outputs.join(","),
             JobOutput::View(_) => self.name.clone(),
+            JobOutput::Cdc(_) => format!("{}.*", self.name),
         }
     }
 }

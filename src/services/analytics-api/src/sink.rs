@@ -45,6 +45,12 @@ pub struct SinkSpec {
     /// Whether `_key` is text, decoded with its schema if it has one. `_raw_key` then has the bytes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub decode_keys: bool,
+    /// How records change the table. Versions that can only append reject this field, so the default is not stored.
+    #[serde(skip_serializing_if = "SinkMode::is_append")]
+    pub mode: SinkMode,
+    /// Whether the sink combines the small files of an Iceberg or Delta Lake table. [`SinkMode::Merge`] always does.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub compact: bool,
     /// The compression of the Parquet files.
     pub compression: SinkCompression,
     /// The time between commits, from 100 ms to a day. The default is a minute.
@@ -67,6 +73,8 @@ impl Default for SinkSpec {
             types: Vec::new(),
             exclude: Vec::new(),
             decode_keys: false,
+            mode: SinkMode::Append,
+            compact: false,
             compression: SinkCompression::default(),
             commit_interval_ms: 60_000,
             schema_mode: SchemaMode::default(),
@@ -89,6 +97,12 @@ impl SinkSpec {
             .unwrap_or_default()
     }
 
+    /// Returns whether the sink removes data files from its table.
+    #[must_use]
+    pub fn removes_files(&self) -> bool {
+        self.compact || !self.mode.is_append()
+    }
+
     pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         let settings = [
             ("iceberg", &self.iceberg, &new.iceberg),
@@ -102,6 +116,25 @@ impl SinkSpec {
             .into_iter()
             .find_map(|(name, old, new)| (old != new).then_some(name))
             .or((self.decode_keys != new.decode_keys).then_some("decode_keys"))
+            .or((self.mode != new.mode).then_some("mode"))
+    }
+}
+
+/// The way in which records change a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum SinkMode {
+    /// Each record adds a row.
+    Append,
+    /// Each record inserts, replaces or deletes the row with its key.
+    Merge,
+    /// The job's first commit removes all rows of the table, and each record adds a row.
+    Overwrite,
+}
+
+impl SinkMode {
+    fn is_append(&self) -> bool {
+        *self == Self::Append
     }
 }
 

@@ -1,7 +1,7 @@
 //! The analytics service: SQL, lakehouse sinks and search behind one address (docs/analytics.md).
 //!
 //! This crate only connects the parts. `tailwater-sql` executes queries, and `tailwater-jobs` runs the job types of
-//! `tailwater-lake`, `tailwater-search`, `tailwater-transforms` and SQL's views. All of them read topics through `tailwater-source`.
+//! `tailwater-cdc`, `tailwater-lake`, `tailwater-search`, `tailwater-transforms` and SQL's views. All of them read topics through `tailwater-source`.
 //!
 //! ```no_run
 //! # async fn run(config: tailwater_analytics::AnalyticsConfig) -> std::io::Result<()> {
@@ -25,6 +25,7 @@ use axum::http::StatusCode;
 use axum::middleware::map_request;
 use axum::response::Response;
 use tailwater_analytics_api::MODULE_BYTES_MAX;
+use tailwater_cdc::Captures;
 use tailwater_client::SaslCredentials;
 use tailwater_jobs::{
     CredentialsLoader, JobDirectory, JobRuntime, JobsConfig, Peers, ProcessorLimits, Secrets,
@@ -121,6 +122,7 @@ pub async fn serve(
         query_timeout: config.query_timeout,
     };
     let sql = SqlService::new(sql_config, &context)?;
+    let captures = Captures::new(secrets.clone(), config.registry.is_some());
     let jobs_config = JobsConfig {
         credentials: config.credentials,
         sasl_mechanisms: config.service.sasl_mechanisms,
@@ -131,6 +133,7 @@ pub async fn serve(
         processors: vec![
             Arc::new(Transforms::new(config.worker.service)),
             sql.views(),
+            Arc::new(captures),
         ],
         worker: config.worker,
         limits: ProcessorLimits {
@@ -172,6 +175,6 @@ async fn limit_body(request: Request) -> Result<Request, ServiceError> {
 }
 
 async fn unknown_path() -> Response {
-    let message = "unknown path; the analytics service has /v1/query, /v1/tables, /v1/search, /v1/lineage, /v1/sinks, /v1/indexes, /v1/transforms and /v1/views";
+    let message = "unknown path; the analytics service has /v1/query, /v1/tables, /v1/search, /v1/lineage, /v1/cdc, /v1/sinks, /v1/indexes, /v1/transforms and /v1/views";
     error_response(StatusCode::NOT_FOUND, 40400, message)
 }

@@ -141,6 +141,7 @@ impl Service for AnalyticsService {
         };
         match role {
             "transform" => run_processor(load, tailwater_transforms::open),
+            "cdc" => run_processor(load, tailwater_cdc::open),
             "view" => run_processor(load, tailwater_sql::open_view),
             tailwater_transforms::CHECK_ROLE => tailwater_transforms::run_check(),
             _ => tailwater_sql::run_worker(load),

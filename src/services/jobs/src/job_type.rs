@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tailwater_analytics_api::{ErrorPolicy, JobKind, JobSpec};
-use tailwater_client::{Client, Config, Tokio};
+use tailwater_client::{Client, Config, Record, Tokio};
 use tailwater_service::Caller;
 use tailwater_source::{Offsets, RecordChunk, RegistryClient, TopicSnapshot};
 use uuid::Uuid;
@@ -54,9 +54,19 @@ pub trait JobWriter: Send {
         0
     }
 
+    /// Returns the size of the files that commits have rewritten since the last call.
+    fn take_rewritten_bytes(&mut self) -> u64 {
+        0
+    }
+
     /// Returns a warning about settings that do not suit the records since the last call.
     fn take_warning(&mut self) -> Option<String> {
         None
+    }
+
+    /// Returns how many of the last `records`, a few at most, must be written together with the one after them.
+    fn incomplete_records(&self, _records: &[Record]) -> usize {
+        0
     }
 
     /// Adds records to the next commit, and returns those that it cannot process, in order. If

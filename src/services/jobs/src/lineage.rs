@@ -33,7 +33,7 @@ fn job_edges<'a>(spec: &JobSpec, inputs: impl IntoIterator<Item = &'a str>) -> V
     let outputs = spec
         .written_topics()
         .into_iter()
-        .map(|it| node(NodeKind::Topic, it))
+        .map(|it| node(NodeKind::Topic, &it))
         .chain(table);
     let inputs = inputs.into_iter().map(|it| LineageEdge {
         from: node(NodeKind::Topic, it),
@@ -80,7 +80,7 @@ fn take_reachable(
     reached
 }
 
-/// Checks that a job with these settings makes no cycle with `jobs`, and that only a view writes to its topic.
+/// Checks that a job with these settings makes no cycle with `jobs`, and that only a view or a capture writes to its topics.
 pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobError> {
     let others = jobs.iter().filter(|it| {
         (it.settings.spec.kind(), &it.settings.spec.name) != (spec.kind(), &spec.name)
@@ -88,12 +88,23 @@ pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobE
     let mut pairs = others
         .clone()
         .flat_map(|it| [(spec, &it.settings.spec), (&it.settings.spec, spec)]);
-    if let Some((view, _)) = pairs.find(|(view, other)| {
-        view.kind() == JobKind::View && other.written_topics().contains(&&*view.name)
-    }) {
+    let conflict = |(owner, other): (&JobSpec, &JobSpec)| {
+        let (kind, owned) = match owner.kind() {
+            JobKind::View => ("view", vec![owner.name.clone()]),
+            JobKind::Cdc => ("capture", owner.written_topics()),
+            _ => return None,
+        };
+        Some((
+            kind,
+            other
+                .written_topics()
+                .into_iter()
+                .find(|it| owned.contains(it))?,
+        ))
+    };
+    if let Some((kind, topic)) = pairs.find_map(conflict) {
         return Err(JobError::Invalid(format!(
-            "a view and another job cannot both write to topic {}",
-            view.name
+            "a {kind} and another job cannot both write to topic {topic}"
         )));
     }
     let (mut edges, job) = (

@@ -4,7 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use std::sync::atomic::Ordering;
-use tailwater_analytics_api::{JobSpec, JobState, JobStatus};
+use tailwater_analytics_api::{JobKind, JobSpec, JobState, JobStatus};
 use tailwater_service::ServiceContext;
 
 type Labels = [(&'static str, String); 2];
@@ -18,6 +18,8 @@ pub(crate) struct JobMetrics {
     overflowed: Family<Labels, Counter>,
     late: Family<Labels, Counter>,
     state_bytes: Family<Labels, Gauge>,
+    lag_bytes: Family<Labels, Gauge>,
+    retained_bytes: Family<Labels, Gauge>,
 }
 
 fn labels(spec: &JobSpec) -> Labels {
@@ -65,19 +67,43 @@ impl JobMetrics {
             "Size of a view's local state",
             metrics.state_bytes.clone(),
         );
+        context.register_metric(
+            "job_source_lag_bytes",
+            "Size of the database's log that a running capture has not committed yet",
+            metrics.lag_bytes.clone(),
+        );
+        context.register_metric(
+            "job_source_retained_bytes",
+            "Size of the log that the database retains for a running capture",
+            metrics.retained_bytes.clone(),
+        );
         metrics
     }
 
     pub(crate) fn update(&self, spec: &JobSpec, status: &JobStatus) {
         let labels = labels(spec);
-        self.lag.get_or_create(&labels).set(status.lag());
+        if spec.kind() != JobKind::Cdc {
+            self.lag.get_or_create(&labels).set(status.lag());
+        }
         self.failing
             .get_or_create(&labels)
             .set(matches!(status.state, JobState::Retrying | JobState::Failed).into());
-        if let Some(bytes) = status.state_bytes {
-            self.state_bytes
-                .get_or_create(&labels)
-                .set(bytes.cast_signed());
+        let source = status
+            .source
+            .as_ref()
+            .filter(|_| status.state == JobState::Running);
+        for (gauges, bytes) in [
+            (&self.state_bytes, status.state_bytes),
+            (&self.lag_bytes, source.and_then(|it| it.lag_bytes())),
+            (
+                &self.retained_bytes,
+                source.and_then(|it| it.retained_bytes),
+            ),
+        ] {
+            match bytes {
+                Some(bytes) => _ = gauges.get_or_create(&labels).set(bytes.cast_signed()),
+                None => _ = gauges.remove(&labels),
+            }
         }
         for (counters, count) in [
             (&self.late, status.records_late),
@@ -101,5 +127,7 @@ impl JobMetrics {
         self.overflowed.remove(&labels);
         self.late.remove(&labels);
         self.state_bytes.remove(&labels);
+        self.lag_bytes.remove(&labels);
+        self.retained_bytes.remove(&labels);
     }
 }

@@ -153,7 +153,7 @@ fn offsets_to_store(
         StartPosition::Earliest => topic.start_offsets(),
         StartPosition::Latest => topic.end_offsets(),
     };
-    match spec.has_several_topics() {
+    match spec.has_several_topics() || topics.is_empty() {
         true => (
             Offsets::new(),
             topics.iter().map(|it| (it.id, offsets(it))).collect(),
@@ -254,7 +254,7 @@ impl JobRequest {
         let (start_offsets, start_offsets_by_topic) = offsets_to_store(&spec, &topics, spec.start);
         let mut definition = Definition {
             owner,
-            topic_id: match spec.has_several_topics() {
+            topic_id: match spec.has_several_topics() || topics.is_empty() {
                 true => Uuid::nil(),
                 false => topics[0].id,
             },
@@ -333,6 +333,10 @@ impl JobRequest {
             let _paused = self
                 .change("pause", &job, |settings| settings.is_paused = true)
                 .await?;
+            self.runtime
+                .processor_type(self.kind)
+                .release(job.id, &job.settings.spec)
+                .await?;
             Box::pin(provision::delete_own_topics(
                 &mut *self.caller.client().await?,
                 &job.definition.own_topics,
@@ -351,10 +355,22 @@ impl JobRequest {
         old: Option<&JobSpec>,
     ) -> Result<Prepared> {
         let mut prepared = Prepared::default();
-        if self.kind == JobKind::Transform {
-            // The caller is authorized before the program is parsed. Planning a view does that itself.
+        if matches!(self.kind, JobKind::Transform | JobKind::Cdc) {
+            // The caller is authorized before a program is parsed or a host is contacted. Planning a view does that itself.
             validation::check_spec(&self.runtime, spec)?;
             access::check_settings(&self.caller, operation, spec).await?;
+        }
+        if self.kind == JobKind::Cdc {
+            // Preparing it changes the database.
+            if old.is_none() {
+                self.check_room(&spec.name, self.caller.name(), false)?;
+            }
+            Box::pin(provision::check_unused(
+                &mut *self.caller.client().await?,
+                spec,
+                old,
+            ))
+            .await?;
         }
         if self.kind.is_processor() {
             prepared = self
@@ -446,6 +462,15 @@ impl JobRequest {
             job.status.error.get_or_insert(format!(
                 "its input is out of date; see `tailwater views status {view}`"
             ));
+        }
+        if self.kind.is_processor() {
+            let _ = timeout_at(
+                deadline,
+                self.runtime
+                    .processor_type(self.kind)
+                    .refresh(stored.id, &mut job),
+            )
+            .await;
         }
         let names = topics::known(&job.spec, &job.status);
         let may_read = access::may_read(&self.caller, &names).await?;

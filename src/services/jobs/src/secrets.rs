@@ -8,7 +8,7 @@ use crate::JobError;
 use crate::validation::check_name;
 
 /// A directory with one file for each secret, as Docker and Kubernetes mount them. Jobs can read no other file.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub struct Secrets {
     directory: Option<PathBuf>,
 }

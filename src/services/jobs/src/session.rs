@@ -1,12 +1,13 @@
 //! One attempt to run a job on one of its topics: from opening its output until an error or a stop.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tailwater_analytics_api::{JobSpec, JobState, JobStatus, PartitionProgress};
 use tailwater_service::lock;
-use tailwater_source::{Offsets, RecordChunk, SourceError, TopicReader, TopicSnapshot};
+use tailwater_source::{Offsets, Record, RecordChunk, SourceError, TopicReader, TopicSnapshot};
 use tokio::time::Instant;
 
 use crate::counts::{CommitId, RecordCounts};
@@ -35,6 +36,8 @@ pub(crate) struct Session<'a> {
     dead_letters: Option<DeadLetters>,
     committed: Offsets,
     positions: Offsets,
+    /// The records after `positions` that wait for the rest of their change, by partition.
+    held: BTreeMap<i32, Vec<Record>>,
     /// The counts since the last commit.
     counts: RecordCounts,
     commit_due: Instant,
@@ -95,6 +98,7 @@ impl<'a> Session<'a> {
             dead_letters: None,
             committed,
             positions: Offsets::new(),
+            held: BTreeMap::new(),
             counts: RecordCounts::default(),
             commit_due: Instant::now() + writer.commit_interval(),
             refresh_due: Instant::now(),
@@ -125,6 +129,7 @@ impl<'a> Session<'a> {
             match self.reader.poll(POLL_WAIT).await {
                 // A record that was produced after the job was paused must not be written.
                 Ok(Some(chunk)) if !self.runner.is_stopping() => {
+                    let chunk = self.whole_changes(chunk);
                     self.write(Arc::new(chunk)).await?
                 }
                 Ok(_) => {}
@@ -189,6 +194,7 @@ impl<'a> Session<'a> {
             }
             if current != Some(position) {
                 self.positions.insert(partition, position);
+                self.held.remove(&partition);
                 self.reader.assign(partition, position..i64::MAX);
             }
         }
@@ -197,6 +203,17 @@ impl<'a> Session<'a> {
         self.report_committed();
         self.refresh_due = Instant::now() + REFRESH_INTERVAL;
         self.writer.maintain(&topic.start_offsets()).await
+    }
+
+    /// Moves the ends of a chunk so that no commit divides a change.
+    fn whole_changes(&mut self, mut chunk: RecordChunk) -> RecordChunk {
+        let held = self.held.entry(chunk.partition).or_default();
+        chunk.records.splice(..0, held.drain(..));
+        *held = chunk
+            .records
+            .split_off(chunk.records.len() - self.writer.incomplete_records(&chunk.records));
+        chunk.next_offset = held.first().map_or(chunk.next_offset, |it| it.offset);
+        chunk
     }
 
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<(), JobError> {
@@ -270,6 +287,7 @@ impl<'a> Session<'a> {
         self.commit_due = Instant::now() + self.writer.commit_interval();
         {
             let mut status = lock(&self.runner.status);
+            status.bytes_rewritten += self.writer.take_rewritten_bytes();
             // A warning about lost records matters more.
             status.warning = status.warning.take().or(self
                 .writer

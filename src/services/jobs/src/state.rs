@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tailwater_analytics_api::{Job, JobKind, JobSpec, JobState, JobStatus};
+use tailwater_analytics_api::{Job, JobKind, JobOutput, JobSpec, JobState, JobStatus};
 use tailwater_client::Record;
 use tailwater_source::Offsets;
 use tokio::time::Instant;
@@ -346,7 +346,11 @@ impl ClusterState {
     /// Balances the processors or the other jobs. All versions must reach the same result for the latter.
     fn claimable_among(&self, instance: Uuid, are_processors: bool) -> Vec<Uuid> {
         let mut jobs = self.jobs();
-        jobs.retain(|job| job.settings.spec.kind().is_processor() == are_processors);
+        jobs.retain(|job| match &job.settings.spec.output {
+            // The versions without processors cannot parse such a sink either.
+            JobOutput::Sink(sink) => sink.removes_files() == are_processors,
+            _ => job.settings.spec.kind().is_processor() == are_processors,
+        });
         let able = self
             .instances
             .iter()

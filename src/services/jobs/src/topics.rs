@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tailwater_analytics_api::{JobSpec, JobStatus};
+use tailwater_analytics_api::{JobKind, JobSpec, JobStatus};
 use tailwater_client::{Client, Tokio};
 use tailwater_security::Operation;
 
@@ -10,7 +10,10 @@ use crate::JobError;
 
 /// Returns the names and patterns in a job's `topic`.
 pub(crate) fn selectors(spec: &JobSpec) -> impl Iterator<Item = &str> {
-    spec.topic.split(',').map(str::trim)
+    spec.topic
+        .split(',')
+        .map(str::trim)
+        .filter(|_| spec.kind() != JobKind::Cdc)
 }
 
 /// Returns the topics that a job names, and the existing ones that its patterns match and the client may read. A pattern

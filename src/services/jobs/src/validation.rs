@@ -15,6 +15,7 @@ use crate::{JobError, JobRuntime, log, topics};
 const NAME_BYTES_MAX: usize = 100;
 /// Maximum inputs of a processor, and maximum topics that it writes to.
 const TOPICS_MAX: usize = 32;
+const CAPTURED_TABLES_MAX: usize = 256;
 /// The room for the headers that a dead letter has in addition to the original's.
 const HEADER_BYTES: i32 = 16 << 10;
 
@@ -39,15 +40,20 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<(), JobError> {
 pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), JobError> {
     check_name(&spec.kind().to_string(), &spec.name)?;
     let written = spec.written_topics();
-    let is_internal = |topic: &&str| {
-        [log::TOPIC, "_schemas"].contains(topic)
+    let is_internal = |topic: &String| {
+        [log::TOPIC, "_schemas"].contains(&topic.as_str())
             || topic.starts_with("__")
             || topic.starts_with(STATE_TOPIC_PREFIX)
     };
-    if spec.kind().is_processor() && written.len().max(topics::selectors(spec).count()) > TOPICS_MAX
+    let topics_max = if spec.kind() == JobKind::Cdc {
+        CAPTURED_TABLES_MAX
+    } else {
+        TOPICS_MAX
+    };
+    if spec.kind().is_processor() && written.len().max(topics::selectors(spec).count()) > topics_max
     {
         return Err(JobError::Invalid(format!(
-            "a {} can read {TOPICS_MAX} topics and write to as many",
+            "a {} can read {topics_max} topics or tables, and write to as many topics",
             spec.kind()
         )));
     }

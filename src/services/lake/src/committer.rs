@@ -1,19 +1,75 @@
 //! The interface of a table format.
 
+use std::sync::Arc;
+
 use arrow::datatypes::SchemaRef;
 use async_trait::async_trait;
 use bytes::Bytes;
 use tailwater_jobs::JobError;
 use tailwater_source::Offsets;
+use uuid::Uuid;
 
 use crate::error::Result;
 use crate::files::DataFile;
+use crate::location::Location;
 use crate::partitioning::PartitionField;
 
 /// Maximum attempts of a commit that conflicts with unrelated ones, such as compactions.
 pub(crate) const COMMIT_ATTEMPTS_MAX: usize = 5;
 
-/// The commit protocol of a table format. A committer is not used again after an error or a cancelled call.
+/// Maximum number of data files in a table from which a sink removes any.
+pub(crate) const STORED_FILES_MAX: usize = 200_000;
+
+pub(crate) fn too_many_files() -> JobError {
+    JobError::Fatal(format!(
+        "the table has more than {STORED_FILES_MAX} data files; compact it with another engine"
+    ))
+}
+
+pub(crate) fn only_appends() -> JobError {
+    JobError::Invalid(
+        "--mode merge, --mode overwrite and --compact need --iceberg or --delta".to_owned(),
+    )
+}
+
+/// A data file that is part of a table.
+#[derive(Debug)]
+pub(crate) struct StoredFile {
+    /// The name below the table's location.
+    pub name: String,
+    /// What a committer needs to remove it: the URL of its Iceberg manifest, or its path as the Delta log spells it.
+    pub reference: Arc<str>,
+    pub size_bytes: u64,
+    /// The number of rows, or 0 if a Delta writer has not recorded it.
+    pub rows: u64,
+    /// A text that the files of one partition share.
+    pub partition: String,
+    /// The names and values of the partition columns that are not in the file.
+    pub constants: Vec<(String, Option<String>)>,
+    /// The bounds of `_key`, if they are known and it has no nulls.
+    pub key_bounds: Option<(String, String)>,
+}
+
+/// The kind of a commit. All but an append require that the table has not changed since [`Committer::files`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Append,
+    Merge,
+    /// All files are removed.
+    Overwrite,
+    /// The table's rows stay the same.
+    Compact,
+}
+
+/// The files that one commit adds and removes.
+pub(crate) struct FileChanges {
+    pub operation: Operation,
+    pub added: Vec<DataFile>,
+    pub removed: Vec<Arc<StoredFile>>,
+}
+
+/// The commit protocol of a table format. A committer is not used again after a cancelled call or an error, other than the
+/// conflict of a compaction.
 #[async_trait]
 pub(crate) trait Committer: Send + Sync {
     /// Returns the topic's offsets as of the opening or this committer's last commit.
@@ -26,12 +82,27 @@ pub(crate) trait Committer: Send + Sync {
     /// If another writer was faster, [`Self::schema`] can become that writer's instead.
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()>;
 
+    /// Replaces storage credentials that could expire during the next uploads.
+    async fn renew_credentials(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     /// Stores a file where readers do not see it yet.
     async fn upload(&self, file: &DataFile, bytes: Bytes) -> Result<()>;
 
-    /// Atomically adds uploaded files and stores `offsets`, if the table still has [`Self::offsets`]. After an error the
+    /// Returns whether the table has no commit of [`TableOptions::overwriting_job`] yet.
+    fn must_overwrite(&self) -> bool {
+        false
+    }
+
+    /// Returns the table's location and its current data files.
+    async fn files(&mut self) -> Result<(Location, Vec<Arc<StoredFile>>)> {
+        Err(only_appends())
+    }
+
+    /// Atomically changes the files and stores `offsets`, if the table still has [`Self::offsets`]. After an error the
     /// commit may or may not take effect, so the files must not be deleted.
-    async fn commit(&mut self, files: Vec<DataFile>, offsets: &Offsets) -> Result<()>;
+    async fn commit(&mut self, changes: FileChanges, offsets: &Offsets) -> Result<()>;
 
     /// Checks that the table has kept the last commit. Only a catalog can acknowledge one and then overwrite it.
     async fn verify(&mut self) -> Result<()> {
@@ -45,9 +116,19 @@ pub(crate) struct TableOptions {
     /// The key of the offsets in the table, `TOPIC.TOPIC_ID`. It does not name the job, so a new job continues them.
     pub source: String,
     pub partitioning: Vec<PartitionField>,
+    /// Whether [`Committer::files`] may be called.
+    pub removes_files: bool,
+    /// The ID of the job, if its first commit replaces all rows.
+    pub overwriting_job: Option<Uuid>,
 }
 
 impl TableOptions {
+    /// Returns the key that marks a table as overwritten by this job.
+    pub(crate) fn overwrite_marker(&self) -> Option<String> {
+        self.overwriting_job
+            .map(|id| format!("tailwater.overwritten-by.{id}"))
+    }
+
     pub(crate) fn partition_names(&self) -> Vec<String> {
         self.partitioning.iter().map(PartitionField::name).collect()
     }

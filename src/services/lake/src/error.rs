@@ -1,8 +1,10 @@
 //! Conversions to [`JobError`], whose variant decides whether a sink retries.
 
 use std::fmt::Display;
+use std::sync::{Arc, Mutex};
 
 use tailwater_jobs::JobError;
+use tailwater_service::lock;
 
 pub(crate) type Result<T, E = JobError> = std::result::Result<T, E>;
 
@@ -23,6 +25,15 @@ pub(crate) fn conflict() -> JobError {
     JobError::Conflict(
         "another writer has changed the table; continuing from the offsets in the table".to_owned(),
     )
+}
+
+/// Runs [`blocking`] work on shared state.
+pub(crate) async fn with_locked<S: Send + 'static, T: Send + 'static>(
+    state: &Arc<Mutex<S>>,
+    work: impl FnOnce(&mut S) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let state = Arc::clone(state);
+    blocking(move || work(&mut lock(&state))).await
 }
 
 /// Starts CPU-bound or blocking work at once, and returns a future of its result.

@@ -20,7 +20,7 @@ use crate::partitioning::Partition;
 
 /// The number of columns in all open files above which no further file is opened. Each has its own buffers and codec.
 const OPEN_COLUMNS_MAX: usize = 128;
-/// The number of leading columns that get statistics in the table's metadata, besides the offset and the timestamp.
+/// The number of leading columns that get statistics in the table's metadata, besides the key, offset and timestamp.
 const STATISTICS_COLUMNS_MAX: usize = 16;
 const BOUND_BYTES_MAX: usize = 64;
 const GATHERED_ROWS_MAX: usize = 8192;
@@ -196,8 +196,12 @@ fn statistics(
         let index = leaves.get_column_root_idx(leaf);
         let field = &schema.fields()[index];
         let is_wanted = index < STATISTICS_COLUMNS_MAX
-            || [tailwater_table::OFFSET, tailwater_table::TIMESTAMP]
-                .contains(&field.name().as_str());
+            || [
+                tailwater_table::KEY,
+                tailwater_table::OFFSET,
+                tailwater_table::TIMESTAMP,
+            ]
+            .contains(&field.name().as_str());
         if !is_wanted || field.data_type().is_nested() {
             return None;
         }

@@ -12,14 +12,18 @@
 //! ```
 
 mod committer;
+mod compaction;
 mod delta;
 mod error;
 mod files;
 mod iceberg;
 mod location;
+mod merge;
+mod output;
 mod partitioning;
 mod plain;
 mod rows;
+mod scan;
 mod sinks;
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,7 @@
 //! The directory or bucket prefix that holds a table.
 
 use std::ffi::OsString;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -130,6 +131,18 @@ impl Location {
             Some(body) if body.len() == size => Ok(Some(body.into())),
             _ => Err(self.unavailable(&format!("the response for {name} has the wrong length"))),
         }
+    }
+
+    /// Reads parts of a file, which have `size_bytes` in total.
+    pub(crate) async fn get_ranges(
+        &self,
+        name: &str,
+        ranges: &[Range<u64>],
+        size_bytes: usize,
+    ) -> Result<Vec<Bytes>> {
+        self.request(size_bytes, self.store.get_ranges(&self.path(name)?, ranges))
+            .await?
+            .ok_or_else(|| self.unavailable(&format!("{name} does not exist")))
     }
 
     pub(crate) async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {

@@ -17,7 +17,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tailwater_source::Offsets;
 
-use crate::committer::{Committer, TableOptions};
+use crate::committer::{Committer, FileChanges, TableOptions};
 use crate::delta::schema;
 use crate::error::{OrFatal, Result, conflict};
 use crate::files::DataFile;
@@ -193,7 +193,7 @@ impl Committer for PlainCommitter {
             .await
     }
 
-    async fn commit(&mut self, files: Vec<DataFile>, offsets: &Offsets) -> Result<()> {
+    async fn commit(&mut self, changes: FileChanges, offsets: &Offsets) -> Result<()> {
         let commit = PlainCommit {
             offsets: offsets.clone(),
             schema: self
@@ -202,7 +202,8 @@ impl Committer for PlainCommitter {
                 .map(|columns| schema::format(columns.fields()))
                 .transpose()?,
             partition_columns: self.options.partition_names(),
-            files: files
+            files: changes
+                .added
                 .iter()
                 .map(|file| (self.staging_key(file), self.options.hive_name(file)))
                 .collect(),

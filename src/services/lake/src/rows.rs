@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use arrow::array::{Array as _, RecordBatch};
 use arrow::datatypes::{Schema, SchemaRef};
-use tailwater_analytics_api::{SchemaMode, SinkSpec};
+use tailwater_analytics_api::{SchemaMode, SinkMode, SinkSpec};
 use tailwater_jobs::{JobError, Rejection};
 use tailwater_source::{Record, RecordChunk, RegistryClient};
-use tailwater_table::{AppendError, BatchBuilder, OVERFLOW, SinkRules, TableSchema, TopicTypes};
+use tailwater_table::{
+    AppendError, BatchBuilder, KEY, OVERFLOW, SinkRules, TOMBSTONE, TableSchema, TopicTypes,
+};
 
 use crate::error::{OrFatal, Result};
 use crate::files::PartitionedBatch;
@@ -19,7 +21,7 @@ const LOOKAHEAD_RECORDS: usize = 256;
 
 /// The settings of a [`RowDecoder`].
 pub(crate) struct RowOptions {
-    topic: String,
+    pub topic: String,
     pub registry: Option<RegistryClient>,
     pub rules: Arc<SinkRules>,
     pub stops_at_rejection: bool,
@@ -32,6 +34,8 @@ pub(crate) struct RowOptions {
 #[derive(Default)]
 pub(crate) struct DecodedRows {
     pub rows: Option<PartitionedBatch>,
+    /// Each row's position in the chunk.
+    pub indices: Vec<usize>,
     pub rejections: Vec<Rejection>,
     /// The number of rows with a value in `_overflow`.
     pub overflowed: u64,
@@ -59,7 +63,7 @@ fn outcome(appended: Result<(), AppendError>, success: Outcome) -> Result<Outcom
 
 /// The decoder of one sink. Its methods block.
 pub(crate) struct RowDecoder {
-    options: RowOptions,
+    pub options: Arc<RowOptions>,
     /// Records from all over the topic, for the first schema.
     sample: Vec<Record>,
     table: Option<(TableSchema, BatchBuilder)>,
@@ -70,7 +74,7 @@ pub(crate) struct RowDecoder {
 impl RowDecoder {
     pub(crate) fn new(options: RowOptions, sample: Vec<Record>) -> Self {
         Self {
-            options,
+            options: Arc::new(options),
             sample,
             table: None,
             warning: None,
@@ -86,6 +90,12 @@ impl RowDecoder {
             return Ok(());
         }
         let options = &self.options;
+        let has_binary_keys = schema
+            .field_with_name(KEY)
+            .is_ok_and(|it| !it.data_type().is_string());
+        if options.rules.merges && (has_binary_keys || schema.index_of(TOMBSTONE).is_ok()) {
+            return Err(format!("it has {TOMBSTONE} or a binary {KEY}, like that of an appending sink; use a new table")).or_fatal("merge into the table");
+        }
         let schema =
             TableSchema::from_arrow(schema, &options.rules).or_fatal("write to the table")?;
         let builder = BatchBuilder::new(&schema, None, &options.topic, options.registry.clone());
@@ -97,7 +107,8 @@ impl RowDecoder {
     pub(crate) fn decode(&mut self, chunk: &RecordChunk, start: usize) -> Result<DecodedRows> {
         let mut decoded = DecodedRows {
             next: start,
-            new_schema: self.schema_with_topic(),
+            new_schema: self.required_schema(),
+
             ..DecodedRows::default()
         };
         // The records before `examined` have already had their say about the columns.
@@ -135,7 +146,7 @@ impl RowDecoder {
                 .warning
                 .take()
                 .or_else(|| self.options.missing_time_warning(&rows.batch));
-            decoded.rows = Some(rows);
+            (decoded.rows, decoded.indices) = (Some(rows), indices);
         }
         decoded.rejections.sort_by_key(|rejection| rejection.index);
         if self.options.stops_at_rejection && !decoded.rejections.is_empty() {
@@ -145,13 +156,10 @@ impl RowDecoder {
         Ok(decoded)
     }
 
-    /// Returns the schema with `_topic`, if an existing table lacks that column and needs it.
-    fn schema_with_topic(&self) -> Option<SchemaRef> {
-        let (schema, _) = self
-            .table
-            .as_ref()
-            .filter(|_| self.options.rules.has_topic)?;
-        let extended = schema.with_topic_column();
+    /// Returns a new schema if an existing table lacks metadata columns that the sink needs.
+    pub(crate) fn required_schema(&self) -> Option<SchemaRef> {
+        let (schema, _) = self.table.as_ref()?;
+        let extended = schema.with_required_columns();
         (extended.arrow() != schema.arrow()).then(|| extended.arrow().clone())
     }
 
@@ -167,12 +175,12 @@ impl RowDecoder {
             let unmatched = options
                 .rules
                 .unmatched_paths(options.registry.clone(), records);
-            self.warning = (!unmatched.is_empty()).then(|| {
-                format!(
+            if !unmatched.is_empty() {
+                self.warning.get_or_insert(format!(
                     "these fields of --exclude or --type were not in the first records: {}",
                     unmatched.join(", ")
-                )
-            });
+                ));
+            }
             return self.first_schema(following);
         };
         let (options, record) = (&self.options, &following[0]);
@@ -265,6 +273,7 @@ impl RowOptions {
             promotes_types: spec.iceberg.is_some(),
             has_overflow: spec.schema_mode == SchemaMode::AddColumns,
             decodes_keys: spec.decode_keys,
+            merges: spec.mode == SinkMode::Merge,
             ..SinkRules::default()
         };
         for hint in &spec.types {
@@ -312,7 +321,7 @@ impl RowOptions {
     /// Groups rows by partition. `indices` has each row's position in the chunk.
     fn partition(
         &self,
-        mut batch: RecordBatch,
+        batch: RecordBatch,
         indices: &[usize],
         rejections: &mut Vec<Rejection>,
     ) -> Result<PartitionedBatch> {
@@ -340,6 +349,21 @@ impl RowOptions {
                 }
             }
         }
+        Ok(PartitionedBatch { batch, partitions })
+    }
+
+    /// Groups rows by partition, none of which may be left out.
+    pub(crate) fn partition_all(&self, batch: RecordBatch) -> Result<PartitionedBatch> {
+        let (indices, mut rejections) = (Vec::from_iter(0..batch.num_rows()), Vec::new());
+        let rows = self.partition(batch, &indices, &mut rejections)?;
+        rejections
+            .pop()
+            .map_or(Ok(rows), |it| Err(it.reason))
+            .or_fatal("rewrite a row of the table")
+    }
+
+    /// Removes the columns that files do not store.
+    pub(crate) fn omit_partition_columns(&self, batch: &mut RecordBatch) {
         for field in self.partitioning.iter().filter(|by| !by.is_derived()) {
             if self.omits_partition_columns
                 && let Ok(index) = batch.schema_ref().index_of(&field.column)
@@ -347,6 +371,5 @@ impl RowOptions {
                 batch.remove_column(index);
             }
         }
-        Ok(PartitionedBatch { batch, partitions })
     }
 }

@@ -5,16 +5,16 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use tailwater_analytics_api::{JobKind, JobOutput, JobSpec, SinkSpec};
+use tailwater_analytics_api::{JobKind, JobOutput, JobSpec, SinkMode, SinkSpec};
 use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Secrets};
 use tailwater_service::Caller;
 use tailwater_source::TopicReader;
 
-use crate::committer::{Committer, TableOptions};
+use crate::committer::{Committer, TableOptions, only_appends};
 use crate::delta::DeltaCommitter;
 use crate::error::{Result, blocking};
 use crate::iceberg::{IcebergCommitter, RestCatalog};
-use crate::location::{Location, StorageVariables};
+use crate::location::Location;
 use crate::plain::PlainCommitter;
 use crate::rows::{RowDecoder, RowOptions};
 use crate::writer::SinkWriter;
@@ -29,7 +29,7 @@ pub struct Sinks {
 
 /// A configured client for a table, which has sent no request yet.
 pub(crate) enum Destination {
-    Iceberg(Box<RestCatalog>, StorageVariables),
+    Iceberg(Box<RestCatalog>),
     Delta(Location),
     Plain(Location),
 }
@@ -63,10 +63,11 @@ impl Sinks {
                     spec.table.clone().unwrap_or_default(),
                     spec.warehouse.clone(),
                 );
-                let catalog =
-                    blocking(move || RestCatalog::new(&url, &table, warehouse, credentials))
-                        .await?;
-                Ok(Destination::Iceberg(Box::new(catalog), variables))
+                let catalog = blocking(move || {
+                    RestCatalog::new(&url, &table, warehouse, credentials, variables)
+                })
+                .await?;
+                Ok(Destination::Iceberg(Box::new(catalog)))
             }
             (None, ..) if has_catalog_settings => Err(JobError::Invalid(
                 "--table, --warehouse and --catalog-secret need --iceberg".to_owned(),
@@ -104,9 +105,7 @@ impl Sinks {
 impl Destination {
     pub(crate) async fn open(self, options: TableOptions) -> Result<Box<dyn Committer>> {
         Ok(match self {
-            Self::Iceberg(catalog, variables) => {
-                Box::new(IcebergCommitter::open(*catalog, variables, options).await?)
-            }
+            Self::Iceberg(catalog) => Box::new(IcebergCommitter::open(*catalog, options).await?),
             Self::Delta(location) => Box::new(DeltaCommitter::open(location, options).await?),
             Self::Plain(location) => Box::new(PlainCommitter::open(location, options).await?),
         })
@@ -123,7 +122,30 @@ fn settings(job: &JobSpec) -> Result<(&SinkSpec, RowOptions)> {
             spec.commit_interval_ms
         )));
     }
+    if spec.removes_files() && spec.parquet.is_some() {
+        return Err(only_appends());
+    }
+    if spec.mode != SinkMode::Append && job.has_several_topics() {
+        return Err(JobError::Invalid(
+            "--mode merge and --mode overwrite need a single topic".to_owned(),
+        ));
+    }
     Ok((spec, RowOptions::new(spec, &job.topic)?))
+}
+
+/// Checks a table that has nothing from the topic yet. Returns a warning if it may not get all rows.
+async fn check_first_merge(
+    committer: &mut dyn Committer,
+    context: &JobContext,
+) -> Result<Option<String>> {
+    let topic = &context.topic.name;
+    if committer.schema().is_some() && !committer.files().await?.1.is_empty() {
+        return Err(JobError::Fatal(format!(
+            "the table has rows that are not from the current topic {topic}, and merging would mix them; use a new or empty table"
+        )));
+    }
+    let is_trimmed = context.topic.partitions.values().any(|it| it.start > 0);
+    Ok(is_trimmed.then(|| format!("the oldest records of {topic} have been deleted, so the table may lack rows; for a capture, run `tailwater cdc snapshot`")))
 }
 
 #[async_trait]
@@ -150,8 +172,16 @@ impl JobType for Sinks {
         let options = TableOptions {
             source,
             partitioning: rows.partitioning.clone(),
+            removes_files: spec.removes_files(),
+            overwriting_job: (spec.mode == SinkMode::Overwrite).then_some(context.id),
         };
-        let committer = self.destination(spec).await?.open(options).await?;
+        let mut committer = self.destination(spec).await?.open(options).await?;
+        let warning = match spec.mode {
+            SinkMode::Merge if committer.offsets().is_empty() => {
+                check_first_merge(&mut *committer, &context).await?
+            }
+            _ => None,
+        };
         let sample = match committer.schema() {
             Some(_) => Vec::new(),
             None => {
@@ -162,10 +192,8 @@ impl JobType for Sinks {
         rows.registry.clone_from(&context.registry);
         rows.stops_at_rejection = context.stops_at_rejection();
         Arc::make_mut(&mut rows.rules).has_topic = context.is_one_of_several;
-        Ok(Box::new(SinkWriter::new(
-            spec,
-            committer,
-            RowDecoder::new(rows, sample),
-        )?))
+        let mut decoder = RowDecoder::new(rows, sample);
+        decoder.warning = warning;
+        Ok(Box::new(SinkWriter::new(spec, committer, decoder)?))
     }
 }

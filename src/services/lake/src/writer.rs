@@ -3,38 +3,31 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use arrow::datatypes::SchemaRef;
 use async_trait::async_trait;
-use futures_util::future::BoxFuture;
-use futures_util::{TryStreamExt, stream};
-use parquet::basic::{Compression, GzipLevel, ZstdLevel};
-use tailwater_analytics_api::{SinkCompression, SinkSpec};
-use tailwater_jobs::{JobWriter, Rejection};
-use tailwater_service::{is_memory_short, lock};
-use tailwater_source::{Offsets, RecordChunk};
+use tailwater_analytics_api::{SinkMode, SinkSpec};
+use tailwater_jobs::{JobError, JobWriter, Rejection};
+use tailwater_service::lock;
+use tailwater_source::{Offsets, Record, RecordChunk};
 
-use crate::committer::Committer;
-use crate::error::{OrFatal, Result, blocking};
-use crate::files::{DataFile, FileSet, PartitionedBatch};
-use crate::location::CONCURRENT_REQUESTS;
+use crate::committer::{Committer, Operation};
+use crate::compaction;
+use crate::error::{Result, with_locked};
+use crate::merge::{self, Merger};
+use crate::output::TableOutput;
 use crate::rows::RowDecoder;
 
-/// The size at which unfinished files are uploaded.
-const BUFFER_BYTES_MAX: usize = 64 << 20;
-/// The number of files at which the writer asks for a commit.
-const FILES_MAX: usize = 1000;
 /// How often a commit is verified. The first time may be too soon to see a simultaneous commit.
 const VERIFICATIONS: u8 = 2;
 
-/// The writer of one sink. One thread encodes a batch while another decodes the next.
+/// The writer of one sink.
 pub(crate) struct SinkWriter {
-    committer: Box<dyn Committer>,
+    output: TableOutput,
     decoder: Arc<Mutex<RowDecoder>>,
-    compression: Compression,
+    merger: Option<Arc<Mutex<Merger>>>,
     commit_interval: Duration,
-    /// The task that adds the latest batch to the unfinished files.
-    encoding: Option<BoxFuture<'static, Result<FileSet>>>,
-    uploaded: Vec<DataFile>,
-    is_full: bool,
+    /// The value of [`TableOutput::added_files`] at which to look for small files, if the sink compacts.
+    compaction_due: Option<usize>,
     overflowed: u64,
     /// The calls of [`JobWriter::maintain`] that will still verify the last commit.
     verifications_left: u8,
@@ -46,20 +39,13 @@ impl SinkWriter {
         committer: Box<dyn Committer>,
         decoder: RowDecoder,
     ) -> Result<Self> {
+        let (options, merges) = (&decoder.options, spec.mode == SinkMode::Merge);
         let writer = Self {
-            committer,
+            output: TableOutput::new(spec, committer, Arc::clone(options)),
+            merger: merges.then(|| Arc::new(Mutex::new(Merger::new(Arc::clone(options))))),
             decoder: Arc::new(Mutex::new(decoder)),
-            compression: match spec.compression {
-                SinkCompression::Zstd => Compression::ZSTD(ZstdLevel::default()),
-                SinkCompression::Snappy => Compression::SNAPPY,
-                SinkCompression::Gzip => Compression::GZIP(GzipLevel::default()),
-                SinkCompression::Lz4 => Compression::LZ4_RAW,
-                SinkCompression::None => Compression::UNCOMPRESSED,
-            },
             commit_interval: Duration::from_millis(spec.commit_interval_ms),
-            encoding: None,
-            uploaded: Vec::new(),
-            is_full: false,
+            compaction_due: (merges || spec.compact).then_some(0),
             overflowed: 0,
             verifications_left: 0,
         };
@@ -68,69 +54,67 @@ impl SinkWriter {
     }
 
     fn use_table_schema(&self) -> Result<()> {
-        self.committer
+        self.output
+            .committer
             .schema()
             .map_or(Ok(()), |schema| lock(&self.decoder).set_schema(schema))
     }
 
-    async fn take_files(&mut self) -> Result<FileSet> {
-        match self.encoding.take() {
-            Some(encoding) => encoding.await,
-            None => Ok(FileSet::new(self.compression)),
+    async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
+        self.output.flush().await?;
+        self.output.committer.set_schema(schema).await?;
+        self.use_table_schema()
+    }
+
+    /// Converts records to rows, for the merger if there is one and otherwise for the next files.
+    async fn write_rows(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>> {
+        let (mut next, mut rejections) = (0, Vec::new());
+        // Each round consumes a record, or adds or widens a column, and the number of columns is limited.
+        while next < chunk.records.len() {
+            let chunk = Arc::clone(&chunk);
+            let decoded = with_locked(&self.decoder, move |it| it.decode(&chunk, next)).await?;
+            next = decoded.next;
+            self.overflowed += decoded.overflowed;
+            rejections.extend(decoded.rejections);
+            match (decoded.rows, &self.merger) {
+                (Some(rows), Some(merger)) => lock(merger).add_rows(rows, &decoded.indices)?,
+                (Some(rows), None) => self.output.encode(rows).await?,
+                (None, _) => {}
+            }
+            if let Some(schema) = decoded.new_schema {
+                self.set_schema(schema).await?;
+            }
         }
+        Ok(rejections)
     }
 
-    async fn encode(&mut self, rows: PartitionedBatch) -> Result<()> {
-        let mut files = self.take_files().await?;
-        self.is_full |=
-            self.uploaded.len() + files.file_count().max(rows.partitions.len()) >= FILES_MAX;
-        // The margin lets the commit come first, which avoids a small file with the rest of the chunk.
-        self.is_full |= files.size_bytes() >= BUFFER_BYTES_MAX / 4 * 3;
-        self.is_full |= files.size_bytes() >= BUFFER_BYTES_MAX / 16 && is_memory_short();
-        if files.size_bytes() >= BUFFER_BYTES_MAX {
-            self.upload(std::mem::replace(
-                &mut files,
-                FileSet::new(self.compression),
-            ))
-            .await?;
+    /// Looks for small files after the first commit, and then whenever enough files have been added.
+    async fn compact(&mut self) -> Result<()> {
+        if self
+            .compaction_due
+            .is_none_or(|due| self.output.added_files < due)
+        {
+            return Ok(());
         }
-        self.encoding = Some(Box::pin(blocking(move || {
-            files.push(rows).map(|()| files).or_fatal("encode Parquet")
-        })));
+        match Box::pin(compaction::compact(&mut self.output)).await {
+            // Another writer must not keep the sink from adding records.
+            Ok(0) | Err(JobError::Conflict(_)) => {
+                self.compaction_due = Some(self.output.added_files + compaction::FAN_IN)
+            }
+            // There may be more than one compaction could take.
+            other => _ = other?,
+        }
         Ok(())
-    }
-
-    async fn upload(&mut self, files: FileSet) -> Result<()> {
-        let committer = &*self.committer;
-        let finished = stream::try_unfold(files, |mut files| {
-            blocking(move || {
-                Ok(files
-                    .pop()
-                    .or_fatal("encode Parquet")?
-                    .map(|file| (file, files)))
-            })
-        });
-        let uploads = finished.map_ok(|(file, bytes)| async move {
-            committer.upload(&file, bytes).await.map(|()| file)
-        });
-        let uploaded: Vec<_> = uploads
-            .try_buffer_unordered(CONCURRENT_REQUESTS)
-            .try_collect()
-            .await?;
-        self.uploaded.extend(uploaded);
-        Ok(())
-    }
-
-    async fn flush(&mut self) -> Result<()> {
-        let files = self.take_files().await?;
-        self.upload(files).await
     }
 }
 
 #[async_trait]
 impl JobWriter for SinkWriter {
     fn committed(&self) -> Offsets {
-        self.committer.offsets()
+        match self.output.committer.must_overwrite() {
+            true => Offsets::new(),
+            false => self.output.committer.offsets(),
+        }
     }
 
     fn commit_interval(&self) -> Duration {
@@ -138,7 +122,7 @@ impl JobWriter for SinkWriter {
     }
 
     fn is_full(&self) -> bool {
-        self.is_full
+        self.output.is_full || self.merger.as_ref().is_some_and(|it| lock(it).is_full())
     }
 
     fn take_warning(&mut self) -> Option<String> {
@@ -149,46 +133,63 @@ impl JobWriter for SinkWriter {
         std::mem::take(&mut self.overflowed)
     }
 
+    fn take_rewritten_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.output.rewritten_bytes)
+    }
+
+    fn incomplete_records(&self, records: &[Record]) -> usize {
+        self.merger
+            .as_ref()
+            .map_or(0, |it| lock(it).incomplete_records(records))
+    }
+
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>> {
-        let (mut next, mut rejections) = (0, Vec::new());
-        // Each round consumes a record, or adds or widens a column, and the number of columns is limited.
-        while next < chunk.records.len() {
-            let (decoder, chunk) = (Arc::clone(&self.decoder), Arc::clone(&chunk));
-            let decoded = blocking(move || lock(&decoder).decode(&chunk, next)).await?;
-            next = decoded.next;
-            self.overflowed += decoded.overflowed;
-            rejections.extend(decoded.rejections);
-            if let Some(rows) = decoded.rows {
-                self.encode(rows).await?;
-            }
-            if let Some(schema) = decoded.new_schema {
-                self.flush().await?;
-                self.committer.set_schema(schema).await?;
-                self.use_table_schema()?;
-            }
+        let Some(merger) = self.merger.clone() else {
+            return self.write_rows(chunk).await;
+        };
+        let upserts = with_locked(&merger, move |it| it.classify(&chunk)).await?;
+        let rejected = self.write_rows(Arc::new(upserts)).await?;
+        // Deletes need these columns too.
+        let required = lock(&self.decoder).required_schema();
+        if let Some(schema) = required {
+            self.set_schema(schema).await?;
         }
-        Ok(rejections)
+        with_locked(&merger, |it| Ok(it.apply(rejected))).await
     }
 
     async fn commit(&mut self, offsets: &Offsets) -> Result<()> {
-        // Before the first record there is no table. Reading these offsets again adds no rows either.
-        if self.committer.schema().is_none() {
-            return Ok(());
+        let output = &mut self.output;
+        // Before the first row there is no table. Reading these offsets again adds no rows either.
+        let has_table = output.committer.schema().is_some();
+        if let Some(merger) = &self.merger {
+            if let Some(warning) = Box::pin(merge::commit(merger, output, offsets)).await? {
+                lock(&self.decoder).warning = Some(warning);
+            }
+        } else if has_table && output.committer.must_overwrite() {
+            output.flush().await?;
+            let (_, files) = output.committer.files().await?;
+            output.commit(Operation::Overwrite, files, offsets).await?;
+        } else if has_table {
+            output
+                .commit(Operation::Append, Vec::new(), offsets)
+                .await?;
         }
-        self.flush().await?;
-        self.is_full = false;
-        self.committer
-            .commit(std::mem::take(&mut self.uploaded), offsets)
-            .await?;
-        self.verifications_left = VERIFICATIONS;
+        if has_table {
+            self.verifications_left = VERIFICATIONS;
+            self.compact().await?;
+        }
         self.use_table_schema()
     }
 
     /// Notices a lost commit even if no further one follows.
-    async fn maintain(&mut self, _log_start: &Offsets) -> Result<()> {
+    async fn maintain(&mut self, log_start: &Offsets) -> Result<()> {
+        // The runtime calls this before it reads from a new partition.
+        if let Some(merger) = &self.merger {
+            lock(merger).partitions = log_start.len();
+        }
         if self.verifications_left > 0 {
             self.verifications_left -= 1;
-            self.committer.verify().await?;
+            self.output.committer.verify().await?;
         }
         Ok(())
     }

@@ -48,6 +48,7 @@ pub struct BatchBuilder {
     values: FilteringDecoder,
     topic: String,
     is_sink: bool,
+    merges: bool,
     has_overflow: bool,
     skips_unknown_fields: bool,
     has_fixed_columns: bool,
@@ -105,6 +106,7 @@ impl BatchBuilder {
             keys: ValueDecoder::new(registry.clone().filter(|_| schema.decodes_keys)),
             values: FilteringDecoder::new(registry, schema.sink.as_deref()),
             topic: topic.to_owned(),
+            merges: schema.sink.as_ref().is_some_and(|it| it.merges),
             is_sink,
             has_overflow: schema.sink.as_ref().is_some_and(|it| it.has_overflow),
             skips_unknown_fields: value_columns < schema.value_column_count(),
@@ -281,6 +283,9 @@ impl BatchBuilder {
                 MetadataColumn::Timestamp => {
                     let is_valid = (0..=TIMESTAMP_MAX_MS).contains(&record.timestamp);
                     column.set_integer(row, is_valid.then(|| record.timestamp * 1000))
+                }
+                MetadataColumn::Key if self.merges => {
+                    column.set_text(row, record.key.as_deref(), context)
                 }
                 MetadataColumn::Key => {
                     let key = or_undecoded(self.keys.key(record), record.key.as_deref())?;

@@ -9,6 +9,7 @@ use tailwater_schema::{
 };
 use tailwater_source::{Record, RegistryClient, SourceError};
 
+use crate::change::header;
 use crate::extension::{COLUMNS_MAX, DEPTH_MAX, NESTED_FIELDS_MAX};
 use crate::rules::FilteringDecoder;
 use crate::{SinkRules, scalar};
@@ -50,7 +51,10 @@ impl TopicTypes {
     ) -> Result<Self, SourceError> {
         let mut types = Self::default();
         let last_payload = types.observe_for(sink, registry, sample)?;
-        if let Some(latest) = latest_schema(registry, &subject_name(topic, false))? {
+        // The columns of a merged table come from inside the envelopes.
+        if sink.is_none_or(|it| !it.merges)
+            && let Some(latest) = latest_schema(registry, &subject_name(topic, false))?
+        {
             // The latest version decides the order of the columns.
             let earlier = std::mem::take(&mut types.declared);
             types.declare(latest.schema.value_type(last_payload.as_deref()));
@@ -128,6 +132,11 @@ impl TopicTypes {
                 Err(error) => return Err(error),
             };
             inference.steps += value.bytes.len();
+            if let Some(declared) = decoder.rows.as_ref().and_then(|it| it.connect_type.clone()) {
+                inference.steps += count_fields(&declared) * count_fields(&self.declared);
+                self.declare(declared);
+                continue;
+            }
             let format = value
                 .schema
                 .as_ref()
@@ -139,7 +148,11 @@ impl TopicTypes {
                 if seen.len() < SCHEMAS_MAX
                     && seen.insert((writer.id, payload.as_deref().map(message_indexes)))
                 {
-                    self.declare(writer.schema.value_type(payload.as_deref()));
+                    let declared = writer.schema.value_type(payload.as_deref());
+                    self.declare(match &decoder.rows {
+                        Some(rows) => rows.row_type(declared),
+                        None => declared,
+                    });
                 }
                 last_payload = payload;
             }
@@ -163,7 +176,7 @@ impl TopicTypes {
     }
 }
 
-fn latest_schema(
+pub(crate) fn latest_schema(
     registry: Option<&RegistryClient>,
     subject: &str,
 ) -> Result<Option<RegisteredSchema>, SourceError> {
@@ -185,14 +198,10 @@ fn count_fields(value: &ValueType) -> usize {
 }
 
 fn payload(record: &Record) -> Option<Vec<u8>> {
-    let header = record
-        .headers
-        .iter()
-        .rfind(|header| header.key == schema_id_header(false));
     Some(
         split_schema_id(
             record.value.as_deref()?,
-            header.and_then(|header| header.value.as_deref()),
+            header(record, schema_id_header(false)),
         )?
         .1,
     )

@@ -17,7 +17,10 @@
 //! ```
 
 mod builder;
+mod change;
 mod column;
+mod connect;
+mod copier;
 mod error;
 mod extension;
 mod inference;
@@ -32,8 +35,10 @@ mod struct_columns;
 mod tests;
 
 pub use builder::BatchBuilder;
+pub use change::{Change, ChangeDecoder};
+pub use copier::FieldCopier;
 pub use error::{AppendError, UnsupportedColumn};
 pub use inference::TopicTypes;
-pub use metadata::{JSON, OFFSET, OVERFLOW, PARTITION, TIMESTAMP, VALUE};
+pub use metadata::{JSON, KEY, OFFSET, OVERFLOW, PARTITION, TIMESTAMP, TOMBSTONE, VALUE};
 pub use rules::SinkRules;
 pub use schema::TableSchema;

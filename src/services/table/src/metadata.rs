@@ -8,8 +8,8 @@ pub const PARTITION: &str = "_partition";
 pub const OFFSET: &str = "_offset";
 /// The column with the record's timestamp, or null if it has none.
 pub const TIMESTAMP: &str = "_timestamp";
-/// The column with the key: text in queries, and the exact bytes in sinks.
-pub(crate) const KEY: &str = "_key";
+/// The column with the key: text in queries and merged tables, and the exact bytes in other sinks.
+pub const KEY: &str = "_key";
 /// The column with the list of headers.
 pub(crate) const HEADERS: &str = "_headers";
 /// The column with the whole value as text.
@@ -17,7 +17,7 @@ pub const VALUE: &str = "_value";
 /// The column with the exact bytes of the key.
 pub(crate) const RAW_KEY: &str = "_raw_key";
 /// The column that is true if the value is null.
-pub(crate) const TOMBSTONE: &str = "_tombstone";
+pub const TOMBSTONE: &str = "_tombstone";
 
 /// The column with the values that fit no other: a JSON object whose names are their JSON Pointers.
 pub const OVERFLOW: &str = "_overflow";

@@ -6,6 +6,11 @@ use std::ops::Range;
 #[derive(Debug, Default)]
 pub(crate) struct Overflow(Vec<(String, Range<usize>)>);
 
+/// Returns the part of a pointer that selects a member.
+pub(crate) fn pointer_token(name: &str) -> String {
+    format!("/{}", name.replace('~', "~0").replace('/', "~1"))
+}
+
 impl Overflow {
     pub(crate) fn len(&self) -> usize {
         self.0.len()
@@ -19,7 +24,7 @@ impl Overflow {
     /// Says that the values from index `first` on are in the member or item `name`.
     #[cold]
     pub(crate) fn nest(&mut self, first: usize, name: &str) {
-        let token = format!("/{}", name.replace('~', "~0").replace('/', "~1"));
+        let token = pointer_token(name);
         for (pointer, _) in &mut self.0[first..] {
             pointer.insert_str(0, &token);
         }

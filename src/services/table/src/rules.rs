@@ -9,6 +9,8 @@ use serde_json::value::RawValue;
 use tailwater_schema::ValueType;
 use tailwater_source::{DecodedValue, Record, RegistryClient, SourceError, ValueDecoder};
 
+use crate::change::RowExtractor;
+
 /// The nesting depth up to which excluded fields are searched, which is the parser's own limit.
 const FILTER_DEPTH_MAX: usize = 200;
 
@@ -33,6 +35,9 @@ pub struct SinkRules {
     pub decodes_keys: bool,
     /// Whether the table has `_topic`.
     pub has_topic: bool,
+    /// Whether records are [changes](crate::Change). A row then comes from inside the envelope, if there is one, and the
+    /// caller replaces each record's key with that of its change.
+    pub merges: bool,
 }
 
 fn parse_time_unit(type_name: &str) -> Option<TimeUnit> {
@@ -94,7 +99,11 @@ impl SinkRules {
         registry: Option<RegistryClient>,
         records: impl Iterator<Item = &'a Record>,
     ) -> Vec<&str> {
-        let (mut paths, mut decoder) = (Vec::from_iter(self.paths()), ValueDecoder::new(registry));
+        let (mut paths, mut decoder) = (
+            Vec::from_iter(self.paths()),
+            FilteringDecoder::new(registry, Some(self)),
+        );
+        decoder.rules = None;
         for record in records {
             if !paths.is_empty()
                 && let Ok(Some(value)) = decoder.value(record)
@@ -118,7 +127,9 @@ impl SinkRules {
             .copied()
     }
 
-    pub(crate) fn excludes(&self, path: &str) -> bool {
+    /// Returns whether the field with this path is left out.
+    #[must_use]
+    pub fn excludes(&self, path: &str) -> bool {
         self.excluded.iter().any(|it| it.eq_ignore_ascii_case(path))
     }
 
@@ -201,7 +212,7 @@ fn parse_type(name: &str) -> Option<ValueType> {
 }
 
 /// A visitor that returns the texts of an object's names and values, in order.
-struct RawMembers;
+pub(crate) struct RawMembers;
 
 impl<'de> Visitor<'de> for RawMembers {
     type Value = Vec<(&'de RawValue, &'de RawValue)>;
@@ -221,6 +232,8 @@ pub(crate) struct FilteringDecoder {
     decoder: ValueDecoder,
     /// `None` if nothing is excluded.
     rules: Option<SinkRules>,
+    /// `None` unless the sink merges.
+    pub(crate) rows: Option<RowExtractor>,
 }
 
 impl FilteringDecoder {
@@ -228,6 +241,9 @@ impl FilteringDecoder {
         Self {
             decoder: ValueDecoder::new(registry),
             rules: rules.filter(|it| !it.excluded.is_empty()).cloned(),
+            rows: rules
+                .filter(|it| it.merges)
+                .map(|_| RowExtractor::default()),
         }
     }
 
@@ -241,6 +257,9 @@ impl FilteringDecoder {
         record: &'a Record,
     ) -> Result<Option<DecodedValue<'a>>, SourceError> {
         let mut value = self.decoder.value(record)?;
+        if let Some(rows) = &mut self.rows {
+            value = value.and_then(|it| rows.extract(record, it));
+        }
         if let (Some(rules), Some(value)) = (&self.rules, &mut value) {
             let json = serde_json::from_slice(&value.bytes).ok();
             let reason = "cannot exclude fields: the value is not JSON, or is nested too deeply";

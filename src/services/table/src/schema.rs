@@ -35,7 +35,7 @@ impl TableSchema {
     }
 
     /// Returns the columns of a sink's new table. Keys and header values are bytes, there is a `_tombstone`, and a `_value`
-    /// only if the values have no fields.
+    /// only if the values have no fields. A merged table has its keys as text, and no `_tombstone`.
     #[must_use]
     pub fn for_sink(types: &TopicTypes, rules: &Arc<SinkRules>) -> Self {
         let table = Self::with_value_columns(types, Some(rules));
@@ -47,9 +47,9 @@ impl TableSchema {
             (Offset, true),
             (Timestamp, true),
             (Key, true),
-            (RawKey, rules.decodes_keys),
+            (RawKey, rules.decodes_keys && !rules.merges),
             (Headers, true),
-            (Tombstone, true),
+            (Tombstone, !rules.merges),
             (Value, !has_fields),
             (Overflow, has_fields && rules.has_overflow),
         ];
@@ -65,7 +65,9 @@ impl TableSchema {
         let fields = SchemaExtension::apply(&Fields::empty(), &types, sink.map(|it| &**it), true);
         Self {
             arrow: Arc::new(Schema::new(fields)),
-            decodes_keys: sink.map_or(types.has_key_schema, |rules| rules.decodes_keys),
+            decodes_keys: sink.map_or(types.has_key_schema, |rules| {
+                rules.decodes_keys || rules.merges
+            }),
             has_metadata: true,
             sink: sink.cloned(),
         }
@@ -88,7 +90,7 @@ impl TableSchema {
         }
         Ok(Self {
             arrow,
-            decodes_keys: rules.decodes_keys,
+            decodes_keys: rules.decodes_keys || rules.merges,
             has_metadata: true,
             sink: Some(Arc::clone(rules)),
         })
@@ -132,10 +134,14 @@ impl TableSchema {
         self.with_metadata_columns([Overflow])
     }
 
-    /// Appends `_topic`, unless the table has it.
+    /// Appends the metadata columns that the sink's rules depend on, unless the table has them.
     #[must_use]
-    pub fn with_topic_column(&self) -> Self {
-        self.with_metadata_columns([Topic])
+    pub fn with_required_columns(&self) -> Self {
+        match &self.sink {
+            Some(rules) if rules.merges => self.with_metadata_columns([Partition, Timestamp, Key]),
+            Some(rules) if rules.has_topic => self.with_metadata_columns([Topic]),
+            _ => self.clone(),
+        }
     }
 
     /// Adds columns to a sink's table, also inside structs, for the unknown fields of `records`, and widens types where the

@@ -94,6 +94,9 @@ impl JobChange {
             (Operation::Delete, JobKind::Transform) => {
                 "Its output topics are kept, but get no more messages."
             }
+            (Operation::Delete, JobKind::Cdc) => {
+                "Its topics are kept. Its replication slot is dropped, so no new job can continue them."
+            }
             (Operation::Delete, JobKind::View) => "The view's topic and all its rows are deleted.",
             (Operation::Resume(request), _) if request.skip_deleted => {
                 "The deleted messages will be missing from the output."
@@ -159,7 +162,7 @@ fn settings(fields: &Location) -> Result<JobSettings> {
             (key @ ("commit_interval_ms" | "lateness_ms"), _) => {
                 (key, json!(fields.number::<u64>(key)?))
             }
-            (key @ ("fields" | "outputs" | "vectors.text_fields"), text) => {
+            (key @ ("fields" | "outputs" | "tables" | "vectors.text_fields"), text) => {
                 (key, text.split(',').map(str::trim).collect())
             }
             (key, text) => (key, json!(text)),

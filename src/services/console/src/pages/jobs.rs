@@ -1,7 +1,7 @@
 //! Jobs: their lists, their status, and the forms that change them.
 
 use maud::{Markup, html};
-use tailwater_analytics_api::{Job, JobKind, JobState, JobStatus, setting_text};
+use tailwater_analytics_api::{Job, JobKind, JobState, JobStatus, SourceStatus, setting_text};
 
 use crate::context::Context;
 use crate::error::Result;
@@ -19,13 +19,16 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
     let rows = jobs.iter().map(|Job { spec, status, .. }| {
         vec![
             Cell::link(&spec.name, &Location::job(kind, &spec.name)),
-            match spec.has_several_topics() {
+            match spec.has_several_topics() || kind == JobKind::Cdc {
                 true => Cell::text(&spec.topic),
                 false => Cell::link(&spec.topic, &Location::topic(&spec.topic)),
             },
             Cell::badge(&status.state.to_string(), tone(status.state)),
             Cell::text(&visible(&spec.output_summary())),
-            Cell::integer(status.lag()),
+            match &status.source {
+                Some(source) => Cell::text(&bytes(source.lag_bytes())),
+                None => Cell::integer(status.lag()),
+            },
             Cell::count(status.records_written as usize),
             Cell::count(status.records_rejected as usize),
         ]
@@ -36,22 +39,33 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
             "Name", "Topic", "State", "Output", "Lag", "Written", "Rejected",
         ],
         order: "Name",
-        if_empty: &format!("There are no {} that you may see.", kind.plural()),
+        if_empty: &format!(
+            "There are no {} that you may see.",
+            if kind == JobKind::Cdc {
+                "captures"
+            } else {
+                kind.plural()
+            }
+        ),
     };
     let (title, settings) = match kind {
         JobKind::Sink => ("Sinks", sink_fields()),
         JobKind::Index => ("Indexes", index_fields()),
         JobKind::Transform => ("Transforms", transform_fields()),
         JobKind::View => ("Views", view_fields()),
+        JobKind::Cdc => ("Change data capture", cdc_fields()),
     };
     let starts = [("earliest", "All messages"), ("latest", "New messages")];
     let fields = html! {
         (form::hidden("kind", &kind.to_string()))
-        div.fields { (form::required("Name", "name", "")) @if kind != JobKind::View { (form::required("Topic", "topic", "")) } (form::select("Start with", "start", &starts, None)) }
+        div.fields { (form::required("Name", "name", "")) @if !matches!(kind, JobKind::View | JobKind::Cdc) { (form::required("Topic", "topic", "")) } @if kind != JobKind::Cdc { (form::select("Start with", "start", &starts, None)) } }
         (settings)
-        (error_policy_fields())
+        (error_policy_fields(kind))
     };
-    let create = format!("Create {kind}");
+    let create = match kind {
+        JobKind::Cdc => "Create capture".to_owned(),
+        _ => format!("Create {kind}"),
+    };
     let body = html! {
         section.card { (table.render(&cx.location, rows.collect())) }
         (form::dialog(&cx.session, "create-job", &create, &fields))
@@ -80,9 +94,10 @@ fn sink_fields() -> Markup {
         ("parquet", "Parquet files"),
     ];
     let codecs = ["zstd", "snappy", "gzip", "lz4", "none"].map(|codec| (codec, codec));
+    let write_modes = ["append", "merge", "overwrite"].map(|mode| (mode, mode));
     let modes = [("add-columns", "Add columns"), ("strict", "Reject")];
     html! {
-        div.fields { (form::select("Format", "format", &formats, None)) (form::optional("Partition by", "partition_by", "hour, day, month or a column")) }
+        div.fields { (form::select("Format", "format", &formats, None)) (form::select("Mode", "mode", &write_modes, None)) (form::optional("Partition by", "partition_by", "hour, day, month or a column")) }
         (form::required("Iceberg catalog, or the location of other formats", "location", "https://catalog.example, s3://bucket/path or /directory"))
         div.fields {
             (form::optional("Iceberg table", "table", "shop.orders"))
@@ -114,6 +129,34 @@ fn transform_fields() -> Markup {
     }
 }
 
+fn cdc_fields() -> Markup {
+    let encodings = [
+        ("json", "JSON with schemas"),
+        ("schemaless-json", "JSON"),
+        ("avro", "Avro"),
+    ];
+    html! {
+        (form::required("PostgreSQL database", "postgres", "postgres://cdc@db/shop"))
+        (form::required("Tables, separated by commas", "tables", "public.orders"))
+        div.fields { (secret("Password secret", "password_secret")) (secret("CA secret", "ca_secret")) }
+        div.fields { (form::select("Encoding", "encoding", &encodings, None)) (form::select("Decimals", "decimals", &["precise", "string", "double"].map(|it| (it, it)), None)) }
+    }
+}
+
+fn bytes(count: Option<u64>) -> String {
+    format::or_unknown(count.map(|it| it as f64), format::bytes)
+}
+
+fn source_card(source: &SourceStatus, topics: &[String]) -> Markup {
+    let body = html! { table { tbody {
+        @for topic in topics { tr { td.muted { "Topic" } td { a href=(Location::topic(topic)) { (topic) } } } }
+        tr { td.muted { "Slot" } td.mono { (source.slot) } }
+        tr { td.muted { "Retained log" } td { (bytes(source.retained_bytes)) } }
+        @if let Some(snapshot) = &source.snapshot { tr { td.muted { "Snapshot" } td { (visible(&snapshot.to_string())) } } }
+    } } };
+    card("Database", "", &body)
+}
+
 fn view_fields() -> Markup {
     html! {
         (form::textarea("Query", "sql", "SELECT item, sum(price) FROM orders GROUP BY item", 6))
@@ -135,10 +178,7 @@ fn view_stats(status: &JobStatus) -> Markup {
             "Idle partitions",
             status.idle_partitions.map_or_else(unknown, format::count),
         ),
-        (
-            "State size",
-            format::or_unknown(status.state_bytes.map(|it| it as f64), format::bytes),
-        ),
+        ("State size", bytes(status.state_bytes)),
     ])
 }
 
@@ -146,12 +186,20 @@ fn secret(label: &str, name: &str) -> Markup {
     form::optional(label, name, "file name, optional")
 }
 
-fn error_policy_fields() -> Markup {
+fn error_policy_fields(kind: JobKind) -> Markup {
     let policies = [
         ("stop", "Stop the job"),
         ("skip", "Skip it"),
         ("dead-letter", "Send it to a dead-letter topic"),
     ];
+    if kind == JobKind::Cdc {
+        return form::select(
+            "On a change that cannot be captured",
+            "on_error",
+            &policies[..2],
+            None,
+        );
+    }
     html! { div.fields { (form::select("On an invalid message", "on_error", &policies, None)) (form::optional("Dead-letter topic", "dead_letter_topic", "none")) } }
 }
 
@@ -175,19 +223,20 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
     let body = html! {
         @if let Some(error) = &status.error { p.banner.(tone(status.state).class()) { strong { "Error: " } (message(error)) } }
         @if let Some(warning) = &status.warning { p.banner.warning { strong { "Warning: " } (message(warning)) } }
+        @for warning in status.source.iter().flat_map(|it| &it.warnings) { p.banner.warning { strong { "Warning: " } (visible(warning)) } }
         @if status.records_overflowed > 0 {
             p.banner.warning { "Values of " (format::counted(status.records_overflowed as usize, "message")) " fit no column, and are in " code { "_overflow" } "." }
         }
         (stats(&[
             ("State", status.state.to_string()),
-            ("Lag", format::integer(status.lag())),
+            ("Lag", status.source.as_ref().map_or_else(|| format::integer(status.lag()), |it| bytes(it.lag_bytes()))),
             ("Written", format::count(status.records_written as usize)),
             ("Rejected", format::count(status.records_rejected as usize)),
             ("Last commit", status.last_commit_ms.map_or_else(|| format::UNKNOWN.to_owned(), |at| format::time(at, "%b %-d, %H:%M"))),
         ]))
         @if kind == JobKind::View { (view_stats(status)) }
         (tables(&job, &cx.location))
-        (form::dialog(&cx.session, "set-job-policy", "Error policy", &html! { (identity) (error_policy_fields()) }))
+        (form::dialog(&cx.session, "set-job-policy", "Error policy", &html! { (identity) (error_policy_fields(kind)) }))
         (form::dialog(&cx.session, "resume-job", &format!("Resume {}", spec.name), &resume))
     };
     Ok(Page::new(&spec.name, body).with_actions(actions(&job)))
@@ -220,7 +269,8 @@ fn tables(job: &Job, location: &Location) -> Markup {
         .map(|url| format!("Assigned to {url}"));
     html! {
         div.grid {
-            (card("Partitions", &instance.unwrap_or_default(), &table.render(location, partitions.collect())))
+            @if let Some(source) = &job.status.source { (source_card(source, &job.spec.written_topics())) }
+        @else { (card("Partitions", &instance.unwrap_or_default(), &table.render(location, partitions.collect()))) }
             (card("Settings", &format!("Owned by {}", job.owner), &settings))
         }
     }

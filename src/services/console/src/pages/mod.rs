@@ -72,6 +72,10 @@ async fn content(cx: &mut Context) -> Result<Page> {
         "/sink" => Box::pin(jobs::detail(cx, JobKind::Sink)).await,
         "/indexes" => Box::pin(jobs::list(cx, JobKind::Index)).await,
         "/index" => Box::pin(jobs::detail(cx, JobKind::Index)).await,
+        "/cdc" if cx.location.required("name").is_ok() => {
+            Box::pin(jobs::detail(cx, JobKind::Cdc)).await
+        }
+        "/cdc" => Box::pin(jobs::list(cx, JobKind::Cdc)).await,
         "/transforms" => Box::pin(jobs::list(cx, JobKind::Transform)).await,
         "/transform" => Box::pin(jobs::detail(cx, JobKind::Transform)).await,
         "/views" => Box::pin(jobs::list(cx, JobKind::View)).await,

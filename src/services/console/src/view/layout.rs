@@ -11,7 +11,7 @@ use crate::location::Location;
 use crate::session::Session;
 
 /// The label, paths and icon outline of each navigation entry. The first path is the link's target.
-const SECTIONS: [(&str, &[&str], &str); 13] = [
+const SECTIONS: [(&str, &[&str], &str); 14] = [
     (
         "Overview",
         &["/"],
@@ -38,6 +38,7 @@ const SECTIONS: [(&str, &[&str], &str); 13] = [
         &["/groups", "/group"],
         "M2 11h6M8 11l5-6h3M8 11h8M8 11l5 6h3M17 4h2v2h-2zM17 10h2v2h-2zM17 16h2v2h-2z",
     ),
+    ("CDC", &["/cdc"], "M3 4h9v14H3zM3 9h9M12 13h7M16 10l3 3-3 3"),
     (
         "Transforms",
         &["/transforms", "/transform"],

@@ -311,6 +311,14 @@ impl<'a> Driver<'a> {
                 refresh_outputs(&self.context.setup, &mut self.inputs, &mut self.outputs).await?;
                 refreshed = Instant::now();
             }
+            if self.context.setup.inputs.is_empty() {
+                let polled = self.processor.poll(
+                    &mut self.outputs,
+                    std::time::Instant::now() + COMMIT_INTERVAL,
+                );
+                self.commit().await.and(polled)?;
+                continue;
+            }
             let chunks = match Box::pin(self.inputs.poll()).await {
                 Ok(chunks) => chunks,
                 // What has been read may no longer be in the topic.

@@ -14,13 +14,14 @@ pub(crate) mod provision;
 pub(crate) mod supervisor;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use tailwater_analytics_api::{JobKind, JobSpec, JobStatus};
+use tailwater_analytics_api::{Job, JobKind, JobSpec, JobStatus};
 use tailwater_client::{Config, Record};
 use tailwater_service::{Caller, WorkerChannel};
 use tailwater_source::RegistryClient;
+use uuid::Uuid;
 
 pub use self::driver::run_processor;
 pub use self::inputs::{InputPartition, Inputs};
@@ -44,6 +45,14 @@ pub trait ProcessorType: Send + Sync {
         old: Option<&JobSpec>,
         caller: &Caller,
     ) -> Result<Prepared, JobError>;
+
+    /// Updates a job's stored status from an external system, for a response. It may be cancelled.
+    async fn refresh(&self, _id: Uuid, _job: &mut Job) {}
+
+    /// Frees what a paused job holds in an external system, before the job is deleted.
+    async fn release(&self, _id: Uuid, _spec: &JobSpec) -> Result<(), JobError> {
+        Ok(())
+    }
 }
 
 /// What a processor needs besides its settings.
@@ -105,6 +114,12 @@ pub trait Processor {
         records: &[Record],
         outputs: &mut Outputs,
     ) -> Result<Processed, JobError>;
+
+    /// Reads an external system until `deadline` or until `outputs` is full. It is called before each commit if the job has no
+    /// input topics. What precedes an error is committed.
+    fn poll(&mut self, _outputs: &mut Outputs, _deadline: Instant) -> Result<(), JobError> {
+        Ok(())
+    }
 
     /// Returns whether it needs a commit before more records.
     fn is_full(&self) -> bool {

@@ -68,9 +68,9 @@ impl Outputs {
     pub(super) async fn refresh(
         &mut self,
         client: &mut Client<Tokio>,
-        names: &[&str],
+        names: &[String],
     ) -> Result<(), JobError> {
-        for name in [names, &[&self.state_topic]].concat() {
+        for name in names.iter().map(String::as_str).chain([&*self.state_topic]) {
             let missing = || {
                 JobError::NotFound(format!(
                     "topic {name} does not exist; if it was a view or its name starts with {STATE_TOPIC_PREFIX}, delete this job and create a new one"
@@ -205,11 +205,15 @@ impl Outputs {
         );
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    /// Returns whether the next commit has no records yet.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    /// Returns whether the records should be committed before more are added.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
         self.bytes >= BUFFER_BYTES
     }
 

@@ -8,7 +8,7 @@ use tailwater_analytics_api::{JobSpec, JobStatus};
 use tailwater_source::Offsets;
 use uuid::Uuid;
 
-use crate::{JobError, WorkerLogin};
+use crate::{JobError, Secrets, WorkerLogin};
 
 /// The operator's limits on each processor.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -23,7 +23,10 @@ pub struct ProcessorLimits {
 #[derive(Serialize, Deserialize)]
 pub struct ProcessorSetup {
     pub(super) login: WorkerLogin,
-    pub(super) id: Uuid,
+    /// The job's ID.
+    pub id: Uuid,
+    /// The secrets that the settings can name.
+    pub secrets: Secrets,
     pub(super) inputs: BTreeMap<String, InputSetup>,
     /// The topics that were created for the job, with their IDs.
     pub(super) own_topics: BTreeMap<String, Uuid>,

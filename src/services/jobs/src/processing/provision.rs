@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tailwater_analytics_api::{JobKind, JobOutput, JobSpec, STATE_TOPIC_PREFIX};
+use tailwater_analytics_api::{CdcSpec, JobKind, JobOutput, JobSpec, STATE_TOPIC_PREFIX};
 use tailwater_client::{
     Client, Config, ErrorCode, Producer, ProducerConfig, Record, Tokio, TransactionConfig,
     TransactionalProducer,
 };
-use tailwater_security::Operation::{Delete, DescribeConfigs, Read, Write};
+use tailwater_security::Operation::{Delete, Describe, DescribeConfigs, Read, Write};
 use tailwater_service::{ServiceError, create_state_topic};
 use tailwater_source::{SourceError, TopicSnapshot};
 use uuid::Uuid;
@@ -64,7 +64,7 @@ pub(crate) async fn check(
         ))
     };
     check_encryption(&mut login.client, spec, limits).await?;
-    for topic in spec.written_topics() {
+    for topic in &spec.written_topics() {
         require(&mut login.client, topic, &[Write, DescribeConfigs]).await?;
     }
     if spec.kind() == JobKind::View {
@@ -106,7 +106,7 @@ pub(crate) async fn find(
     }
 }
 
-/// Creates those of a transform's outputs, and of a view's topic for late records, that do not exist.
+/// Creates those of a transform's or a capture's outputs, and of a view's topic for late records, that do not exist.
 pub(crate) async fn create_outputs(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
@@ -127,6 +127,56 @@ pub(crate) async fn create_outputs(
                 ))
                 .await?;
             }
+        }
+    } else if spec.kind() == JobKind::Cdc {
+        for name in &spec.written_topics() {
+            if find(client, name).await?.is_none() {
+                Box::pin(create_topic_for(client, name, 1, inputs)).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the topics which a capture gains have no records. Only a requested snapshot deletes earlier rows.
+pub(crate) async fn check_unused(
+    client: &mut Client<Tokio>,
+    spec: &JobSpec,
+    old: Option<&JobSpec>,
+) -> Result<(), JobError> {
+    let mut known = old.map(JobSpec::written_topics).unwrap_or_default();
+    if let (JobOutput::Cdc(new), Some(JobOutput::Cdc(old))) =
+        (&spec.output, old.map(|it| &it.output))
+    {
+        let is_requested = |table: &&String| {
+            new.snapshot_request(table)
+                .is_some_and(|it| !old.snapshots.contains(it))
+        };
+        known.extend(
+            new.tables
+                .iter()
+                .filter(is_requested)
+                .map(|it| CdcSpec::topic(&spec.name, it)),
+        );
+    }
+    let remedy = if old.is_some() {
+        "add the table with `tailwater cdc snapshot`, which replaces them"
+    } else {
+        "delete it, or give the job another name"
+    };
+    for name in spec
+        .written_topics()
+        .iter()
+        .filter(|it| !known.contains(it))
+    {
+        require(client, name, &[Describe]).await?;
+        if find(client, name)
+            .await?
+            .is_some_and(|topic| topic.partitions.values().any(|it| it.end > 0))
+        {
+            return Err(JobError::Invalid(format!(
+                "topic {name} has been written to, so it may have rows that the table no longer has: {remedy}"
+            )));
         }
     }
     Ok(())

@@ -116,6 +116,7 @@ async fn setup(runner: &Runner, login: &mut OwnerLogin) -> Result<ProcessorSetup
     Ok(ProcessorSetup {
         login: WorkerLogin::new(&config.worker, login.kafka.clone()),
         id: job.id,
+        secrets: config.secrets.clone(),
         inputs,
         own_topics: job.definition.own_topics.clone(),
         spec: settings.spec.clone(),

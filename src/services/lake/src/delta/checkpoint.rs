@@ -13,7 +13,7 @@ use parquet::arrow::{ArrowWriter, ProjectionMask};
 use parquet::basic::Compression;
 use serde_json::{Value, json};
 
-use super::log::{LogSegment, actions, commit_name};
+use super::log::{LogSegment, actions, commit_name, file_name};
 use crate::error::{OrFatal, Result, blocking};
 use crate::files::new_writer;
 use crate::location::{Location, READ_BYTES_MAX};
@@ -223,12 +223,7 @@ fn key(action: &Value) -> Option<String> {
         .map(|field| field.name())
         .find(|kind| action[kind].is_object())?;
     Some(match kind.as_str() {
-        // Writers differ in which characters they encode.
-        "add" | "remove" => format!(
-            "file {}",
-            percent_encoding::percent_decode_str(action[kind]["path"].as_str()?)
-                .decode_utf8_lossy()
-        ),
+        "add" | "remove" => format!("file {}", file_name(&action[kind])?),
         "txn" => format!("txn {}", action[kind]["appId"]),
         _ => kind.clone(),
     })

@@ -1,13 +1,17 @@
 //! The files in `_delta_log`, and the state that results from replaying them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use tailwater_jobs::JobError;
 use tailwater_source::Offsets;
+use tailwater_table::KEY;
 
 use super::checkpoint;
+use crate::committer::{STORED_FILES_MAX, StoredFile, TableOptions};
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::location::Location;
 
@@ -116,7 +120,39 @@ pub(crate) async fn clean_up(location: &Location, before_ms: i64) -> Result<()> 
     Ok(())
 }
 
-/// The table state that an appending writer needs. It does not include the data files.
+/// Returns the unescaped path of an `add` or `remove` action. Writers differ in which characters they encode.
+pub(super) fn file_name(action: &Value) -> Option<String> {
+    Some(
+        percent_decode_str(action["path"].as_str()?)
+            .decode_utf8_lossy()
+            .into_owned(),
+    )
+}
+
+fn stored_file(add: &Value) -> Option<StoredFile> {
+    let text = |value: &Value| value.as_str().map(str::to_owned);
+    let stats: Value = add["stats"]
+        .as_str()
+        .and_then(|it| it.parse().ok())
+        .unwrap_or_default();
+    let values = add["partitionValues"].as_object().into_iter().flatten();
+    let mut constants = Vec::from_iter(
+        values.map(|(name, value)| (name.clone(), text(value).filter(|it| !it.is_empty()))),
+    );
+    constants.sort();
+    let bounds = text(&stats["minValues"][KEY]).zip(text(&stats["maxValues"][KEY]));
+    Some(StoredFile {
+        name: file_name(add)?,
+        reference: add["path"].as_str()?.into(),
+        size_bytes: add["size"].as_u64()?,
+        rows: stats["numRecords"].as_u64().unwrap_or(0),
+        partition: format!("{constants:?}"),
+        constants,
+        key_bounds: bounds.filter(|_| stats["nullCount"][KEY] == 0),
+    })
+}
+
+/// The table state that a writer needs.
 #[derive(Clone, Default)]
 pub(super) struct LogState {
     /// The start of the `appId` of this sink's `txn` actions. The partition's number follows.
@@ -128,16 +164,22 @@ pub(super) struct LogState {
     pub protocol: Value,
     pub metadata: Value,
     pub offsets: Offsets,
+    /// The `appId` that marks the table as overwritten, until the log has it.
+    pub missing_marker: Option<String>,
+    /// The data files by name, unless the sink only appends or they are too many.
+    pub files: Option<Arc<BTreeMap<String, Arc<StoredFile>>>>,
 }
 
 impl LogState {
-    pub(super) async fn load(location: &Location, app_prefix: String) -> Result<Self> {
+    pub(super) async fn load(location: &Location, options: &TableOptions) -> Result<Self> {
         let LogSegment {
             checkpoint,
             commits,
         } = LogSegment::list(location, i64::MAX).await?;
         let mut state = Self {
-            app_prefix,
+            app_prefix: format!("tailwater.{}.", options.source),
+            missing_marker: options.overwrite_marker(),
+            files: options.removes_files.then(Arc::default),
             next_version: commits.start,
             checkpoint_end: commits.start,
             ..Self::default()
@@ -145,7 +187,8 @@ impl LogState {
         for name in checkpoint {
             let bytes = location.get(&name).await?;
             state = blocking(move || {
-                checkpoint::read(bytes, false, |lines| state.apply(lines)).map(|()| state)
+                checkpoint::read(bytes, state.files.is_some(), |lines| state.apply(lines))
+                    .map(|()| state)
             })
             .await?;
         }
@@ -158,10 +201,14 @@ impl LogState {
     }
 
     /// Applies the commits of other writers.
-    pub(super) async fn catch_up(mut self, location: &Location) -> Result<Self> {
+    pub(super) async fn catch_up(
+        mut self,
+        location: &Location,
+        options: &TableOptions,
+    ) -> Result<Self> {
         // Unless the previous commit exists, the next version may be free only because the log was cleaned up.
         if self.next_version == 0 || !location.exists(&commit_name(self.next_version - 1)).await? {
-            return Self::load(location, self.app_prefix).await;
+            return Self::load(location, options).await;
         }
         for _ in 0..CATCH_UP_COMMITS_MAX {
             match location
@@ -187,6 +234,22 @@ impl LogState {
                 self.protocol = action["protocol"].clone();
             } else if action["metaData"].is_object() {
                 self.metadata = action["metaData"].clone();
+            } else if let (Some(files), true) = (&mut self.files, action["add"].is_object()) {
+                let file = stored_file(&action["add"])
+                    .ok_or("a file has no path or size")
+                    .or_fatal("read the Delta log")?;
+                Arc::make_mut(files).insert(file.name.clone(), Arc::new(file));
+                self.files.take_if(|files| files.len() > STORED_FILES_MAX);
+            } else if let (Some(files), Some(name)) =
+                (&mut self.files, file_name(&action["remove"]))
+            {
+                Arc::make_mut(files).remove(&name);
+            } else if self
+                .missing_marker
+                .as_ref()
+                .is_some_and(|it| action["txn"]["appId"] == *it)
+            {
+                self.missing_marker = None;
             } else if let Some(partition) = action["txn"]["appId"]
                 .as_str()
                 .and_then(|id| id.strip_prefix(&self.app_prefix))
@@ -204,7 +267,7 @@ impl LogState {
         Ok(())
     }
 
-    /// Rejects a table whose writers must do more than append.
+    /// Rejects a table whose writers must do more than add and remove files.
     pub(super) fn check_protocol(&self) -> Result<()> {
         let mut features = self.protocol["writerFeatures"]
             .as_array()

@@ -19,7 +19,10 @@ use tailwater_source::Offsets;
 use uuid::Uuid;
 
 use self::log::{LogState, commit_name};
-use crate::committer::{COMMIT_ATTEMPTS_MAX, Committer, TableOptions};
+use crate::committer::{
+    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, Operation, StoredFile, TableOptions,
+    too_many_files,
+};
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::{Bound, DataFile};
 use crate::location::Location;
@@ -49,7 +52,7 @@ pub(crate) struct DeltaCommitter {
 impl DeltaCommitter {
     pub(crate) async fn open(location: Location, options: TableOptions) -> Result<Self> {
         location.check_conditional_writes().await?;
-        let state = LogState::load(&location, format!("tailwater.{}.", options.source)).await?;
+        let state = LogState::load(&location, &options).await?;
         let mut this = Self {
             location,
             options,
@@ -111,13 +114,33 @@ impl DeltaCommitter {
         }
     }
 
-    /// Returns all actions of the next commit but those that add files.
-    fn leading_actions(&mut self, offsets: &Offsets) -> Vec<Value> {
+    /// Returns the table's latest state, unless it has changed in more than its files.
+    async fn latest(&self) -> Result<LogState> {
+        let known = &self.state;
+        let latest = known
+            .clone()
+            .catch_up(&self.location, &self.options)
+            .await?;
+        let is_same = latest.offsets == known.offsets
+            && latest.missing_marker == known.missing_marker
+            && latest.metadata == known.metadata
+            && latest.protocol == known.protocol;
+        is_same.then_some(latest).ok_or_else(conflict)
+    }
+
+    /// Returns all actions of the next commit but those that add and remove files.
+    fn leading_actions(&mut self, operation: Operation, offsets: &Offsets) -> Vec<Value> {
+        let (name, parameters) = match operation {
+            Operation::Append => ("STREAMING UPDATE", json!({"outputMode": "Append"})),
+            Operation::Merge => ("MERGE", json!({})),
+            Operation::Overwrite => ("WRITE", json!({"mode": "Overwrite"})),
+            Operation::Compact => ("OPTIMIZE", json!({})),
+        };
         let mut actions = vec![json!({"commitInfo": {
             "timestamp": now_ms(),
-            "operation": "STREAMING UPDATE",
-            "operationParameters": {"outputMode": "Append"},
-            "isBlindAppend": true,
+            "operation": name,
+            "operationParameters": parameters,
+            "isBlindAppend": operation == Operation::Append,
             "engineInfo": "Tailwater",
         }})];
         if self.state.next_version == 0 {
@@ -128,6 +151,9 @@ impl DeltaCommitter {
                 .take()
                 .map(|metadata| json!({"metaData": metadata})),
         );
+        if let Some(marker) = self.options.overwrite_marker() {
+            actions.push(json!({"txn": {"appId": marker, "version": 0, "lastUpdated": now_ms()}}));
+        }
         // Idle partitions are repeated, so that `delta.setTransactionRetentionDuration` does not expire them.
         for (partition, offset) in offsets {
             let app_id = format!("{}{partition}", self.state.app_prefix);
@@ -199,13 +225,41 @@ impl Committer for DeltaCommitter {
             .await
     }
 
-    async fn commit(&mut self, files: Vec<DataFile>, offsets: &Offsets) -> Result<()> {
-        let (leading, options) = (self.leading_actions(offsets), self.options.clone());
-        let actions = leading.into_iter().chain(
-            files
-                .into_iter()
-                .map(move |file| add_action(&options, &file)),
+    fn must_overwrite(&self) -> bool {
+        self.state.missing_marker.is_some()
+    }
+
+    async fn files(&mut self) -> Result<(Location, Vec<Arc<StoredFile>>)> {
+        self.state = self.latest().await?;
+        let files = self.state.files.as_ref().ok_or_else(too_many_files)?;
+        Ok((self.location.clone(), files.values().cloned().collect()))
+    }
+
+    async fn commit(&mut self, changes: FileChanges, offsets: &Offsets) -> Result<()> {
+        let FileChanges {
+            operation,
+            added,
+            removed,
+        } = changes;
+        let changes_data = operation != Operation::Compact;
+        let append_only = self.state.metadata["configuration"]["delta.appendOnly"].as_str();
+        if changes_data
+            && !removed.is_empty()
+            && append_only.is_some_and(|it| it.eq_ignore_ascii_case("true"))
+        {
+            return Err("the table sets delta.appendOnly").or_fatal("change or delete rows");
+        }
+        let (leading, options) = (
+            self.leading_actions(operation, offsets),
+            self.options.clone(),
         );
+        let removals = removed
+            .into_iter()
+            .map(move |file| remove_action(&file, changes_data));
+        let additions = added
+            .into_iter()
+            .map(move |file| add_action(&options, &file, changes_data));
+        let actions = leading.into_iter().chain(removals).chain(additions);
         let bytes = Bytes::from(
             blocking(|| {
                 Ok(actions
@@ -215,14 +269,8 @@ impl Committer for DeltaCommitter {
             .await?,
         );
         for _ in 0..COMMIT_ATTEMPTS_MAX {
-            let (known, latest) = (
-                &self.state,
-                self.state.clone().catch_up(&self.location).await?,
-            );
-            if latest.offsets != known.offsets
-                || latest.metadata != known.metadata
-                || latest.protocol != known.protocol
-            {
+            let latest = self.latest().await?;
+            if operation != Operation::Append && latest.next_version != self.state.next_version {
                 break;
             }
             if self
@@ -241,7 +289,18 @@ impl Committer for DeltaCommitter {
     }
 }
 
-fn add_action(options: &TableOptions, file: &DataFile) -> Value {
+fn remove_action(file: &StoredFile, changes_data: bool) -> Value {
+    json!({"remove": {
+        "path": *file.reference,
+        "deletionTimestamp": now_ms(),
+        "dataChange": changes_data,
+        "extendedFileMetadata": true,
+        "partitionValues": Value::from_iter(file.constants.clone()),
+        "size": file.size_bytes,
+    }})
+}
+
+fn add_action(options: &TableOptions, file: &DataFile, changes_data: bool) -> Value {
     let mut stats =
         json!({"numRecords": file.rows, "minValues": {}, "maxValues": {}, "nullCount": {}});
     for column in &file.columns {
@@ -266,7 +325,7 @@ fn add_action(options: &TableOptions, file: &DataFile) -> Value {
         "partitionValues": partition,
         "size": file.size_bytes,
         "modificationTime": now_ms(),
-        "dataChange": true,
+        "dataChange": changes_data,
         "stats": stats.to_string(),
     }})
 }

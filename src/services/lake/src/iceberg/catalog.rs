@@ -1,7 +1,7 @@
 //! The requests to an Iceberg REST catalog for one table.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use iceberg::spec::{Schema, TableMetadata, UnboundPartitionSpec};
 use iceberg::{TableIdent, TableRequirement, TableUpdate};
@@ -14,13 +14,27 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tailwater_jobs::JobError;
 
+use super::aws::{RequestSigner, vended_variables};
 use crate::error::{OrFatal, Result, blocking};
+use crate::location::StorageVariables;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 const SEGMENT_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
 /// The keys of a catalog secret, named as in Iceberg's own clients.
-const CREDENTIAL_KEYS: [&str; 4] = ["token", "credential", "scope", "oauth2-server-uri"];
+const CREDENTIAL_KEYS: [&str; 7] = [
+    "token",
+    "credential",
+    "scope",
+    "oauth2-server-uri",
+    "rest.signing-name",
+    "rest.signing-region",
+    DELEGATION_KEY,
+];
+const DELEGATION_KEY: &str = "header.X-Iceberg-Access-Delegation";
+const VENDED_CREDENTIALS: &str = "vended-credentials";
+/// The age at which vended credentials are requested again. AWS issues them for at least 15 minutes.
+const VENDED_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// A client for one table. Unlike `iceberg::Transaction`, it never reapplies a commit to a table that has changed.
 pub(crate) struct RestCatalog {
@@ -30,6 +44,10 @@ pub(crate) struct RestCatalog {
     table: TableIdent,
     credentials: BTreeMap<String, String>,
     token: Option<String>,
+    signer: Option<RequestSigner>,
+    /// The variables for the table's bucket, with the last vended credentials if the sink asks for them.
+    pub(super) variables: StorageVariables,
+    vended_at: Option<Instant>,
     /// The catalog's path prefix after `/v1/`. It is empty or ends in a slash.
     prefix: String,
 }
@@ -39,6 +57,25 @@ struct CatalogResponse {
     body: Vec<u8>,
 }
 
+/// Returns a signer if a catalog secret asks for SigV4.
+fn signer(
+    secret: &BTreeMap<String, String>,
+    variables: &StorageVariables,
+) -> Result<Option<RequestSigner>> {
+    match (
+        secret.get("rest.signing-name"),
+        secret.get("rest.signing-region"),
+    ) {
+        (None, None) => Ok(None),
+        _ if secret.contains_key("token") || secret.contains_key("credential") => {
+            Err(JobError::Invalid(
+                "a catalog secret for SigV4 cannot have a token or a credential".to_owned(),
+            ))
+        }
+        (service, region) => RequestSigner::new(service, region, variables).map(Some),
+    }
+}
+
 impl RestCatalog {
     /// Checks the settings and loads the system's CA certificates.
     pub(crate) fn new(
@@ -46,6 +83,7 @@ impl RestCatalog {
         table: &str,
         warehouse: Option<String>,
         credentials: Option<BTreeMap<String, String>>,
+        variables: StorageVariables,
     ) -> Result<Self> {
         let invalid = |reason: &str| Err(JobError::Invalid(reason.to_owned()));
         if url.contains(['@', '?', '#'])
@@ -73,7 +111,18 @@ impl RestCatalog {
                 CREDENTIAL_KEYS.join(", ")
             ));
         }
+        if credentials
+            .get(DELEGATION_KEY)
+            .is_some_and(|it| it != VENDED_CREDENTIALS)
+        {
+            return invalid(&format!(
+                "{DELEGATION_KEY} can only be {VENDED_CREDENTIALS}"
+            ));
+        }
         Ok(Self {
+            signer: signer(&credentials, &variables)?,
+            variables,
+            vended_at: None,
             http: Client::builder()
                 .timeout(REQUEST_TIMEOUT)
                 .redirect(Policy::none())
@@ -121,12 +170,21 @@ impl RestCatalog {
     }
 
     pub(super) async fn load(&mut self) -> Result<Option<TableMetadata>> {
-        match self.request(&self.table_path(), None).await? {
-            response if response.status == StatusCode::NOT_FOUND => Ok(None),
-            response => Ok(Some(
-                self.parse::<LoadTableResult>(response).await?.metadata,
-            )),
+        let response = self.request(&self.table_path(), None).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            return Ok(None);
         }
+        let table: LoadTableResult = self.parse(response).await?;
+        if self.credentials.contains_key(DELEGATION_KEY) {
+            self.variables = vended_variables(&table, &self.variables)?;
+            self.vended_at = Some(Instant::now());
+        }
+        Ok(Some(table.metadata))
+    }
+
+    pub(super) fn has_old_credentials(&self) -> bool {
+        self.vended_at
+            .is_some_and(|it| it.elapsed() >= VENDED_AGE_MAX)
     }
 
     /// Creates the table and its namespace, unless they exist.
@@ -241,10 +299,13 @@ impl RestCatalog {
 
     fn build(&self, path: &str, body: Option<&Value>) -> RequestBuilder {
         let url = format!("{}/v1/{}{path}", self.url, self.prefix);
-        let request = match body {
+        let mut request = match body {
             Some(body) => self.http.post(url).json(body),
             None => self.http.get(url),
         };
+        if self.credentials.contains_key(DELEGATION_KEY) {
+            request = request.header("X-Iceberg-Access-Delegation", VENDED_CREDENTIALS);
+        }
         self.token.iter().fold(request, RequestBuilder::bearer_auth)
     }
 
@@ -253,7 +314,14 @@ impl RestCatalog {
             self.unavailable(&tailwater_cloud::describe(&error.without_url()))
         };
         let response = async {
-            let (mut response, mut body) = (request.send().await.map_err(failed)?, Vec::new());
+            let mut request = request.build().map_err(failed)?;
+            if let Some(signer) = &self.signer {
+                signer.sign(&mut request).await?;
+            }
+            let (mut response, mut body) = (
+                self.http.execute(request).await.map_err(failed)?,
+                Vec::new(),
+            );
             while let Some(chunk) = response.chunk().await.map_err(failed)? {
                 if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
                     return Err(self
@@ -278,6 +346,13 @@ impl RestCatalog {
         }
         if response.status.is_success() {
             return Ok(());
+        }
+        // The message about a wrong signature quotes the request, including its session token.
+        if self.signer.is_some() && matches!(response.status.as_u16(), 401 | 403) {
+            return Err(self.unavailable(&format!(
+                "{}: check the AWS credentials and their permissions",
+                response.status
+            )));
         }
         let message = serde_json::from_slice(&response.body)
             .map_or(String::new(), |body: ErrorResponse| {

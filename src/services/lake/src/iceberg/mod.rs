@@ -4,7 +4,9 @@
 //! the committer loads the table, compares the offsets, and requires that the main branch has not moved since. For
 //! that to be enough, every commit adds a snapshot, even one without rows.
 
+mod aws;
 mod catalog;
+mod manifests;
 mod snapshot;
 
 use std::sync::Arc;
@@ -16,8 +18,8 @@ use iceberg::arrow::{
     arrow_schema_to_schema, arrow_schema_to_schema_auto_assign_ids, schema_to_arrow_schema,
 };
 use iceberg::spec::{
-    self, FormatVersion, MAIN_BRANCH, PartitionSpec, SnapshotRef, SnapshotReference,
-    SnapshotRetention, TableMetadata,
+    self, FormatVersion, MAIN_BRANCH, PartitionSpec, SnapshotReference, SnapshotRetention,
+    TableMetadata,
 };
 use iceberg::{TableRequirement, TableUpdate};
 use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
@@ -25,7 +27,9 @@ use tailwater_source::Offsets;
 
 pub(crate) use self::catalog::RestCatalog;
 use self::snapshot::SnapshotWriter;
-use crate::committer::{COMMIT_ATTEMPTS_MAX, Committer, TableOptions};
+use crate::committer::{
+    COMMIT_ATTEMPTS_MAX, Committer, FileChanges, Operation, StoredFile, TableOptions,
+};
 use crate::error::{OrFatal, Result, blocking, conflict};
 use crate::files::DataFile;
 use crate::location::{Location, StorageVariables};
@@ -33,14 +37,18 @@ use crate::location::{Location, StorageVariables};
 /// The committer of an Iceberg table.
 pub(crate) struct IcebergCommitter {
     catalog: RestCatalog,
-    variables: StorageVariables,
     options: TableOptions,
     offsets: Offsets,
     table: Option<OpenTable>,
+    must_overwrite: bool,
+    /// The snapshot that [`Committer::files`] has listed last.
+    listed_snapshot_id: Option<i64>,
 }
 
 struct OpenTable {
     location: Location,
+    /// The variables with which `location` was opened.
+    variables: StorageVariables,
     /// The table that the uncommitted files were written for.
     metadata: Arc<TableMetadata>,
     /// The schema with field IDs, including uncommitted columns.
@@ -50,21 +58,19 @@ struct OpenTable {
 }
 
 impl IcebergCommitter {
-    pub(crate) async fn open(
-        mut catalog: RestCatalog,
-        variables: StorageVariables,
-        options: TableOptions,
-    ) -> Result<Self> {
+    pub(crate) async fn open(mut catalog: RestCatalog, options: TableOptions) -> Result<Self> {
         catalog.connect().await?;
         let mut this = Self {
+            must_overwrite: options.overwriting_job.is_some(),
+            listed_snapshot_id: None,
             catalog,
-            variables,
             options,
             offsets: Offsets::new(),
             table: None,
         };
         if let Some(metadata) = this.catalog.load().await? {
             this.offsets = this.stored_offsets(&metadata)?;
+            this.must_overwrite = this.lacks_marker(&metadata);
             this.use_table(metadata).await?;
         }
         Ok(this)
@@ -72,6 +78,12 @@ impl IcebergCommitter {
 
     fn offsets_property(&self) -> String {
         format!("tailwater.offsets.{}", self.options.source)
+    }
+
+    fn lacks_marker(&self, metadata: &TableMetadata) -> bool {
+        self.options
+            .overwrite_marker()
+            .is_some_and(|key| !metadata.properties().contains_key(&key))
     }
 
     fn stored_offsets(&self, metadata: &TableMetadata) -> Result<Offsets> {
@@ -107,7 +119,8 @@ impl IcebergCommitter {
                 .collect::<Vec<_>>(),
         )?;
         self.table = Some(OpenTable {
-            location: Location::open(metadata.location(), &self.variables).await?,
+            location: Location::open(metadata.location(), &self.catalog.variables).await?,
+            variables: self.catalog.variables.clone(),
             schema: schema_to_arrow_schema(schema)
                 .or_fatal("read the table's schema")?
                 .into(),
@@ -139,17 +152,38 @@ impl IcebergCommitter {
         self.reload().await
     }
 
-    /// Returns `false` if another commit came between loading the table and updating it.
-    async fn try_commit(&mut self, files: &[DataFile], offsets: &Offsets) -> Result<bool> {
+    async fn use_vended_credentials(&mut self) -> Result<()> {
+        let variables = &self.catalog.variables;
+        if let Some(table) = self.table.as_mut().filter(|it| it.variables != *variables) {
+            table.location = Location::open(table.metadata.location(), variables).await?;
+            table.variables.clone_from(variables);
+        }
+        Ok(())
+    }
+
+    /// Loads the table, unless it has changed in more than its files.
+    async fn latest(&mut self) -> Result<Arc<TableMetadata>> {
         let latest = Arc::new(self.catalog.load().await?.ok_or_else(conflict)?);
-        let table = self.table.as_ref().ok_or_else(conflict)?;
-        let mut requirements = layout_requirements(&table.metadata);
-        let is_same_table = requirements == layout_requirements(&latest)
-            && latest.location() == table.metadata.location()
-            && latest.format_version() == FormatVersion::V2;
-        if !is_same_table || self.stored_offsets(&latest)? != self.offsets {
+        self.use_vended_credentials().await?;
+        let known = &self.table.as_ref().ok_or_else(conflict)?.metadata;
+        let is_same = layout_requirements(known) == layout_requirements(&latest)
+            && latest.location() == known.location()
+            && latest.format_version() == FormatVersion::V2
+            && self.lacks_marker(&latest) == self.must_overwrite
+            && self.stored_offsets(&latest)? == self.offsets;
+        is_same.then_some(latest).ok_or_else(conflict)
+    }
+
+    /// Returns `false` if another commit came between loading the table and updating it.
+    async fn try_commit(&mut self, changes: &FileChanges, offsets: &Offsets) -> Result<bool> {
+        let latest = self.latest().await?;
+        if changes.operation != Operation::Append
+            && latest.current_snapshot_id() != self.listed_snapshot_id
+        {
             return Err(conflict());
         }
+        let table = self.table.as_ref().ok_or_else(conflict)?;
+        let mut requirements = layout_requirements(&latest);
         requirements.push(TableRequirement::RefSnapshotIdMatch {
             r#ref: MAIN_BRANCH.to_owned(),
             snapshot_id: latest.current_snapshot_id(),
@@ -170,13 +204,17 @@ impl IcebergCommitter {
             ]);
         }
         let snapshot = Box::pin(
-            SnapshotWriter::new(table.location.clone(), latest.clone(), schema).append(files),
+            SnapshotWriter::new(table.location.clone(), latest.clone(), schema).write(changes),
         )
         .await?;
         let reference = SnapshotReference::new(
             snapshot.snapshot_id(),
             SnapshotRetention::branch(None, None, None),
         );
+        let marker = self
+            .options
+            .overwrite_marker()
+            .map(|key| (key, true.to_string()));
         let property = (
             self.offsets_property(),
             serde_json::to_string(offsets).or_fatal("encode the offsets")?,
@@ -188,10 +226,10 @@ impl IcebergCommitter {
                 reference,
             },
             TableUpdate::SetProperties {
-                updates: [property].into(),
+                updates: [property].into_iter().chain(marker).collect(),
             },
         ]);
-        let expired = blocking(move || snapshot::expired(&latest)).await?;
+        let (expired, latest) = blocking(move || Ok((snapshot::expired(&latest)?, latest))).await?;
         if !expired.is_empty() {
             updates.push(TableUpdate::RemoveSnapshots {
                 snapshot_ids: expired.iter().map(|old| old.snapshot_id()).collect(),
@@ -201,9 +239,9 @@ impl IcebergCommitter {
             return Ok(false);
         }
 
-        self.offsets = offsets.clone();
-        if let Err(error) = delete_manifest_lists(&table.location, &expired).await {
-            tracing::warn!(source = self.options.source, %error, "deleting expired manifest lists failed");
+        (self.offsets, self.must_overwrite) = (offsets.clone(), false);
+        if let Err(error) = manifests::delete_expired(&table.location, &latest, &expired).await {
+            tracing::warn!(source = self.options.source, %error, "deleting expired files failed");
         }
         if changes_schema {
             self.reload().await?;
@@ -236,6 +274,13 @@ impl Committer for IcebergCommitter {
         Ok(())
     }
 
+    async fn renew_credentials(&mut self) -> Result<()> {
+        if self.catalog.has_old_credentials() {
+            self.catalog.load().await?;
+        }
+        self.use_vended_credentials().await
+    }
+
     async fn upload(&self, file: &DataFile, bytes: Bytes) -> Result<()> {
         self.table
             .as_ref()
@@ -245,9 +290,23 @@ impl Committer for IcebergCommitter {
             .await
     }
 
-    async fn commit(&mut self, files: Vec<DataFile>, offsets: &Offsets) -> Result<()> {
+    fn must_overwrite(&self) -> bool {
+        self.must_overwrite
+    }
+
+    async fn files(&mut self) -> Result<(Location, Vec<Arc<StoredFile>>)> {
+        let latest = self.latest().await?;
+        self.listed_snapshot_id = latest.current_snapshot_id();
+        let location = &self.table.as_ref().ok_or_else(conflict)?.location;
+        Ok((
+            location.clone(),
+            manifests::live_files(location, &latest).await?,
+        ))
+    }
+
+    async fn commit(&mut self, changes: FileChanges, offsets: &Offsets) -> Result<()> {
         for _ in 0..COMMIT_ATTEMPTS_MAX {
-            if self.try_commit(&files, offsets).await? {
+            if self.try_commit(&changes, offsets).await? {
                 return Ok(());
             }
         }
@@ -319,15 +378,4 @@ fn with_child_ids(field: &Field, last_id: &mut i32) -> Field {
         }
         primitive => primitive.clone(),
     })
-}
-
-/// Deletes the one file that belongs to each snapshot alone. The name is checked because it comes from the catalog.
-async fn delete_manifest_lists(location: &Location, snapshots: &[SnapshotRef]) -> Result<()> {
-    for snapshot in snapshots {
-        let name = location.name_of(snapshot.manifest_list())?;
-        if name.starts_with(&format!("metadata/snap-{}-", snapshot.snapshot_id())) {
-            location.delete(name).await?;
-        }
-    }
-    Ok(())
 }

@@ -1,18 +1,19 @@
-//! The manifests and the manifest list of an append, and the choice of snapshots to expire.
+//! The manifests and the manifest list of a commit, and the choice of snapshots to expire.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use iceberg::io::FileIO;
 use iceberg::spec::{
-    DataContentType, DataFileBuilder, DataFileFormat, Datum, FormatVersion, Literal, Manifest,
-    ManifestContentType, ManifestFile, ManifestList, ManifestListWriter, ManifestWriter,
-    ManifestWriterBuilder, Operation, SchemaRef, Snapshot, SnapshotRef, Summary, TableMetadata,
+    DataContentType, DataFileBuilder, DataFileFormat, Datum, Literal, ManifestContentType,
+    ManifestFile, ManifestListWriter, ManifestWriter, ManifestWriterBuilder, Operation, SchemaRef,
+    Snapshot, SnapshotRef, Summary, TableMetadata,
 };
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
+use super::manifests;
+use crate::committer::{self, FileChanges, StoredFile};
 use crate::error::{OrFatal, Result, blocking};
 use crate::files::{Bound, ColumnStatistics, DataFile};
 use crate::location::Location;
@@ -33,6 +34,14 @@ const WRITING: &str = "write an Iceberg manifest";
 
 pub(super) fn data_name(file: &DataFile) -> String {
     format!("data/{}.parquet", file.id)
+}
+
+/// Returns whether [`data_name`] can have returned `name`.
+pub(super) fn is_data_name(name: &str) -> bool {
+    let id = name
+        .strip_prefix("data/")
+        .and_then(|it| it.strip_suffix(".parquet"));
+    id.is_some_and(|id| Uuid::parse_str(id).is_ok_and(|id| id.get_version_num() == 7))
 }
 
 /// The writer of one snapshot's metadata files.
@@ -58,16 +67,20 @@ impl SnapshotWriter {
         }
     }
 
-    /// Writes a snapshot that consists of the current one and `files`.
-    pub(super) async fn append(&self, files: &[DataFile]) -> Result<Snapshot> {
+    /// Writes a snapshot that applies `changes` to the current one.
+    pub(super) async fn write(&self, changes: &FileChanges) -> Result<Snapshot> {
         let (id, parent, sequence_number) = (
             self.id,
             self.table.current_snapshot_id(),
             self.table.next_sequence_number(),
         );
         let mut manifests = Vec::new();
-        for files in files.chunks(MANIFEST_FILES_MAX) {
-            let (mut writer, this, files) = (self.new_manifest()?, self.clone(), files.to_vec());
+        for files in changes.added.chunks(MANIFEST_FILES_MAX) {
+            let (mut writer, this, files) = (
+                self.new_manifest(self.table.default_partition_spec_id())?,
+                self.clone(),
+                files.to_vec(),
+            );
             let add = move || {
                 files
                     .iter()
@@ -78,7 +91,7 @@ impl SnapshotWriter {
             };
             manifests.push(self.finish_manifest(blocking(add).await?).await?);
         }
-        manifests.extend(self.existing_manifests().await?);
+        manifests.extend(self.existing_manifests(&changes.removed).await?);
         let url = self
             .location
             .url_of(&format!("metadata/snap-{id}-0-{}.avro", Uuid::now_v7()));
@@ -97,21 +110,61 @@ impl SnapshotWriter {
             .with_sequence_number(sequence_number)
             .with_timestamp_ms(now_ms().max(self.table.last_updated_ms()))
             .with_manifest_list(url)
-            .with_summary(self.summary(files))
+            .with_summary(self.summary(changes))
             .with_schema_id(self.schema.schema_id())
             .build())
     }
 
-    async fn existing_manifests(&self) -> Result<Vec<ManifestFile>> {
+    /// Returns the current manifests, with replacements for those that list `removed` files.
+    async fn existing_manifests(&self, removed: &[Arc<StoredFile>]) -> Result<Vec<ManifestFile>> {
         let Some(parent) = self.table.current_snapshot() else {
             return Ok(Vec::new());
         };
-        let bytes = self.download(parent.manifest_list()).await?;
-        let list = blocking(move || {
-            ManifestList::parse_with_version(&bytes, FormatVersion::V2)
-                .or_fatal("read the manifest list")
-        })
-        .await?;
+        let affected: BTreeSet<_> = removed.iter().map(|it| &*it.reference).collect();
+        let urls: BTreeSet<_> = removed
+            .iter()
+            .map(|it| self.location.url_of(&it.name))
+            .collect();
+        let (mut replaced, mut unchanged) = (Vec::new(), Vec::new());
+        for manifest in manifests::read_list(&self.location, parent).await? {
+            if affected.contains(manifest.manifest_path.as_str()) {
+                replaced.push(self.copy_manifests(&[manifest], &urls).await?);
+            } else if manifests::has_live_files(&manifest) {
+                unchanged.push(manifest);
+            }
+        }
+        replaced.extend(self.merge_small_manifests(unchanged).await?);
+        Ok(replaced)
+    }
+
+    /// Copies the live entries of manifests with one partition spec, and marks the files with the `removed` URLs as deleted.
+    /// Entries keep their sequence numbers, which decide what delete files apply to.
+    async fn copy_manifests(
+        &self,
+        sources: &[ManifestFile],
+        removed: &BTreeSet<String>,
+    ) -> Result<ManifestFile> {
+        let mut writer = self.new_manifest(sources[0].partition_spec_id)?;
+        for source in sources {
+            let manifest = manifests::read(&self.location, source).await?;
+            for entry in manifest.entries().iter().filter(|it| it.is_alive()) {
+                let (file, id) = (
+                    entry.data_file.clone(),
+                    entry.snapshot_id.unwrap_or(source.added_snapshot_id),
+                );
+                let sequence = entry.sequence_number.unwrap_or(source.sequence_number);
+                let file_sequence = entry.file_sequence_number.or(Some(source.sequence_number));
+                match removed.contains(entry.file_path()) {
+                    true => writer.add_delete_file(file, sequence, file_sequence),
+                    false => writer.add_existing_file(file, id, sequence, file_sequence),
+                }
+                .or_fatal(WRITING)?;
+            }
+        }
+        self.finish_manifest(writer).await
+    }
+
+    async fn merge_small_manifests(&self, list: Vec<ManifestFile>) -> Result<Vec<ManifestFile>> {
         let is_small = |manifest: &ManifestFile| {
             let files = manifest
                 .added_files_count
@@ -122,26 +175,16 @@ impl SnapshotWriter {
                     added.saturating_add(existing) <= SMALL_MANIFEST_FILES_MAX
                 })
         };
-        let (mut small, mut manifests): (Vec<_>, Vec<_>) =
-            list.consume_entries().into_iter().partition(is_small);
+        let (mut small, mut manifests): (Vec<_>, Vec<_>) = list.into_iter().partition(is_small);
         if let Some(start) = small.len().checked_sub(MERGED_MANIFESTS) {
-            let mut writer = self.new_manifest()?;
-            for manifest in small.split_off(start) {
-                let bytes = self.download(&manifest.manifest_path).await?;
-                writer = blocking(move || {
-                    copy_entries(&manifest, &bytes, &mut writer)
-                        .or_fatal("merge manifests")
-                        .map(|()| writer)
-                })
-                .await?;
-            }
-            small.push(self.finish_manifest(writer).await?);
+            let oldest = small.split_off(start);
+            small.push(self.copy_manifests(&oldest, &BTreeSet::new()).await?);
         }
         small.append(&mut manifests);
         Ok(small)
     }
 
-    fn new_manifest(&self) -> Result<ManifestWriter> {
+    fn new_manifest(&self, spec_id: i32) -> Result<ManifestWriter> {
         let output = self
             .memory
             .new_output(
@@ -149,7 +192,11 @@ impl SnapshotWriter {
                     .url_of(&format!("metadata/{}-m0.avro", Uuid::now_v7())),
             )
             .or_fatal(WRITING)?;
-        let spec = self.table.default_partition_spec().as_ref().clone();
+        let spec = self
+            .table
+            .partition_spec_by_id(spec_id)
+            .ok_or("unknown partition spec");
+        let spec = spec.or_fatal(WRITING)?.as_ref().clone();
         Ok(
             ManifestWriterBuilder::new(output, Some(self.id), self.schema.clone(), spec)
                 .build_v2_data(),
@@ -160,10 +207,6 @@ impl SnapshotWriter {
         let manifest = encode(writer.write_manifest_file()).await?;
         self.upload(&manifest.manifest_path).await?;
         Ok(manifest)
-    }
-
-    async fn download(&self, url: &str) -> Result<Bytes> {
-        self.location.get(self.location.name_of(url)?).await
     }
 
     async fn upload(&self, url: &str) -> Result<()> {
@@ -219,15 +262,29 @@ impl SnapshotWriter {
             .or_fatal(WRITING)
     }
 
-    fn summary(&self, files: &[DataFile]) -> Summary {
+    fn summary(&self, changes: &FileChanges) -> Summary {
         let mut properties = vec![(ENGINE.0.to_owned(), ENGINE.1.to_owned())];
-        for (name, added) in [
-            ("data-files", files.len() as u64),
-            ("records", files.iter().map(|file| file.rows).sum()),
-            ("files-size", files.iter().map(|file| file.size_bytes).sum()),
-            ("delete-files", 0),
-            ("position-deletes", 0),
-            ("equality-deletes", 0),
+        let sums = |added: fn(&DataFile) -> u64, removed: fn(&Arc<StoredFile>) -> u64| {
+            (
+                changes.added.iter().map(added).sum::<u64>(),
+                changes
+                    .removed
+                    .iter()
+                    .map(removed)
+                    .fold(0, u64::saturating_add),
+            )
+        };
+        for (name, verb, (added, removed)) in [
+            ("data-files", "deleted", sums(|_| 1, |_| 1)),
+            ("records", "deleted", sums(|it| it.rows, |it| it.rows)),
+            (
+                "files-size",
+                "removed",
+                sums(|it| it.size_bytes, |it| it.size_bytes),
+            ),
+            ("delete-files", "removed", (0, 0)),
+            ("position-deletes", "removed", (0, 0)),
+            ("equality-deletes", "removed", (0, 0)),
         ] {
             let total = format!("total-{name}");
             let previous = self.table.current_snapshot().map_or(Some(0), |parent| {
@@ -238,13 +295,25 @@ impl SnapshotWriter {
                     .parse()
                     .ok()
             });
-            properties.extend(
-                previous.map(|previous| (total, added.saturating_add(previous).to_string())),
-            );
+            properties.extend(previous.map(|previous| {
+                (
+                    total,
+                    added
+                        .saturating_add(previous)
+                        .saturating_sub(removed)
+                        .to_string(),
+                )
+            }));
             properties.extend((added > 0).then(|| (format!("added-{name}"), added.to_string())));
+            properties
+                .extend((removed > 0).then(|| (format!("{verb}-{name}"), removed.to_string())));
         }
         Summary {
-            operation: Operation::Append,
+            operation: match changes.operation {
+                committer::Operation::Compact => Operation::Replace,
+                _ if changes.removed.is_empty() => Operation::Append,
+                _ => Operation::Overwrite,
+            },
             additional_properties: properties.into_iter().collect(),
         }
     }
@@ -267,27 +336,13 @@ fn datum(bound: &Bound) -> Datum {
     }
 }
 
-/// Copies a manifest's live entries. They keep their sequence numbers, which decide what delete files apply to.
-fn copy_entries(
-    manifest: &ManifestFile,
-    bytes: &[u8],
-    writer: &mut ManifestWriter,
-) -> iceberg::Result<()> {
-    for entry in Manifest::parse_avro(bytes)?
-        .entries()
-        .iter()
-        .filter(|entry| entry.is_alive())
-    {
-        writer.add_existing_file(
-            entry.data_file.clone(),
-            entry.snapshot_id.unwrap_or(manifest.added_snapshot_id),
-            entry.sequence_number.unwrap_or(manifest.sequence_number),
-            entry
-                .file_sequence_number
-                .or(Some(manifest.sequence_number)),
-        )?;
-    }
-    Ok(())
+/// Returns whether a sink has made the snapshot.
+pub(super) fn is_own(snapshot: &Snapshot) -> bool {
+    snapshot
+        .summary()
+        .additional_properties
+        .get(ENGINE.0)
+        .is_some_and(|name| name == ENGINE.1)
 }
 
 /// Returns the old snapshots that sinks have made and that no tag or branch points to.
@@ -314,11 +369,7 @@ pub(super) fn expired(table: &TableMetadata) -> Result<Vec<SnapshotRef>> {
     // The commit adds one.
     snapshots.truncate(snapshots.len() + 1 - kept);
     snapshots.retain(|snapshot| {
-        snapshot
-            .summary()
-            .additional_properties
-            .get(ENGINE.0)
-            .is_some_and(|name| name == ENGINE.1)
+        is_own(snapshot)
             && !referenced.contains(&snapshot.snapshot_id())
             && age_ms.is_none_or(|age_ms| snapshot.timestamp_ms() < now_ms().saturating_sub(age_ms))
     });

@@ -17,7 +17,7 @@ use iceberg::spec::{
 use iceberg_catalog_rest::{CommitTableRequest, CreateTableRequest};
 use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
 use serde_json::{Value, json};
-use tailwater_analytics_api::SinkSpec;
+use tailwater_analytics_api::{SinkMode, SinkSpec};
 use tailwater_jobs::{JobWriter, Secrets};
 use tailwater_source::{Record, RecordChunk};
 use tempfile::TempDir;
@@ -35,6 +35,8 @@ pub(super) enum Format {
     Plain,
 }
 
+/// The number of keys, which the records of [`chunk`] have in turn.
+const KEYS: i64 = 3;
 pub(super) const FORMATS: [Format; 3] = [Format::Iceberg, Format::Delta, Format::Plain];
 
 /// The state of a REST catalog with one table.
@@ -167,6 +169,8 @@ impl Fixture {
         let committer = Box::pin(destination.open(TableOptions {
             source: topic.to_owned(),
             partitioning: options.partitioning.clone(),
+            removes_files: self.spec.removes_files(),
+            overwriting_job: (self.spec.mode == SinkMode::Overwrite).then_some(uuid::Uuid::nil()),
         }))
         .await?;
         SinkWriter::new(&self.spec, committer, RowDecoder::new(options, Vec::new()))
@@ -243,20 +247,20 @@ impl Fixture {
                 .manifests()
                 .iter()
                 .flat_map(Manifest::entries)
+                .filter(|entry| entry.is_alive())
                 .map(|entry| entry.file_path().into())
                 .collect(),
             Format::Delta => {
                 let log: Vec<u8> = has_extension("json").flat_map(read).collect();
                 let actions = serde_json::Deserializer::from_slice(&log).into_iter::<Value>();
-                actions
-                    .filter_map(|action| {
-                        Some(
-                            self.directory
-                                .path()
-                                .join(action.unwrap()["add"]["path"].as_str()?),
-                        )
-                    })
-                    .collect()
+                let actions = Vec::from_iter(actions.map(Result::unwrap));
+                let paths = |kind: &'static str| {
+                    actions
+                        .iter()
+                        .filter_map(move |it| it[kind]["path"].as_str())
+                };
+                let live = paths("add").filter(|added| paths("remove").all(|it| it != *added));
+                live.map(|path| self.directory.path().join(path)).collect()
             }
         };
         let batches = files
@@ -284,6 +288,7 @@ pub(super) fn chunk(start: i64, values: impl IntoIterator<Item = Value>) -> Arc<
         .zip(values)
         .map(|(offset, value)| Record {
             offset,
+            key: Some((offset % KEYS).to_string().into()),
             ..Record::new(value.to_string())
         })
         .collect();

@@ -1,11 +1,13 @@
 //! Tests of the commit protocols. A step is the moment before or after a request to the storage or the catalog.
 
 mod fixture;
+mod rewrites;
 mod tables;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use tailwater_analytics_api::SinkMode;
 use tailwater_jobs::JobError;
 use tokio::sync::{Notify, Semaphore};
 
@@ -56,22 +58,25 @@ async fn step() -> Result<()> {
     Ok(())
 }
 
-/// Interrupts a writer that creates the table, adds a column and appends. Returns `false` if it has fewer steps.
-async fn interrupt(table: &Fixture, fault: Fault, step: i64) -> bool {
+/// Runs `writer` up to a fault, then `other`, and then the rest of a suspended writer. Returns `false` if it has fewer steps.
+async fn interrupt(
+    fault: Fault,
+    step: i64,
+    writer: impl Future<Output = Result<()>>,
+    other: impl Future<Output = ()>,
+) -> bool {
     let plan = Arc::new(FaultPlan {
         fault,
         steps_left: step.into(),
         reached: Notify::new(),
         gate: Semaphore::new(0),
     });
-    let mut writer = Box::pin(PLAN.scope(plan.clone(), table.run([1, 3, 4])));
+    let mut writer = Box::pin(PLAN.scope(plan.clone(), writer));
     let mut outcome = tokio::select! {
         outcome = &mut writer => Some(outcome),
         () = plan.reached.notified() => None,
     };
-    assert!(table.offsets().is_sorted_by(|a, b| a < b));
-    // The second writer's commits end at other offsets.
-    table.run([2, 5]).await.unwrap();
+    other.await;
     if fault == Fault::Suspend && outcome.is_none() {
         plan.gate.close();
         outcome = Some(writer.await);
@@ -86,14 +91,31 @@ async fn interrupt(table: &Fixture, fault: Fault, step: i64) -> bool {
     plan.steps_left.load(Ordering::Relaxed) < 0
 }
 
-async fn check_every_step(fault: Fault) {
-    for format in FORMATS {
+/// Interrupts a writer that creates the table, adds a column and adds a row.
+async fn check_every_step(fault: Fault, mode: SinkMode) {
+    let (formats, expected) = match mode {
+        // Offsets 3 and 4 replace the first two rows, which are in other partitions of the table.
+        SinkMode::Merge => (&rewrites::FORMATS[..], 2..5),
+        _ => (&FORMATS[..], 0..5),
+    };
+    for &format in formats {
         for step in 0.. {
-            let table = Fixture::new(format).await;
-            let was_interrupted = Box::pin(interrupt(&table, fault, step)).await;
+            let mut table = Fixture::new(format).await;
+            table.spec.mode = mode;
+            let other = async {
+                assert!(table.offsets().is_sorted_by(|a, b| a < b));
+                // The second writer's commits end at other offsets.
+                table.run([2, 5]).await.unwrap();
+            };
+            let was_interrupted =
+                Box::pin(interrupt(fault, step, table.run([1, 3, 4]), other)).await;
             // This repeats rows if the first writer has moved the offsets back.
             table.run([5]).await.unwrap();
-            assert_eq!(table.offsets(), [0, 1, 2, 3, 4], "{format:?}, step {step}");
+            assert_eq!(
+                table.offsets(),
+                Vec::from_iter(expected.clone()),
+                "{format:?}, {mode:?}, step {step}"
+            );
             if !was_interrupted {
                 assert!(step > 20, "{format:?} has only {step} steps");
                 break;
@@ -104,15 +126,23 @@ async fn check_every_step(fault: Fault) {
 
 #[tokio::test]
 async fn rows_appear_once_after_a_kill_at_any_step() {
-    check_every_step(Fault::Kill).await;
+    check_every_step(Fault::Kill, SinkMode::Append).await;
 }
 
 #[tokio::test]
 async fn rows_appear_once_after_any_lost_request_or_response() {
-    check_every_step(Fault::Error).await;
+    check_every_step(Fault::Error, SinkMode::Append).await;
 }
 
 #[tokio::test]
 async fn rows_appear_once_when_a_stale_writer_continues_from_any_step() {
-    check_every_step(Fault::Suspend).await;
+    check_every_step(Fault::Suspend, SinkMode::Append).await;
+}
+
+#[tokio::test]
+#[ignore = "slow; the nightly run has it"]
+async fn changes_are_merged_once_after_any_fault_at_any_step() {
+    for fault in [Fault::Kill, Fault::Error, Fault::Suspend] {
+        check_every_step(fault, SinkMode::Merge).await;
+    }
 }

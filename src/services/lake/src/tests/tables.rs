@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::location::{Location, READ_BYTES_MAX};
 
 #[track_caller]
-fn assert_fails(result: Result<()>, says: &str) {
+pub(super) fn assert_fails(result: Result<()>, says: &str) {
     let message = result.unwrap_err().to_string();
     assert!(message.contains(says), "{message}");
 }

@@ -1,0 +1,136 @@
+//! The flags of change data capture.
+
+use std::io::Write as _;
+
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use tailwater_analytics_api::{CdcSpec, Job, JobKind, JobOutput};
+use tailwater_terminal::{TerminalSafe, notice};
+
+use super::Jobs;
+use super::job_options::JobOptions;
+
+#[derive(Debug, Args, Serialize)]
+#[command(group = clap::ArgGroup::new("database").arg("postgres").required(true).requires("tables"))]
+pub(crate) struct EncodingOptions {
+    /// Encoding of keys and values. As in Kafka Connect, json has the schema in each record
+    #[arg(long, default_value = "json", value_parser = ["json", "schemaless-json", "avro"])]
+    encoding: String,
+    /// Form of numeric and money values, like Debezium's decimal.handling.mode
+    #[arg(long, value_name = "MODE", default_value = "precise", value_parser = ["precise", "string", "double"])]
+    decimals: String,
+}
+
+#[derive(Debug, Args, Serialize)]
+pub(crate) struct CdcOptions {
+    /// Database, such as postgres://cdc@db/shop. Another host needs verified TLS, unless you add ?sslmode=require or disable
+    #[arg(long, value_name = "URL")]
+    postgres: Option<String>,
+    /// All tables to capture, separated by commas. Each gets the topic NAME.SCHEMA.TABLE
+    #[arg(long, value_name = "SCHEMA.TABLE", value_delimiter = ',')]
+    tables: Option<Vec<String>>,
+    /// File in the service's secrets directory with the database user's password
+    #[arg(long, value_name = "NAME")]
+    password_secret: Option<String>,
+    /// File in the service's secrets directory with the CA of the database's certificate [default: the system's CAs]
+    #[arg(long, value_name = "NAME")]
+    ca_secret: Option<String>,
+    /// Columns to capture in the database's text form, separated by commas
+    #[arg(long, value_name = "SCHEMA.TABLE.COLUMN", value_delimiter = ',')]
+    text_columns: Option<Vec<String>>,
+    /// Let `delete` leave the replication slot, for a database that is gone
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    keep_slot: Option<bool>,
+    /// Policy for a change that is too large or cannot be converted [default: stop]
+    #[arg(long, value_name = "POLICY", value_parser = ["stop", "skip"])]
+    on_error: Option<String>,
+    /// File in the service's secrets directory with the job's Kafka credentials [default: the owner's permissions]
+    #[arg(long, value_name = "NAME")]
+    credentials_secret: Option<String>,
+}
+
+impl JobOptions for CdcOptions {
+    const KIND: JobKind = JobKind::Cdc;
+    type Immutable = EncodingOptions;
+    type Action = CdcAction;
+
+    fn explain(old: &Job, new: Option<&Job>) {
+        let (JobOutput::Cdc(cdc), name) = (&old.spec.output, &old.spec.name) else {
+            return;
+        };
+        if let Some(JobOutput::Cdc(new)) = new.map(|it| &it.spec.output) {
+            for table in cdc.tables.iter().filter(|it| !new.tables.contains(it)) {
+                notice!(
+                    "warning: {table} is no longer captured; to add it again, run `tailwater cdc snapshot {name} {table}`"
+                );
+            }
+            return;
+        }
+        match &old.status.source {
+            Some(source) if cdc.keep_slot => notice!(
+                "warning: the database retains its log until you run: SELECT pg_drop_replication_slot('{}')",
+                source.slot
+            ),
+            _ => notice!("dropped its replication slot"),
+        }
+        notice!(
+            "unless another cluster uses its publication, run: DROP PUBLICATION \"{}\"",
+            CdcSpec::publication(name)
+        );
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum CdcAction {
+    /// Start tables again from their current rows: write a TRUNCATE, which empties their lake tables, and a new snapshot
+    Snapshot {
+        /// Job name
+        name: String,
+        /// Tables, which are added to the job if necessary
+        #[arg(value_name = "SCHEMA.TABLE", required_unless_present = "all")]
+        tables: Vec<String>,
+        /// Take all tables of the job, with a new replication slot
+        #[arg(long, conflicts_with = "tables")]
+        all: bool,
+    },
+}
+
+impl CdcAction {
+    pub(crate) fn run(&self, command: &Jobs<CdcOptions>) -> anyhow::Result<()> {
+        let (Self::Snapshot { name, tables, all }, now) = (self, jiff::Timestamp::now());
+        command.change(name, "requested a snapshot in", |client| {
+            let mut spec = client.job(JobKind::Cdc, name)?.spec;
+            if let JobOutput::Cdc(cdc) = &mut spec.output {
+                for table in if *all {
+                    cdc.tables.clone()
+                } else {
+                    tables.clone()
+                } {
+                    let earlier = cdc.snapshot_request(&table).cloned();
+                    cdc.snapshots.retain(|it| Some(it) != earlier.as_ref());
+                    cdc.snapshots.push(format!("{table}@{now:.3}"));
+                    if !cdc.tables.contains(&table) {
+                        cdc.tables.push(table);
+                    }
+                }
+            }
+            Ok(client.alter_job(&spec)?)
+        })
+    }
+}
+
+/// Moves the SQL after an error's first line to standard output, from where it can be copied or piped.
+pub(super) fn print_statements(error: anyhow::Error) -> anyhow::Error {
+    let (text, mut out) = (
+        error.to_string(),
+        TerminalSafe::stdout(std::io::stdout().lock()),
+    );
+    match text.split_once('\n') {
+        Some((message, statements))
+            if message.starts_with("database ") && writeln!(out, "{statements}").is_ok() =>
+        {
+            anyhow::anyhow!("{message}")
+        }
+        _ => error,
+    }
+}

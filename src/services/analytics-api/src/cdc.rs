@@ -1,0 +1,141 @@
+//! The settings and status of change data capture.
+
+use serde::{Deserialize, Serialize};
+
+/// The settings of a job that captures the changes of database tables.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CdcSpec {
+    /// The database: `postgres://USER@HOST[:PORT]/DATABASE[?sslmode=MODE]`.
+    pub postgres: String,
+    /// The secret with the user's password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_secret: Option<String>,
+    /// The secret with the CAs of the server's certificate, in PEM. The default is the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_secret: Option<String>,
+    /// The tables, each as `SCHEMA.TABLE` without quotes.
+    pub tables: Vec<String>,
+    /// The encoding of keys and values.
+    #[serde(default)]
+    pub encoding: ChangeEncoding,
+    /// The representation of `numeric` and `money`.
+    #[serde(default)]
+    pub decimals: DecimalMode,
+    /// The columns that keep the database's text form, each as `SCHEMA.TABLE.COLUMN`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub text_columns: Vec<String>,
+    /// Requests to replace a table's rows with a new snapshot, each as `SCHEMA.TABLE@ID`. Each new ID takes effect once.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub snapshots: Vec<String>,
+    /// Whether deleting the job leaves its replication slot in the database.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_slot: bool,
+}
+
+impl CdcSpec {
+    /// Returns the topic of a job's table. As in Debezium, `_` replaces the characters that a topic's name cannot have.
+    #[must_use]
+    pub fn topic(job: &str, table: &str) -> String {
+        format!("{job}.{table}").replace(
+            |it: char| !it.is_ascii_alphanumeric() && !".-".contains(it),
+            "_",
+        )
+    }
+
+    /// Returns the entry of [`CdcSpec::snapshots`] for a table.
+    #[must_use]
+    pub fn snapshot_request(&self, table: &str) -> Option<&String> {
+        self.snapshots
+            .iter()
+            .rfind(|it| it.rsplit_once('@').is_some_and(|it| it.0 == table))
+    }
+
+    /// Returns the name of a job's publication.
+    #[must_use]
+    pub fn publication(job: &str) -> String {
+        format!("tailwater_{job}")
+    }
+
+    /// Both settings decide the bytes of keys.
+    pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
+        (self.encoding != new.encoding)
+            .then_some("encoding")
+            .or((self.decimals != new.decimals).then_some("decimals"))
+    }
+}
+
+/// The encoding of change records.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ChangeEncoding {
+    /// `{"schema": ..., "payload": ...}`, the default of Kafka Connect's `JsonConverter`.
+    #[default]
+    Json,
+    /// Only the payload, as with `schemas.enable=false`.
+    SchemalessJson,
+    /// Avro, with schemas in the registry.
+    Avro,
+}
+
+/// Debezium's `decimal.handling.mode`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DecimalMode {
+    /// The bytes of the unscaled number.
+    #[default]
+    Precise,
+    /// Decimal digits.
+    String,
+    /// The nearest double.
+    Double,
+}
+
+/// The progress of a job in a database's log. Positions count bytes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SourceStatus {
+    /// The position before which all transactions are committed to the topics.
+    pub position: Option<u64>,
+    /// The end of the log, unless the database does not respond.
+    pub end_position: Option<u64>,
+    /// The log that the database retains for this job.
+    pub retained_bytes: Option<u64>,
+    /// The snapshot that is being taken.
+    pub snapshot: Option<SnapshotProgress>,
+    /// The name of the replication slot.
+    pub slot: String,
+    /// The current risks in the database, and the tables that need a new snapshot.
+    pub warnings: Vec<String>,
+}
+
+impl SourceStatus {
+    /// Returns the size of the log that the job has not committed, including that of other tables.
+    #[must_use]
+    pub fn lag_bytes(&self) -> Option<u64> {
+        Some(self.end_position?.saturating_sub(self.position?))
+    }
+}
+
+/// The progress of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotProgress {
+    /// The table that is being read, or `None` until the database's older transactions have ended.
+    pub table: Option<String>,
+    /// The rows so far, of all tables.
+    pub rows: u64,
+    /// The rows in all, by the database's statistics. It is at least `rows`.
+    pub estimated_rows: u64,
+}
+
+impl std::fmt::Display for SnapshotProgress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.table {
+            Some(table) => write!(
+                f,
+                "{} of about {} rows, in {table}",
+                self.rows, self.estimated_rows
+            ),
+            None => f.write_str("waiting for the database's open transactions to end"),
+        }
+    }
+}

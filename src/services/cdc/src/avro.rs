@@ -1,0 +1,128 @@
+//! Schemas and values in Avro, with the `connect.*` properties of Confluent's `AvroConverter`.
+
+use std::collections::BTreeSet;
+
+use integer_encoding::VarInt as _;
+use serde_json::{Value, json};
+
+use crate::schema::{DECIMAL, Datum, PRECISION, Schema, Type};
+
+/// The converter's precision of a decimal that declares none.
+const DEFAULT_PRECISION: u32 = 64;
+
+/// Replaces the characters that a name cannot have. Those of other scripts stay distinct.
+fn valid_name(name: &str) -> String {
+    let mut valid = String::from(if name.starts_with(|it: char| it.is_ascii_digit()) {
+        "_"
+    } else {
+        ""
+    });
+    for character in name.chars() {
+        match character {
+            _ if character.is_ascii_alphanumeric() => valid.push(character),
+            _ if character.is_ascii() => valid.push('_'),
+            _ => valid += &format!("_u{:04x}", u32::from(character)),
+        }
+    }
+    valid
+}
+
+/// Translates a schema. The records in `defined` are only named.
+pub(crate) fn schema(from: &Schema, defined: &mut BTreeSet<String>) -> Value {
+    let mut avro = match &from.kind {
+        Type::Boolean => json!({"type": "boolean"}),
+        Type::Int16 => json!({"type": "int", "connect.type": "int16"}),
+        Type::Int32 => json!({"type": "int"}),
+        Type::Int64 => json!({"type": "long"}),
+        Type::Float => json!({"type": "float"}),
+        Type::Double => json!({"type": "double"}),
+        Type::String => json!({"type": "string"}),
+        Type::Bytes if from.name.as_deref() == Some(DECIMAL) => {
+            let number = |key| from.parameters.get(key)?.parse::<u32>().ok();
+            json!({"type": "bytes", "logicalType": "decimal", "scale": number("scale"), "precision": number(PRECISION).unwrap_or(DEFAULT_PRECISION)})
+        }
+        Type::Bytes => json!({"type": "bytes"}),
+        Type::Array(item) => json!({"type": "array", "items": schema(item, defined)}),
+        Type::Struct(fields) => record(
+            from.name.as_deref().expect("each struct has a name"),
+            fields,
+            defined,
+        ),
+    };
+    if let Some(properties) = avro.as_object_mut() {
+        properties.extend(
+            from.name
+                .as_ref()
+                .map(|it| ("connect.name".to_owned(), json!(it))),
+        );
+        properties.extend(
+            from.version
+                .map(|it| ("connect.version".to_owned(), json!(it))),
+        );
+        if !from.parameters.is_empty() {
+            properties.insert("connect.parameters".to_owned(), json!(from.parameters));
+        }
+        if properties.len() == 1 {
+            avro = avro["type"].take();
+        }
+    }
+    if from.is_optional {
+        json!(["null", avro])
+    } else {
+        avro
+    }
+}
+
+fn record(name: &str, fields: &[(String, Schema)], defined: &mut BTreeSet<String>) -> Value {
+    let name = Vec::from_iter(name.split('.').map(valid_name)).join(".");
+    if !defined.insert(name.clone()) {
+        return json!(name);
+    }
+    let fields = fields.iter().map(|(name, from)| {
+        let mut field = json!({"name": valid_name(name), "type": schema(from, defined)});
+        if from.is_optional {
+            field["default"] = Value::Null;
+        }
+        field
+    });
+    json!({"type": "record", "name": name, "fields": Vec::from_iter(fields)})
+}
+
+fn write_long(value: i64, out: &mut Vec<u8>) {
+    let mut bytes = [0; 10];
+    let length = value.encode_var(&mut bytes);
+    out.extend_from_slice(&bytes[..length]);
+}
+
+fn write_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+    write_long(bytes.len() as i64, out);
+    out.extend_from_slice(bytes);
+}
+
+/// Appends the binary encoding of a value.
+pub(crate) fn write(schema: &Schema, value: &Datum<'_>, out: &mut Vec<u8>) {
+    if schema.is_optional {
+        write_long((*value != Datum::Null).into(), out);
+    }
+    match (value, &schema.kind) {
+        (Datum::Null, _) => {}
+        (Datum::Boolean(value), _) => out.push((*value).into()),
+        (Datum::Integer(value), _) => write_long(*value, out),
+        (Datum::Float(value), _) => out.extend(value.to_le_bytes()),
+        (Datum::Double(value), _) => out.extend(value.to_le_bytes()),
+        (Datum::Text(text), _) => write_bytes(text.as_bytes(), out),
+        (Datum::Bytes(bytes), _) => write_bytes(bytes, out),
+        (Datum::List(values), Type::Struct(fields)) => fields
+            .iter()
+            .zip(values)
+            .for_each(|(field, value)| write(&field.1, value, out)),
+        (Datum::List(values), Type::Array(item)) => {
+            if !values.is_empty() {
+                write_long(values.len() as i64, out);
+            }
+            values.iter().for_each(|it| write(item, it, out));
+            out.push(0);
+        }
+        (Datum::List(_), _) => unreachable!("a value has the shape of its schema"),
+    }
+}

@@ -1,0 +1,89 @@
+//! Schemas and values as Kafka Connect's `JsonConverter` writes them.
+
+use base64::display::Base64Display;
+use base64::prelude::BASE64_STANDARD;
+use serde::ser::{Serialize, SerializeMap as _, Serializer};
+
+use crate::schema::{Datum, Schema, Type};
+
+/// A schema, with its name in the enclosing struct.
+pub(crate) struct JsonSchema<'a>(pub(crate) &'a Schema, pub(crate) Option<&'a str>);
+
+impl Serialize for JsonSchema<'_> {
+    // The members have the converter's order, because the bytes of a key decide its partition.
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (Self(schema, field), mut map) = (self, serializer.serialize_map(None)?);
+        let name = match schema.kind {
+            Type::Boolean => "boolean",
+            Type::Int16 => "int16",
+            Type::Int32 => "int32",
+            Type::Int64 => "int64",
+            Type::Float => "float",
+            Type::Double => "double",
+            Type::String => "string",
+            Type::Bytes => "bytes",
+            Type::Array(_) => "array",
+            Type::Struct(_) => "struct",
+        };
+        map.serialize_entry("type", name)?;
+        match &schema.kind {
+            Type::Array(item) => map.serialize_entry("items", &JsonSchema(item, None))?,
+            Type::Struct(fields) => map.serialize_entry(
+                "fields",
+                &Vec::from_iter(fields.iter().map(|it| JsonSchema(&it.1, Some(&it.0)))),
+            )?,
+            _ => {}
+        }
+        map.serialize_entry("optional", &schema.is_optional)?;
+        if let Some(name) = &schema.name {
+            map.serialize_entry("name", name)?;
+        }
+        if let Some(version) = &schema.version {
+            map.serialize_entry("version", version)?;
+        }
+        if !schema.parameters.is_empty() {
+            map.serialize_entry("parameters", &schema.parameters)?;
+        }
+        if let Some(field) = field {
+            map.serialize_entry("field", field)?;
+        }
+        map.end()
+    }
+}
+
+struct Payload<'a>(&'a Schema, &'a Datum<'a>);
+
+impl Serialize for Payload<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let non_finite = |number: f64| number.to_string().replace("inf", "Infinity");
+        match self.1 {
+            Datum::Null => serializer.serialize_none(),
+            Datum::Boolean(value) => value.serialize(serializer),
+            Datum::Integer(value) => value.serialize(serializer),
+            Datum::Float(value) if value.is_finite() => value.serialize(serializer),
+            Datum::Double(value) if value.is_finite() => value.serialize(serializer),
+            Datum::Float(value) => non_finite((*value).into()).serialize(serializer),
+            Datum::Double(value) => non_finite(*value).serialize(serializer),
+            Datum::Text(value) => value.serialize(serializer),
+            Datum::Bytes(value) => {
+                serializer.collect_str(&Base64Display::new(value, &BASE64_STANDARD))
+            }
+            Datum::List(values) => match &self.0.kind {
+                Type::Array(item) => {
+                    serializer.collect_seq(values.iter().map(|it| Payload(item, it)))
+                }
+                Type::Struct(fields) => serializer.collect_map(
+                    fields
+                        .iter()
+                        .zip(values)
+                        .map(|((name, schema), value)| (name, Payload(schema, value))),
+                ),
+                _ => unreachable!("a value has the shape of its schema"),
+            },
+        }
+    }
+}
+
+pub(crate) fn write(schema: &Schema, value: &Datum<'_>, out: &mut Vec<u8>) {
+    serde_json::to_writer(out, &Payload(schema, value)).expect("all keys are strings");
+}

@@ -1,0 +1,22 @@
+//! Change data capture: jobs that copy the rows and changes of database tables to topics (docs/cdc.md).
+//!
+//! `postgres` reads the database, and describes its rows in Kafka Connect's data model (`schema`). `envelope` makes Debezium's
+//! records of them, as `json` or `avro`. `job_type` is the part that runs in the service.
+//!
+//! ```no_run
+//! # fn main() -> std::io::Result<()> {
+//! # let load: tailwater_jobs::SettingsLoader = |_| Err(String::new());
+//! tailwater_jobs::run_processor(load, tailwater_cdc::open)
+//! # }
+//! ```
+
+mod avro;
+mod envelope;
+mod job_type;
+mod json;
+mod postgres;
+mod schema;
+
+pub use job_type::{Captures, open};
+
+type Result<T, E = tailwater_jobs::JobError> = std::result::Result<T, E>;

@@ -1,0 +1,342 @@
+//! The conversion of each table's changes to records, and the error policy.
+
+use std::collections::BTreeMap;
+
+use tailwater_analytics_api::{CdcSpec, ChangeEncoding, DecimalMode, ErrorPolicy, JobSpec};
+use tailwater_jobs::{JobError, Outputs, ProcessorContext};
+
+use super::catalog::{ColumnInfo, TableInfo};
+use super::connection::{Connection, failed};
+use super::pgoutput::{Cell, Transaction, Tuple};
+use super::types::{self, Parser};
+use crate::Result;
+use crate::envelope::{Change, Format, Row, TableEncoder};
+use crate::job_type::settings;
+use crate::schema::{Datum, ENUM, Schema, Type};
+
+/// No topic takes a larger row from a job, and encoding one could exceed the worker's memory.
+const ROW_BYTES_MAX: usize = 16 << 20;
+
+/// The place of a change in the log.
+pub(super) struct Origin {
+    pub(super) transaction: Transaction,
+    pub(super) lsn: u64,
+    pub(super) previous_lsn: Option<u64>,
+    pub(super) snapshot: &'static str,
+}
+
+impl Origin {
+    fn schema() -> Schema {
+        let (text, number) = (|| Type::String.required(), || Type::Int64.optional());
+        let snapshot = Type::String.named(ENUM).with(
+            "allowed",
+            "true,first,first_in_data_collection,last_in_data_collection,last,false,incremental",
+        );
+        Type::of_fields([
+            ("version", text()),
+            ("connector", text()),
+            ("name", text()),
+            ("ts_ms", Type::Int64.required()),
+            ("snapshot", snapshot.optional(true)),
+            ("db", text()),
+            ("sequence", Type::String.optional()),
+            ("ts_us", number()),
+            ("ts_ns", number()),
+            ("schema", text()),
+            ("table", text()),
+            ("txId", number()),
+            ("lsn", number()),
+            ("xmin", number()),
+            ("origin", Type::String.optional()),
+            ("origin_lsn", number()),
+        ])
+        .named("io.debezium.connector.postgresql.Source")
+    }
+
+    fn datum<'a>(&self, job: &'a str, database: &'a str, table: &'a TableInfo) -> Datum<'a> {
+        let (Transaction { micros, id, .. }, lsn) = (self.transaction, self.lsn);
+        let sequence = match self.previous_lsn {
+            Some(previous) => format!(r#"["{previous}","{lsn}"]"#),
+            None => format!(r#"[null,"{lsn}"]"#),
+        };
+        Datum::List(vec![
+            env!("CARGO_PKG_VERSION").into(),
+            "postgresql".into(),
+            job.into(),
+            Datum::Integer(micros / 1000),
+            self.snapshot.into(),
+            database.into(),
+            Datum::Text(sequence.into()),
+            Datum::Integer(micros),
+            Datum::Integer(micros.saturating_mul(1000)),
+            table.schema.as_str().into(),
+            table.table.as_str().into(),
+            id.map_or(Datum::Null, |it| Datum::Integer(it.into())),
+            Datum::Integer(lsn.cast_signed()),
+            Datum::Null,
+            Datum::Null,
+            Datum::Null,
+        ])
+    }
+}
+
+struct Column {
+    name: String,
+    schema: Schema,
+    parser: Parser,
+}
+
+struct TableWriter {
+    table: TableInfo,
+    topic: String,
+    columns: Vec<Column>,
+    key: Vec<usize>,
+    /// It is built for the first change, so that no schema is registered in vain.
+    encoder: Option<TableEncoder>,
+}
+
+fn tuples<'a, 'b>(change: &'a Change<Tuple<'b>>) -> impl Iterator<Item = &'a Tuple<'b>> {
+    let both = match change {
+        Change::Read(row) | Change::Insert(row) | Change::Delete(row) => [Some(row), None],
+        Change::Update(old, new) => [old.as_ref(), Some(new)],
+        Change::Truncate => [None; 2],
+    };
+    both.into_iter().flatten()
+}
+
+impl TableWriter {
+    /// Makes the schema fit a change, which may be older than a NOT NULL constraint.
+    fn prepare(&mut self, change: &Change<Tuple<'_>>, format: &Format) -> Result<()> {
+        for tuple in tuples(change) {
+            if tuple.len() != self.columns.len()
+                || self
+                    .key
+                    .iter()
+                    .any(|it| matches!(tuple[*it], Cell::Null | Cell::Omitted))
+            {
+                return Err(failed(format!(
+                    "a row of table {} lacks columns or its key",
+                    self.table.name()
+                )));
+            }
+            for (column, cell) in self.columns.iter_mut().zip(tuple) {
+                if *cell == Cell::Null && !column.schema.is_optional {
+                    (column.schema.is_optional, self.encoder) = (true, None);
+                }
+            }
+        }
+        if self.encoder.is_none() {
+            let fields = self
+                .columns
+                .iter()
+                .map(|it| (it.name.clone(), it.schema.clone()))
+                .collect();
+            self.encoder = Some(TableEncoder::new(
+                &self.topic,
+                fields,
+                self.key.clone(),
+                format,
+            )?);
+        }
+        Ok(())
+    }
+
+    /// Converts a tuple, taking its unchanged values from the `old` one if they are there.
+    fn row<'a>(&self, tuple: &Tuple<'a>, old: Option<&Tuple<'a>>) -> Result<Row<'a>, String> {
+        let bytes: usize = tuple
+            .iter()
+            .map(|it| {
+                if let Cell::Text(text) = it {
+                    text.len()
+                } else {
+                    0
+                }
+            })
+            .sum();
+        if bytes > ROW_BYTES_MAX {
+            return Err(format!(
+                "it has {bytes} bytes, and the limit is {ROW_BYTES_MAX}"
+            ));
+        }
+        let convert = |(index, column): (usize, &Column)| {
+            let (datum, problem) = match (tuple[index], old.map(|it| it[index])) {
+                (Cell::Null, _) => return Ok(Datum::Null),
+                (Cell::Omitted, _) => return Ok(column.schema.filler()),
+                (Cell::Text(text), _) | (Cell::Unchanged, Some(Cell::Text(text))) => (
+                    column.parser.parse(text),
+                    "a value that its type in Kafka Connect cannot hold",
+                ),
+                (Cell::Unchanged, _) => (
+                    column.schema.placeholder(),
+                    "a large unchanged value, for which its type has no placeholder",
+                ),
+            };
+            datum.ok_or_else(|| {
+                format!(
+                    "column {0} has {problem} (--text-columns {1}.{0} captures it as text)",
+                    column.name,
+                    self.table.name()
+                )
+            })
+        };
+        self.columns.iter().enumerate().map(convert).collect()
+    }
+
+    fn convert<'a>(&self, change: &Change<Tuple<'a>>) -> Result<Change<Row<'a>>, String> {
+        Ok(match change {
+            Change::Read(row) => Change::Read(self.row(row, None)?),
+            Change::Insert(row) => Change::Insert(self.row(row, None)?),
+            Change::Update(old, new) => Change::Update(
+                old.as_ref().map(|it| self.row(it, None)).transpose()?,
+                self.row(new, old.as_ref())?,
+            ),
+            Change::Delete(row) => Change::Delete(self.row(row, None)?),
+            Change::Truncate => Change::Truncate,
+        })
+    }
+
+    fn describe(&self, change: &Change<Tuple<'_>>) -> String {
+        let key = self
+            .key
+            .iter()
+            .filter_map(|index| match tuples(change).next()?[*index] {
+                Cell::Text(text) => Some(format!(" {}={text:.100}", self.columns[*index].name)),
+                _ => None,
+            });
+        let kind = if matches!(change, Change::Truncate) {
+            "TRUNCATE"
+        } else {
+            "change"
+        };
+        format!(
+            "a {kind} of {}{}",
+            self.table.name(),
+            String::from_iter(key)
+        )
+    }
+}
+
+/// The writers of a job's tables, by OID.
+pub(super) struct TableWriters {
+    spec: JobSpec,
+    database: String,
+    format: Format,
+    writers: BTreeMap<u32, TableWriter>,
+    /// The skipped changes and the last warning since the status was updated.
+    pub(super) rejected: u64,
+    pub(super) warning: Option<String>,
+}
+
+impl TableWriters {
+    pub(super) fn new(context: &ProcessorContext, database: &str) -> Self {
+        let spec = context.setup.spec.clone();
+        let format = Format {
+            encoding: settings(&spec).encoding,
+            registry: context.registry.clone(),
+            source: Origin::schema(),
+        };
+        Self {
+            spec,
+            database: database.to_owned(),
+            format,
+            writers: BTreeMap::new(),
+            rejected: 0,
+            warning: None,
+        }
+    }
+
+    /// Sets the columns of a table's following changes. Returns the parsers of its key, or `None` if a key column is missing.
+    pub(super) fn define(
+        &mut self,
+        catalog: &mut Connection,
+        table: &TableInfo,
+        described: Vec<ColumnInfo>,
+    ) -> Result<Option<Vec<Parser>>> {
+        let (cdc, name, mut columns) = (settings(&self.spec), table.name(), Vec::new());
+        for column in described {
+            // Rounding would give several rows the same key.
+            let decimals = match cdc.decimals {
+                DecimalMode::Double if table.key.contains(&column.name) => DecimalMode::String,
+                other => other,
+            };
+            let (schema, parser) = match cdc
+                .text_columns
+                .contains(&format!("{name}.{}", column.name))
+            {
+                true => (Type::String.required(), Parser::Text),
+                false => types::resolve(catalog, column.type_oid, column.type_modifier, decimals)?,
+            };
+            // An Avro field can be added and removed compatibly only if it is optional.
+            let is_required = table.key.contains(&column.name)
+                || column.is_required && cdc.encoding != ChangeEncoding::Avro;
+            columns.push(Column {
+                name: column.name,
+                schema: schema.optional(!is_required),
+                parser,
+            });
+        }
+        let key = table
+            .key
+            .iter()
+            .map(|key| columns.iter().position(|it| it.name == *key))
+            .collect::<Option<Vec<_>>>();
+        let Some(key) = key else { return Ok(None) };
+        let parsers = key.iter().map(|it| columns[*it].parser.clone()).collect();
+        let writer = TableWriter {
+            table: table.clone(),
+            topic: CdcSpec::topic(&self.spec.name, &name),
+            columns,
+            key,
+            encoder: None,
+        };
+        self.writers.insert(table.oid, writer);
+        Ok(Some(parsers))
+    }
+
+    /// Adds all records of a change, or none. For `only_removals`, see [`TableEncoder::records`].
+    pub(super) fn write(
+        &mut self,
+        oid: u32,
+        change: Change<Tuple<'_>>,
+        origin: &Origin,
+        only_removals: bool,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        let writer = self
+            .writers
+            .get_mut(&oid)
+            .ok_or_else(|| failed("a change precedes the description of its table"))?;
+        writer.prepare(&change, &self.format)?;
+        let keeps_key = matches!(&change, Change::Update(Some(old), new) if writer.key.iter().all(|it| old[*it] == new[*it]));
+        if only_removals
+            && (keeps_key || matches!(change, Change::Insert(_) | Change::Update(None, _)))
+        {
+            return Ok(());
+        }
+        let (encoder, source) = (
+            writer.encoder.as_ref().expect("it has been prepared"),
+            origin.datum(&self.spec.name, &self.database, &writer.table),
+        );
+        let written = writer.convert(&change).and_then(|converted| {
+            let records = encoder.records(converted, &source, only_removals);
+            records
+                .iter()
+                .try_for_each(|it| outputs.check(&writer.topic, it))?;
+            records
+                .into_iter()
+                .for_each(|it| outputs.push(&writer.topic, 0, it));
+            Ok(())
+        });
+        if let Err(reason) = written {
+            let message = format!("cannot capture {}: {reason}", writer.describe(&change));
+            if self.spec.on_error == ErrorPolicy::Stop {
+                return Err(JobError::Fatal(
+                    message
+                        + "; change that setting and resume the job, or correct the table and run `tailwater cdc snapshot`, or set --on-error skip",
+                ));
+            }
+            (self.rejected, self.warning) = (self.rejected + 1, Some(message));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,194 @@
+//! The mapping of column types, as in Debezium's connector with its default settings.
+
+use serde::{Deserialize, Serialize};
+use tailwater_analytics_api::DecimalMode;
+
+use super::connection::{Connection, failed};
+use crate::Result;
+use crate::schema::{DECIMAL, ENUM, PRECISION, Schema, Type, ZONED_TIMESTAMP};
+
+/// The limit on domains and arrays within each other.
+const NESTING_MAX: usize = 32;
+const JSON: &str = "io.debezium.data.Json";
+
+/// The way in which a type's text becomes a value.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) enum Parser {
+    Text,
+    Boolean,
+    Integer,
+    Float,
+    Double,
+    Bytea,
+    Bits,
+    /// With its scale, or else each value has its own.
+    Decimal(Option<i32>),
+    /// With the currency's fractional digits, and the parser of the plain number.
+    Money(i32, Box<Parser>),
+    Date,
+    /// With the microseconds in its unit.
+    Time(i64),
+    Timestamp(i64),
+    ZonedTime,
+    /// With its fractional digits.
+    ZonedTimestamp(usize),
+    Interval,
+    Point,
+    Hstore,
+    /// With the delimiter of its items.
+    Array(char, Box<Parser>),
+}
+
+#[derive(Deserialize)]
+struct TypeInfo {
+    /// `None` unless it is a base type, so that a table named `date` is not mistaken for one.
+    name: Option<String>,
+    /// What a domain restricts.
+    base_oid: Option<u32>,
+    base_modifier: i32,
+    item_oid: Option<u32>,
+    delimiter: char,
+    labels: Option<String>,
+}
+
+/// Returns the schema and the parser of a type. An unknown one is text.
+pub(super) fn resolve(
+    catalog: &mut Connection,
+    mut oid: u32,
+    mut modifier: i32,
+    decimals: DecimalMode,
+) -> Result<(Schema, Parser)> {
+    let mut delimiters = Vec::new();
+    for _ in 0..NESTING_MAX {
+        let info: Option<TypeInfo> = catalog.query_one(&format!(
+            "SELECT CASE typtype WHEN 'b' THEN typname END AS name, nullif(typbasetype, 0)::int8 AS base_oid, typtypmod AS base_modifier,
+               CASE typinput WHEN 'array_in'::regproc THEN typelem::int8 END AS item_oid, typdelim AS delimiter,
+               (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = {oid}) AS labels
+             FROM pg_type WHERE oid = {oid}"
+        ))?;
+        let item = match info {
+            Some(TypeInfo {
+                base_oid: Some(base),
+                base_modifier,
+                ..
+            }) => {
+                (oid, modifier) = (base, modifier.max(base_modifier));
+                continue;
+            }
+            Some(TypeInfo {
+                item_oid: Some(item),
+                delimiter,
+                ..
+            }) => {
+                oid = item;
+                delimiters.push(delimiter);
+                continue;
+            }
+            Some(TypeInfo {
+                labels: Some(labels),
+                ..
+            }) => (
+                Type::String.named(ENUM).with("allowed", labels),
+                Parser::Text,
+            ),
+            Some(TypeInfo {
+                name: Some(name), ..
+            }) if name == "money" => {
+                let scale = catalog.value::<u8>("scale(0::money::numeric)")?.into();
+                let (schema, parser) = decimal(None, Some(scale), decimals);
+                (schema, Parser::Money(scale, Box::new(parser)))
+            }
+            other => scalar(
+                &other.and_then(|it| it.name).unwrap_or_default(),
+                modifier,
+                decimals,
+            ),
+        };
+        return Ok(delimiters
+            .into_iter()
+            .rfold(item, |(schema, parser), delimiter| {
+                (
+                    Type::Array(Box::new(schema.optional(true))).required(),
+                    Parser::Array(delimiter, Box::new(parser)),
+                )
+            }));
+    }
+    Err(failed("a type is nested too deeply"))
+}
+
+fn scalar(name: &str, modifier: i32, decimals: DecimalMode) -> (Schema, Parser) {
+    let time = |kind: Type, name| kind.named(&format!("io.debezium.time.{name}"));
+    match (name, modifier) {
+        ("bool", _) | ("bit" | "varbit", 1) => (Type::Boolean.required(), Parser::Boolean),
+        ("int2", _) => (Type::Int16.required(), Parser::Integer),
+        ("int4", _) => (Type::Int32.required(), Parser::Integer),
+        ("int8" | "oid", _) => (Type::Int64.required(), Parser::Integer),
+        ("float4", _) => (Type::Float.required(), Parser::Float),
+        ("float8", _) => (Type::Double.required(), Parser::Double),
+        ("numeric", 4..) => {
+            // A negative scale looks large here. Neither fits Avro's or Parquet's decimal.
+            let (precision, scale) = ((modifier - 4) >> 16, (modifier - 4) & 0xffff);
+            decimal(
+                Some(precision),
+                (scale <= precision).then_some(scale),
+                decimals,
+            )
+        }
+        ("numeric", _) => decimal(None, None, decimals),
+        ("bytea", _) => (Type::Bytes.required(), Parser::Bytea),
+        ("bit" | "varbit", _) => (
+            Type::Bytes
+                .named("io.debezium.data.Bits")
+                .with("length", if modifier < 0 { i32::MAX } else { modifier }),
+            Parser::Bits,
+        ),
+        ("date", _) => (time(Type::Int32, "Date"), Parser::Date),
+        ("time", 0..=3) => (time(Type::Int32, "Time"), Parser::Time(1000)),
+        ("time", _) => (time(Type::Int64, "MicroTime"), Parser::Time(1)),
+        ("timestamp", 0..=3) => (time(Type::Int64, "Timestamp"), Parser::Timestamp(1000)),
+        ("timestamp", _) => (time(Type::Int64, "MicroTimestamp"), Parser::Timestamp(1)),
+        ("timetz", _) => (time(Type::String, "ZonedTime"), Parser::ZonedTime),
+        ("timestamptz", _) => (
+            Type::String.named(ZONED_TIMESTAMP),
+            Parser::ZonedTimestamp(modifier.cast_unsigned().min(6) as usize),
+        ),
+        ("interval", _) => (time(Type::Int64, "MicroDuration"), Parser::Interval),
+        ("json" | "jsonb", _) => (Type::String.named(JSON), Parser::Text),
+        ("hstore", _) => (Type::String.named(JSON), Parser::Hstore),
+        ("uuid", _) => (Type::String.named("io.debezium.data.Uuid"), Parser::Text),
+        ("xml", _) => (Type::String.named("io.debezium.data.Xml"), Parser::Text),
+        ("point", _) => {
+            let fields = [
+                ("x", Type::Double.required()),
+                ("y", Type::Double.required()),
+                ("wkb", Type::Bytes.optional()),
+                ("srid", Type::Int32.optional()),
+            ];
+            (
+                Type::of_fields(fields).named("io.debezium.data.geometry.Point"),
+                Parser::Point,
+            )
+        }
+        _ => (Type::String.required(), Parser::Text),
+    }
+}
+
+fn decimal(precision: Option<i32>, scale: Option<i32>, mode: DecimalMode) -> (Schema, Parser) {
+    let schema = match (mode, scale) {
+        (DecimalMode::String, _) => return (Type::String.required(), Parser::Text),
+        (DecimalMode::Double, _) => return (Type::Double.required(), Parser::Double),
+        (DecimalMode::Precise, Some(scale)) => {
+            let mut schema = Type::Bytes.named(DECIMAL).with("scale", scale);
+            schema
+                .parameters
+                .extend(precision.map(|it| (PRECISION, it.to_string())));
+            schema
+        }
+        (DecimalMode::Precise, None) => Type::of_fields([
+            ("scale", Type::Int32.required()),
+            ("value", Type::Bytes.required()),
+        ])
+        .named("io.debezium.data.VariableScaleDecimal"),
+    };
+    (schema, Parser::Decimal(scale))
+}

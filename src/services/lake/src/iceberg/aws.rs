@@ -1,0 +1,120 @@
+//! AWS Signature Version 4 for catalog requests, and the S3 credentials that a catalog vends.
+
+use std::collections::HashMap;
+
+use iceberg_catalog_rest::LoadTableResult;
+use iceberg_reqwest::Request;
+use object_store::aws::{AwsAuthorizer, AwsCredentialProvider};
+use object_store::client::HttpRequest;
+use tailwater_jobs::JobError;
+
+use crate::error::{OrFatal, Result};
+use crate::location::StorageVariables;
+
+/// The table properties of the REST specification's `LoadTableResult`, and their variables. A later one takes precedence.
+const VENDED: [(&str, &str); 6] = [
+    ("s3.access-key-id", "AWS_ACCESS_KEY_ID"),
+    ("s3.secret-access-key", "AWS_SECRET_ACCESS_KEY"),
+    ("s3.session-token", "AWS_SESSION_TOKEN"),
+    ("s3.endpoint", "AWS_ENDPOINT_URL"),
+    ("client.region", "AWS_REGION"),
+    ("s3.region", "AWS_REGION"),
+];
+/// The sink's own variables that still apply. None is a credential, since the catalog can choose the endpoint.
+const INHERITED: [&str; 4] = [
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "AWS_ENDPOINT_URL",
+    "AWS_ALLOW_HTTP",
+];
+
+/// A signer of requests to one AWS service.
+pub(super) struct RequestSigner {
+    credentials: AwsCredentialProvider,
+    service: String,
+    region: String,
+}
+
+impl RequestSigner {
+    /// Creates a signer that finds credentials as a bucket's client would. It may read files.
+    pub(super) fn new(
+        service: Option<&String>,
+        region: Option<&String>,
+        variables: &StorageVariables,
+    ) -> Result<Self> {
+        let is_name = |it: &&String| {
+            !it.is_empty() && it.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+        };
+        let Some((service, region)) = service.filter(is_name).zip(region.filter(is_name)) else {
+            return Err(JobError::Invalid(
+                "SigV4 needs rest.signing-name and rest.signing-region in the catalog secret, such as glue and eu-west-1".to_owned(),
+            ));
+        };
+        Ok(Self {
+            credentials: tailwater_cloud::aws_credentials(variables.clone())
+                .or_fatal("find AWS credentials")?,
+            service: service.clone(),
+            region: region.clone(),
+        })
+    }
+
+    pub(super) async fn sign(&self, request: &mut Request) -> Result<()> {
+        const SIGNING: &str = "sign the catalog request";
+        let credential = self.credentials.get_credential().await.map_err(|error| {
+            JobError::Unavailable(format!(
+                "cannot get AWS credentials: {}",
+                tailwater_cloud::classify_lookup(error).detail
+            ))
+        })?;
+        let body = request
+            .body()
+            .and_then(|it| it.as_bytes())
+            .unwrap_or_default();
+        let mut signed = HttpRequest::new(body.to_vec().into());
+        *signed.method_mut() = request.method().clone();
+        *signed.uri_mut() = request.url().as_str().parse().or_fatal(SIGNING)?;
+        AwsAuthorizer::new(&credential, &self.service, &self.region)
+            .try_authorize(&mut signed, None)
+            .or_fatal(SIGNING)?;
+        request.headers_mut().extend(signed.into_parts().0.headers);
+        Ok(())
+    }
+}
+
+/// Returns the variables for a table's bucket, with the credentials that have the longest prefix of its location.
+pub(super) fn vended_variables(
+    table: &LoadTableResult,
+    own: &StorageVariables,
+) -> Result<StorageVariables> {
+    let location = format!("{}/", table.metadata.location());
+    let scoped = table
+        .storage_credentials
+        .iter()
+        .flatten()
+        .filter(|it| location.starts_with(&it.prefix));
+    let scoped = scoped
+        .max_by_key(|it| it.prefix.len())
+        .into_iter()
+        .flat_map(|it| &it.config);
+    let config: HashMap<_, _> = table
+        .config
+        .iter()
+        .chain(scoped)
+        .map(|(key, value)| (key.as_str(), value.trim()))
+        .collect();
+    if VENDED[..2]
+        .iter()
+        .any(|(key, _)| config.get(key).is_none_or(|it| it.is_empty()))
+    {
+        return Err(JobError::Unavailable(format!(
+            "the catalog has vended no S3 credentials for {location}"
+        )));
+    }
+    let inherited = own
+        .iter()
+        .filter(|(name, _)| INHERITED.iter().any(|it| name == it));
+    let vended = VENDED
+        .iter()
+        .filter_map(|(key, name)| Some((name.into(), config.get(key)?.into())));
+    Ok(inherited.cloned().chain(vended).collect())
+}

@@ -1,0 +1,171 @@
+//! The files of a table's next commit.
+
+use std::sync::Arc;
+
+use arrow::array::RecordBatch;
+use arrow::datatypes::SchemaRef;
+use futures_util::future::BoxFuture;
+use futures_util::{TryStreamExt, stream};
+use parquet::basic::{Compression, GzipLevel, ZstdLevel};
+use tailwater_analytics_api::{SinkCompression, SinkSpec};
+use tailwater_service::is_memory_short;
+use tailwater_source::Offsets;
+
+use crate::committer::{
+    Committer, FileChanges, Operation, STORED_FILES_MAX, StoredFile, too_many_files,
+};
+use crate::error::{OrFatal, Result, blocking, conflict};
+use crate::files::{DataFile, FileSet, PartitionedBatch};
+use crate::location::CONCURRENT_REQUESTS;
+use crate::rows::RowOptions;
+
+/// The size at which unfinished files are uploaded.
+const BUFFER_BYTES_MAX: usize = 64 << 20;
+/// The number of files at which the writer asks for a commit.
+const FILES_MAX: usize = 1000;
+
+/// An encoder and uploader of rows. One thread encodes a batch while the caller prepares the next.
+pub(crate) struct TableOutput {
+    pub committer: Box<dyn Committer>,
+    options: Arc<RowOptions>,
+    compression: Compression,
+    /// The task that adds the latest batch to the unfinished files.
+    encoding: Option<BoxFuture<'static, Result<FileSet>>>,
+    uploaded: Vec<DataFile>,
+    pub is_full: bool,
+    /// The number of files that commits have added.
+    pub added_files: usize,
+    /// The size of the files that merges and compactions have replaced.
+    pub rewritten_bytes: u64,
+}
+
+impl TableOutput {
+    pub(crate) fn new(
+        spec: &SinkSpec,
+        committer: Box<dyn Committer>,
+        options: Arc<RowOptions>,
+    ) -> Self {
+        Self {
+            committer,
+            options,
+            compression: match spec.compression {
+                SinkCompression::Zstd => Compression::ZSTD(ZstdLevel::default()),
+                SinkCompression::Snappy => Compression::SNAPPY,
+                SinkCompression::Gzip => Compression::GZIP(GzipLevel::default()),
+                SinkCompression::Lz4 => Compression::LZ4_RAW,
+                SinkCompression::None => Compression::UNCOMPRESSED,
+            },
+            encoding: None,
+            uploaded: Vec::new(),
+            is_full: false,
+            added_files: 0,
+            rewritten_bytes: 0,
+        }
+    }
+
+    pub(crate) fn schema(&self) -> Result<SchemaRef> {
+        self.committer.schema().ok_or_else(conflict)
+    }
+
+    /// Adds rows that have all of the table's columns.
+    pub(crate) async fn write(&mut self, batch: RecordBatch) -> Result<()> {
+        if self.uploaded.len() > STORED_FILES_MAX {
+            return Err(too_many_files());
+        } else if batch.num_rows() == 0 {
+            return Ok(());
+        }
+        let options = Arc::clone(&self.options);
+        self.encode(blocking(move || options.partition_all(batch)).await?)
+            .await
+    }
+
+    /// Commits all rows since the last call.
+    pub(crate) async fn commit(
+        &mut self,
+        operation: Operation,
+        removed: Vec<Arc<StoredFile>>,
+        offsets: &Offsets,
+    ) -> Result<()> {
+        self.flush().await?;
+        self.is_full = false;
+        let added = std::mem::take(&mut self.uploaded);
+        let (files, bytes) = (
+            added.len(),
+            removed
+                .iter()
+                .map(|it| it.size_bytes)
+                .fold(0, u64::saturating_add),
+        );
+        self.committer
+            .commit(
+                FileChanges {
+                    operation,
+                    added,
+                    removed,
+                },
+                offsets,
+            )
+            .await?;
+        self.added_files += files;
+        if operation != Operation::Overwrite {
+            self.rewritten_bytes += bytes;
+        }
+        Ok(())
+    }
+
+    async fn take_files(&mut self) -> Result<FileSet> {
+        match self.encoding.take() {
+            Some(encoding) => encoding.await,
+            None => Ok(FileSet::new(self.compression)),
+        }
+    }
+
+    pub(crate) async fn encode(&mut self, mut rows: PartitionedBatch) -> Result<()> {
+        self.options.omit_partition_columns(&mut rows.batch);
+        let mut files = self.take_files().await?;
+        self.is_full |=
+            self.uploaded.len() + files.file_count().max(rows.partitions.len()) >= FILES_MAX;
+        // The margin lets the commit come first, which avoids a small file with the rest of the chunk.
+        self.is_full |= files.size_bytes() >= BUFFER_BYTES_MAX / 4 * 3;
+        self.is_full |= files.size_bytes() >= BUFFER_BYTES_MAX / 16 && is_memory_short();
+        if files.size_bytes() >= BUFFER_BYTES_MAX {
+            self.upload(std::mem::replace(
+                &mut files,
+                FileSet::new(self.compression),
+            ))
+            .await?;
+        }
+        self.encoding = Some(Box::pin(blocking(move || {
+            files.push(rows).map(|()| files).or_fatal("encode Parquet")
+        })));
+        Ok(())
+    }
+
+    async fn upload(&mut self, files: FileSet) -> Result<()> {
+        self.committer.renew_credentials().await?;
+        let committer = &*self.committer;
+        let finished = stream::try_unfold(files, |mut files| {
+            blocking(move || {
+                Ok(files
+                    .pop()
+                    .or_fatal("encode Parquet")?
+                    .map(|file| (file, files)))
+            })
+        });
+        let uploads = finished.map_ok(|(file, bytes)| async move {
+            committer.upload(&file, bytes).await.map(|()| file)
+        });
+        let uploaded: Vec<_> = uploads
+            .try_buffer_unordered(CONCURRENT_REQUESTS)
+            .try_collect()
+            .await?;
+        self.uploaded.extend(uploaded);
+        Ok(())
+    }
+
+    /// Finishes and uploads the open files.
+    pub(crate) async fn flush(&mut self) -> Result<()> {
+        let files = self.take_files().await?;
+        self.upload(files).await
+    }
+}

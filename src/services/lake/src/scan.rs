@@ -1,0 +1,267 @@
+//! The reader of a table's data files, which any engine may have written with any earlier schema.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use arrow::array::{
+    Array as _, ArrayRef, AsArray as _, ListArray, MapArray, RecordBatch, RecordBatchOptions,
+    StringArray, StructArray, new_null_array,
+};
+use arrow::compute::{CastOptions, cast_with_options};
+use arrow::datatypes::{DataType, Field, Fields, Schema, SchemaRef, TimeUnit};
+use arrow::error::ArrowError;
+use bytes::Bytes;
+use parquet::DecodeResult;
+use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions};
+use parquet::arrow::push_decoder::{ParquetPushDecoder, ParquetPushDecoderBuilder};
+use parquet::arrow::{PARQUET_FIELD_ID_META_KEY, ProjectionMask};
+use parquet::basic::Type;
+use parquet::errors::ParquetError;
+use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataPushDecoder};
+
+use crate::committer::StoredFile;
+use crate::error::{OrFatal, Result, blocking};
+use crate::location::Location;
+
+const BATCH_ROWS_MAX: u64 = 4096;
+const BATCH_BYTES: u64 = 4 << 20;
+/// The maximum compressed size of a row group or a footer, which is in memory as a whole.
+const FETCH_BYTES_MAX: u64 = 256 << 20;
+
+/// An open data file.
+#[derive(Clone)]
+pub(crate) struct FileReader {
+    location: Location,
+    file: Arc<StoredFile>,
+    metadata: ArrowReaderMetadata,
+}
+
+/// A pass over some columns of a file.
+pub(crate) struct FileScan {
+    reader: FileReader,
+    schema: SchemaRef,
+    decoder: Option<Box<ParquetPushDecoder>>,
+}
+
+fn reading(file: &StoredFile) -> String {
+    format!("read the data file {}", file.name)
+}
+
+async fn fetch(
+    location: &Location,
+    file: &StoredFile,
+    ranges: &[Range<u64>],
+) -> Result<Vec<Bytes>> {
+    let size = ranges
+        .iter()
+        .map(|it| it.end.saturating_sub(it.start))
+        .fold(0, u64::saturating_add);
+    if size > FETCH_BYTES_MAX {
+        return Err(format!(
+            "a row group exceeds {FETCH_BYTES_MAX} bytes; rewrite it with smaller ones"
+        ))
+        .or_fatal(&reading(file));
+    }
+    location.get_ranges(&file.name, ranges, size as usize).await
+}
+
+impl FileReader {
+    pub(crate) async fn open(location: &Location, file: &Arc<StoredFile>) -> Result<Self> {
+        let action = reading(file);
+        let decoder = ParquetMetaDataPushDecoder::try_new(file.size_bytes).or_fatal(&action)?;
+        let mut decoder = decoder.with_page_index_policy(PageIndexPolicy::Skip);
+        // The decoder asks for the footer's length, and then for the footer.
+        let metadata = loop {
+            match decoder.try_decode().or_fatal(&action)? {
+                DecodeResult::NeedsData(ranges) => {
+                    let data = fetch(location, file, &ranges).await?;
+                    decoder.push_ranges(ranges, data).or_fatal(&action)?;
+                }
+                DecodeResult::Data(metadata) => {
+                    break arrow_metadata(metadata.into()).or_fatal(&action)?;
+                }
+                DecodeResult::Finished => return Err("it has no footer").or_fatal(&action),
+            }
+        };
+        Ok(Self {
+            location: location.clone(),
+            file: Arc::clone(file),
+            metadata,
+        })
+    }
+
+    /// Starts to read the columns of `schema`, which are some or all of the table's.
+    pub(crate) fn scan(&self, schema: SchemaRef) -> Result<FileScan> {
+        let (stored, action) = (self.metadata.schema().fields(), reading(&self.file));
+        let roots = schema
+            .fields()
+            .iter()
+            .filter_map(|it| position(stored, it).transpose());
+        let roots: Vec<_> = roots.collect::<Result<_, _>>().or_fatal(&action)?;
+        let row_bytes = self.metadata.metadata().row_groups().iter().map(|group| {
+            let sizes = group.columns().iter().map(|it| {
+                it.unencoded_byte_array_data_bytes()
+                    .unwrap_or(it.uncompressed_size())
+            });
+            sizes.fold(0, i64::saturating_add).unsigned_abs()
+                / group.num_rows().unsigned_abs().max(1)
+        });
+        let decoder = ParquetPushDecoderBuilder::new_with_metadata(self.metadata.clone())
+            .with_projection(ProjectionMask::roots(self.metadata.parquet_schema(), roots))
+            .with_batch_size(
+                (BATCH_BYTES / row_bytes.fold(1, u64::max)).clamp(1, BATCH_ROWS_MAX) as usize,
+            );
+        Ok(FileScan {
+            reader: self.clone(),
+            schema,
+            decoder: Some(decoder.build().or_fatal(&action)?.into()),
+        })
+    }
+}
+
+impl FileScan {
+    pub(crate) async fn next(&mut self) -> Result<Option<RecordBatch>> {
+        let FileReader { location, file, .. } = &self.reader;
+        while let Some(mut decoder) = self.decoder.take() {
+            let (step, mut decoder) = blocking(move || Ok((decoder.try_decode(), decoder))).await?;
+            match step.or_fatal(&reading(file))? {
+                DecodeResult::NeedsData(ranges) => {
+                    let data = fetch(location, file, &ranges).await?;
+                    decoder.push_ranges(ranges, data).or_fatal(&reading(file))?;
+                    self.decoder = Some(decoder);
+                }
+                DecodeResult::Data(batch) => {
+                    self.decoder = Some(decoder);
+                    return conform(&batch, &self.schema, &file.constants)
+                        .map(Some)
+                        .or_fatal(&reading(file));
+                }
+                DecodeResult::Finished => {}
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Chooses the Arrow types. Spark's INT96 timestamps would silently overflow in the default unit, nanoseconds.
+fn arrow_metadata(parquet: Arc<ParquetMetaData>) -> Result<ArrowReaderMetadata, ParquetError> {
+    let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
+    let default = ArrowReaderMetadata::try_new(Arc::clone(&parquet), options.clone())?;
+    let (leaves, mut fields) = (default.parquet_schema(), default.schema().fields().to_vec());
+    for leaf in
+        (0..leaves.num_columns()).filter(|&it| leaves.column(it).physical_type() == Type::INT96)
+    {
+        let field = Arc::make_mut(&mut fields[leaves.get_column_root_idx(leaf)]);
+        if field.data_type().is_nested() {
+            return Err(ParquetError::General(format!(
+                "column {} has nested INT96 timestamps",
+                field.name()
+            )));
+        }
+        field.set_data_type(DataType::Timestamp(TimeUnit::Microsecond, None));
+    }
+    match fields[..] == default.schema().fields()[..] {
+        true => Ok(default),
+        false => {
+            ArrowReaderMetadata::try_new(parquet, options.with_schema(Schema::new(fields).into()))
+        }
+    }
+}
+
+/// Finds a column by its Iceberg field ID, or in a Delta table by its name.
+fn position(stored: &Fields, wanted: &Field) -> Result<Option<usize>, ArrowError> {
+    fn id(field: &Field) -> Option<&String> {
+        field.metadata().get(PARQUET_FIELD_ID_META_KEY)
+    }
+    if id(wanted).is_none() {
+        return Ok(stored
+            .iter()
+            .position(|it| it.name().eq_ignore_ascii_case(wanted.name())));
+    }
+    match stored.iter().position(|it| id(it) == id(wanted)) {
+        None if stored.iter().any(|it| id(it).is_none()) => Err(ArrowError::SchemaError(
+            "it has no Iceberg field IDs; rewrite it with another engine".to_owned(),
+        )),
+        found => Ok(found),
+    }
+}
+
+/// Converts rows to a later schema. `constants` has the names and values of columns that are not stored.
+pub(crate) fn conform(
+    batch: &RecordBatch,
+    schema: &SchemaRef,
+    constants: &[(String, Option<String>)],
+) -> Result<RecordBatch, ArrowError> {
+    let (rows, stored) = (batch.num_rows(), StructArray::from(batch.clone()));
+    let columns = schema.fields().iter().map(|field| {
+        match constants.iter().find(|it| it.0 == *field.name()) {
+            Some((_, text)) => convert(
+                &(Arc::new(StringArray::from(vec![text.as_deref(); rows])) as _),
+                field,
+            ),
+            None => child(&stored, field),
+        }
+    });
+    let options = RecordBatchOptions::new().with_row_count(Some(rows));
+    RecordBatch::try_new_with_options(
+        Arc::clone(schema),
+        columns.collect::<Result<_, _>>()?,
+        &options,
+    )
+}
+
+fn child(parent: &StructArray, field: &Field) -> Result<ArrayRef, ArrowError> {
+    match position(parent.fields(), field)? {
+        Some(index) => convert(parent.column(index), field),
+        None => Ok(new_null_array(field.data_type(), parent.len())),
+    }
+}
+
+fn convert(array: &ArrayRef, field: &Field) -> Result<ArrayRef, ArrowError> {
+    let nulls = array.nulls().cloned();
+    Ok(match (array.data_type(), field.data_type()) {
+        (stored, wanted) if stored == wanted => Arc::clone(array),
+        (DataType::Struct(_), DataType::Struct(fields)) => {
+            let children = fields.iter().map(|it| child(array.as_struct(), it));
+            Arc::new(StructArray::try_new(
+                fields.clone(),
+                children.collect::<Result<_, _>>()?,
+                nulls,
+            )?)
+        }
+        (DataType::List(_), DataType::List(item)) => {
+            let list = array.as_list::<i32>();
+            Arc::new(ListArray::try_new(
+                Arc::clone(item),
+                list.offsets().clone(),
+                convert(list.values(), item)?,
+                nulls,
+            )?)
+        }
+        (DataType::Map(..), DataType::Map(entry, is_sorted)) => {
+            let (map, DataType::Struct(pair)) = (array.as_map(), entry.data_type()) else {
+                unreachable!("a map's entry is a struct");
+            };
+            let columns = vec![
+                convert(map.keys(), &pair[0])?,
+                convert(map.values(), &pair[1])?,
+            ];
+            let entries = StructArray::try_new(pair.clone(), columns, None)?;
+            Arc::new(MapArray::try_new(
+                Arc::clone(entry),
+                map.offsets().clone(),
+                entries,
+                nulls,
+                *is_sorted,
+            )?)
+        }
+        (_, wanted) => cast_with_options(
+            array,
+            wanted,
+            &CastOptions {
+                safe: false,
+                ..CastOptions::default()
+            },
+        )?,
+    })
+}

@@ -1,0 +1,344 @@
+//! Records as changes to the row with their key: Debezium's envelopes, or plain values and tombstones.
+//!
+//! See "Data change events" in <https://debezium.io/documentation/reference/stable/connectors/postgresql.html>.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde::de::Deserializer as _;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+use tailwater_schema::{ValueType, schema_id_header, split_schema_id, subject_name};
+use tailwater_source::{DecodedValue, Record, RegistryClient, SourceError, ValueDecoder};
+
+use crate::connect::{self, LogicalTypes};
+use crate::error::excerpt;
+use crate::inference::latest_schema;
+use crate::rules::RawMembers;
+use crate::scalar;
+
+const PLACEHOLDER: &str = "__debezium_unavailable_value";
+/// The header of the insert that follows the delete when a primary key changes.
+const OLD_KEY_HEADER: &str = "__debezium.oldkey";
+
+/// The forms of an unchanged TOAST value: text, bytes, arrays of text, bytes, integers and UUIDs, and `hstore`.
+static PLACEHOLDERS: LazyLock<[Value; 8]> = LazyLock::new(|| {
+    let (bytes, map) = (
+        BASE64_STANDARD.encode(PLACEHOLDER),
+        json!({PLACEHOLDER: PLACEHOLDER}),
+    );
+    // The name-based UUID (version 3) of the placeholder.
+    let uuid = "b68a35a7-17ad-35b3-af2a-ae46edb4545a";
+    [
+        json!(PLACEHOLDER),
+        json!(bytes),
+        json!([PLACEHOLDER]),
+        json!([bytes]),
+        json!(PLACEHOLDER.as_bytes()),
+        json!([uuid]),
+        json!(map.to_string()),
+        map,
+    ]
+});
+
+fn is_placeholder(json: &RawValue) -> bool {
+    (PLACEHOLDER.len()..256).contains(&json.get().len())
+        && json
+            .get()
+            .parse()
+            .is_ok_and(|value| PLACEHOLDERS.contains(&value))
+}
+
+/// The effect of a record on a table. A key is the text of the column [`KEY`](crate::KEY).
+#[derive(Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Inserts or replaces a row.
+    Upsert {
+        /// The row's key.
+        key: String,
+        /// The top-level fields whose values are not in the record, because they have not changed.
+        unchanged: Vec<String>,
+        /// The row's previous key, if that has changed.
+        old_key: Option<String>,
+    },
+    /// Deletes the row with this key, if there is one.
+    Delete(String),
+    /// Deletes all rows.
+    Truncate,
+}
+
+impl Change {
+    /// Returns whether a record is the delete or the tombstone that precedes the insert when a primary key changes.
+    #[must_use]
+    pub fn moves_row(record: &Record) -> bool {
+        header(record, "__debezium.newkey").is_some()
+    }
+}
+
+/// The parts of a key or value.
+struct Parts<'a> {
+    /// The schema in the wrapper of Connect's JSON converter.
+    schema: Option<&'a str>,
+    /// The content of that wrapper, or everything.
+    payload: &'a [u8],
+    /// The operation, if the payload is an envelope.
+    operation: Option<&'a str>,
+    /// The new row, if there is one.
+    row: Option<&'a [u8]>,
+}
+
+impl<'a> Parts<'a> {
+    /// Returns whether a field stands for its previous value. A new row has none, so there the placeholder is real text.
+    fn is_unchanged(&self, json: &RawValue, record: &Record) -> bool {
+        is_placeholder(json)
+            && (!matches!(self.operation, Some("r" | "c"))
+                || header(record, OLD_KEY_HEADER).is_some())
+    }
+
+    fn new(mut payload: &'a [u8]) -> Self {
+        let parse =
+            |json| serde_json::from_slice::<BTreeMap<&str, &RawValue>>(json).unwrap_or_default();
+        let (mut members, mut schema) = (parse(payload), None);
+        if let (2, Some(&declared), Some(&content)) =
+            (members.len(), members.get("schema"), members.get("payload"))
+            && (declared.get() == "null"
+                || declared.get().starts_with('{') && declared.get().contains("\"type\""))
+        {
+            (schema, payload) = (Some(declared.get()), content.get().as_bytes());
+            members = parse(payload);
+        }
+        let member = |name| members.get(name).map(|&it| it.get());
+        let has_source = member("source").is_some_and(|it| it.starts_with('{'));
+        let operation = member("op").and_then(|it| serde_json::from_str::<&str>(it).ok());
+        let operation = operation.filter(|&it| {
+            has_source && (it == "t" || member("after").or(member("before")).is_some())
+        });
+        let row = match operation {
+            Some(_) => member("after")
+                .filter(|it| it.starts_with('{'))
+                .map(str::as_bytes),
+            None => Some(payload).filter(|it| schema.is_none() || *it != b"null"),
+        };
+        Self {
+            schema: schema.filter(|it| *it != "null"),
+            payload,
+            operation,
+            row,
+        }
+    }
+}
+
+fn members(json: &[u8]) -> Vec<(&RawValue, &RawValue)> {
+    serde_json::Deserializer::from_slice(json)
+        .deserialize_map(RawMembers)
+        .unwrap_or_default()
+}
+
+fn unquote(name: &RawValue) -> String {
+    serde_json::from_str(name.get()).unwrap_or_default()
+}
+
+fn key_text(key: &[u8]) -> String {
+    let mut text = Vec::new();
+    scalar::write_as_text(Parts::new(key).payload, &mut text);
+    String::from_utf8(text).expect("other bytes are written in hexadecimal")
+}
+
+fn undecodable<T>(reason: &str) -> Result<T, SourceError> {
+    Err(SourceError::Undecodable(reason.to_owned()))
+}
+
+/// A classifier of one topic's records. It blocks while it requests a schema.
+///
+/// ```
+/// use tailwater_source::Record;
+/// use tailwater_table::{Change, ChangeDecoder};
+///
+/// let record = Record::new(r#"{"op": "d", "source": {}, "after": null}"#).with_key("7");
+/// let change = ChangeDecoder::new("orders", None, false).decode(&record)?;
+/// assert_eq!(change, Change::Delete("7".to_owned()));
+/// # Ok::<(), tailwater_source::SourceError>(())
+/// ```
+#[derive(Debug)]
+pub struct ChangeDecoder {
+    registry: Option<RegistryClient>,
+    key_subject: String,
+    /// Whether keys have schemas, once that is known. A binary key can look as if it had a schema ID.
+    decodes_keys: Option<bool>,
+    keys: ValueDecoder,
+    values: ValueDecoder,
+}
+
+impl ChangeDecoder {
+    /// Creates a decoder. Keys are decoded with their schemas if `decodes_keys` is set or the subject `TOPIC-key` exists, so
+    /// that a new schema ID does not change a row's identity.
+    #[must_use]
+    pub fn new(topic: &str, registry: Option<RegistryClient>, decodes_keys: bool) -> Self {
+        Self {
+            key_subject: subject_name(topic, true),
+            decodes_keys: decodes_keys.then_some(true),
+            keys: ValueDecoder::new(registry.clone()),
+            values: ValueDecoder::new(registry.clone()),
+            registry,
+        }
+    }
+
+    /// Returns what a record does.
+    ///
+    /// # Errors
+    /// [`SourceError::Undecodable`] if the record is malformed or has no key, and otherwise [`SourceError::Registry`].
+    pub fn decode(&mut self, record: &Record) -> Result<Change, SourceError> {
+        let Some(value) = self.values.value(record)? else {
+            return self.key(record).map(Change::Delete);
+        };
+        let parts = Parts::new(&value.bytes);
+        let unchanged = match (parts.operation, parts.row) {
+            (Some("t"), _) if record.key.is_none() => return Ok(Change::Truncate),
+            (Some("d"), _) | (None, None) => return self.key(record).map(Change::Delete),
+            (Some("r" | "c" | "u") | None, Some(row)) => members(row)
+                .into_iter()
+                .filter(|it| parts.is_unchanged(it.1, record)),
+            (Some("r" | "c" | "u"), None) => {
+                return undecodable("the change event has no object in `after`");
+            }
+            (Some(other), _) => {
+                return undecodable(&format!(
+                    "cannot merge a change event with the operation {:?}",
+                    excerpt(other.as_bytes())
+                ));
+            }
+        };
+        Ok(Change::Upsert {
+            key: self.key(record)?,
+            unchanged: unchanged.map(|it| unquote(it.0)).collect(),
+            old_key: header(record, OLD_KEY_HEADER).map(key_text),
+        })
+    }
+
+    fn key(&mut self, record: &Record) -> Result<String, SourceError> {
+        let Some(key) = &record.key else {
+            return undecodable(
+                "the record has no key, which --mode merge needs (give its table a primary key, or use --mode append)",
+            );
+        };
+        if self.decodes_keys.is_none()
+            && split_schema_id(key, header(record, schema_id_header(true))).is_some()
+        {
+            self.decodes_keys =
+                Some(latest_schema(self.registry.as_ref(), &self.key_subject)?.is_some());
+        }
+        let decoded = match self.decodes_keys {
+            Some(true) => self.keys.key(record)?,
+            _ => None,
+        };
+        Ok(key_text(decoded.as_ref().map_or(key, |it| &it.bytes)))
+    }
+}
+
+pub(crate) fn header<'a>(record: &'a Record, name: &str) -> Option<&'a [u8]> {
+    record
+        .headers
+        .iter()
+        .rfind(|it| it.key == name)?
+        .value
+        .as_deref()
+}
+
+/// A converter of values to the rows in them, which caches what the last value's schema declares.
+#[derive(Debug, Default)]
+pub(crate) struct RowExtractor {
+    schema_id: Option<i32>,
+    connect_schema: Option<String>,
+    is_envelope: bool,
+    logical: LogicalTypes,
+    /// The type of the last row, if it had a Connect schema.
+    pub(crate) connect_type: Option<ValueType>,
+}
+
+impl RowExtractor {
+    /// Returns the new row, in which unchanged fields are null, or `None` if the value has none.
+    pub(crate) fn extract<'a>(
+        &mut self,
+        record: &Record,
+        mut value: DecodedValue<'a>,
+    ) -> Option<DecodedValue<'a>> {
+        let parts = Parts::new(&value.bytes);
+        let row = parts.row?;
+        self.use_schema(&value, &parts);
+        let members = members(row);
+        let is_plain = members.is_empty()
+            || self.logical.is_empty()
+                && !members.iter().any(|it| parts.is_unchanged(it.1, record));
+        let convert = |(name, json): (&RawValue, &RawValue)| match parts.is_unchanged(json, record)
+        {
+            true => format!("{name}:null"),
+            false => format!(
+                "{name}:{}",
+                self.logical
+                    .convert(&unquote(name), json.get())
+                    .as_deref()
+                    .unwrap_or(json.get())
+            ),
+        };
+        value.bytes = Cow::Owned(match is_plain {
+            true => row.to_vec(),
+            false => format!(
+                "{{{}}}",
+                Vec::from_iter(members.into_iter().map(convert)).join(",")
+            )
+            .into_bytes(),
+        });
+        Some(value)
+    }
+
+    fn use_schema(&mut self, value: &DecodedValue<'_>, parts: &Parts<'_>) {
+        let (schema_id, is_envelope) = (
+            value.schema.as_ref().map(|it| it.id),
+            parts.operation.is_some(),
+        );
+        if (schema_id, parts.schema, is_envelope)
+            == (
+                self.schema_id,
+                self.connect_schema.as_deref(),
+                self.is_envelope,
+            )
+        {
+            return;
+        }
+        *self = Self {
+            schema_id,
+            connect_schema: parts.schema.map(str::to_owned),
+            is_envelope,
+            ..Self::default()
+        };
+        if let Some(Ok(schema)) = parts.schema.map(str::parse) {
+            self.logical = LogicalTypes::of_connect(&schema, is_envelope);
+            self.connect_type = Some(self.row_type(connect::value_type(&schema)))
+                .filter(|it| matches!(it, ValueType::Struct(_)));
+        } else if let Some(Ok(schema)) = value
+            .schema
+            .as_ref()
+            .map(|it| it.schema.canonical().parse())
+        {
+            self.logical = LogicalTypes::of_avro(&schema, is_envelope);
+        }
+    }
+
+    /// Converts the declared type of the last value to that of its row.
+    pub(crate) fn row_type(&self, declared: ValueType) -> ValueType {
+        let mut row = match declared {
+            ValueType::Struct(fields) if self.is_envelope => {
+                fields
+                    .into_iter()
+                    .find(|it| it.0 == "after")
+                    .unwrap_or_default()
+                    .1
+            }
+            other => other,
+        };
+        self.logical.declare(&mut row);
+        row
+    }
+}

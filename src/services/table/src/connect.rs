@@ -1,0 +1,245 @@
+//! The column types that Kafka Connect's schemas declare, with Debezium's logical types for dates and times.
+
+use std::collections::BTreeMap;
+
+use arrow::temporal_conversions::{timestamp_ns_to_datetime, timestamp_us_to_datetime};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bigdecimal::BigDecimal;
+use bigdecimal::num_bigint::BigInt;
+use serde_json::Value;
+use tailwater_schema::ValueType;
+
+/// The representation of a logical type in JSON.
+#[derive(Debug, Clone, Copy)]
+enum Encoding {
+    /// The unscaled value, in big-endian two's complement and Base64.
+    Decimal {
+        precision: u8,
+        scale: u8,
+    },
+    /// A decimal that fits no column type, and becomes text. Without a scale, it is an object that has one.
+    WideDecimal(Option<i64>),
+    /// Days since 1970.
+    Days,
+    Millis,
+    Micros,
+    Nanos,
+    Rfc3339,
+}
+
+impl Encoding {
+    /// Finds the logical type of a Connect or Avro schema, or of its items.
+    fn of(schema: &Value) -> Option<Self> {
+        if let Some(branches) = schema.as_array() {
+            return branches.iter().find_map(Self::of);
+        } else if let Some(items) = schema.get("items") {
+            return Self::of(items);
+        }
+        // Avro defines a record only at its first use, and then names it.
+        if [schema, &schema["name"], &schema["connect.name"]]
+            .iter()
+            .any(|it| *it == "io.debezium.data.VariableScaleDecimal")
+        {
+            return Some(Self::WideDecimal(None));
+        }
+        let name = schema
+            .get("connect.name")
+            .unwrap_or(&schema["name"])
+            .as_str()?;
+        let parameter = |name: &str| schema["parameters"][name].as_str();
+        Some(match name {
+            "io.debezium.time.Date" | "org.apache.kafka.connect.data.Date" => Self::Days,
+            "io.debezium.time.Timestamp" | "org.apache.kafka.connect.data.Timestamp" => {
+                Self::Millis
+            }
+            "io.debezium.time.MicroTimestamp" => Self::Micros,
+            "io.debezium.time.NanoTimestamp" => Self::Nanos,
+            "io.debezium.time.ZonedTimestamp" => Self::Rfc3339,
+            // An Avro schema has no `parameters`, and its decoder has already converted the value.
+            "org.apache.kafka.connect.data.Decimal" => {
+                let scale: i64 = parameter("scale")?.parse().ok()?;
+                let precision = parameter("connect.decimal.precision")
+                    .map_or(Ok(ValueType::PRECISION_MAX), str::parse);
+                match (precision, u8::try_from(scale)) {
+                    (Ok(precision), Ok(scale))
+                        if (1.max(scale)..=ValueType::PRECISION_MAX).contains(&precision) =>
+                    {
+                        Self::Decimal { precision, scale }
+                    }
+                    _ => Self::WideDecimal(Some(scale)),
+                }
+            }
+            _ => return None,
+        })
+    }
+
+    fn declare(self, of: &mut ValueType) {
+        match (of, self) {
+            (ValueType::List(item), _) => self.declare(item),
+            (of, Self::Decimal { precision, scale }) => {
+                *of = ValueType::Decimal { precision, scale }
+            }
+            (of, Self::WideDecimal(_)) => *of = ValueType::String,
+            (of, Self::Days) => *of = ValueType::Date,
+            (of, _) => *of = ValueType::Timestamp,
+        }
+    }
+
+    /// Returns the JSON that a column of the logical type reads, or `None` to keep the value.
+    fn convert(self, value: &Value) -> Option<String> {
+        if let Some(items) = value.as_array() {
+            let convert = |it: &Value| {
+                self.convert(it)
+                    .or_else(|| it.is_null().then(|| it.to_string()))
+            };
+            return Some(format!(
+                "[{}]",
+                items
+                    .iter()
+                    .map(convert)
+                    .collect::<Option<Vec<_>>>()?
+                    .join(",")
+            ));
+        }
+        let scaled = |micros: i64| {
+            Some(timestamp_us_to_datetime(
+                value.as_i64()?.saturating_mul(micros),
+            ))
+        };
+        let (time, unit) = match self {
+            Self::Rfc3339 => return None,
+            Self::WideDecimal(Some(scale)) => return decimal_text(value, scale),
+            Self::WideDecimal(None) => {
+                return decimal_text(&value["value"], value["scale"].as_i64()?);
+            }
+            Self::Decimal { scale, .. } => {
+                let bytes = BASE64_STANDARD
+                    .decode(value.as_str()?)
+                    .ok()
+                    .filter(|it| it.len() <= size_of::<i128>())?;
+                let (first, rest) = bytes.split_first()?;
+                let unscaled = rest
+                    .iter()
+                    .fold(i128::from(first.cast_signed()), |sum, byte| {
+                        sum << 8 | i128::from(*byte)
+                    });
+                return Some(format!("{unscaled}e-{scale}"));
+            }
+            Self::Days => (scaled(86_400_000_000)?, "days"),
+            Self::Millis => (scaled(1000)?, "ms"),
+            Self::Micros => (scaled(1)?, "us"),
+            Self::Nanos => (timestamp_ns_to_datetime(value.as_i64()?), "ns"),
+        };
+        Some(match (time, self) {
+            (Some(time), Self::Days) => format!("\"{}\"", time.date()),
+            (Some(time), _) => format!("\"{time:?}Z\""),
+            // This fits no column, whereas a bare number could be read in another unit.
+            (None, _) => format!("\"{value} {unit}\""),
+        })
+    }
+}
+
+/// Returns a decimal as a JSON string, unless printing it would be too much work.
+fn decimal_text(unscaled: &Value, scale: i64) -> Option<String> {
+    const BYTES_MAX: usize = 1024;
+    let bytes = BASE64_STANDARD
+        .decode(unscaled.as_str()?)
+        .ok()
+        .filter(|it| it.len() <= BYTES_MAX)?;
+    Some(format!(
+        "\"{}\"",
+        BigDecimal::new(
+            BigInt::from_signed_bytes_be(&bytes),
+            i32::try_from(scale).ok()?.into()
+        )
+    ))
+}
+
+/// The logical types of a row's top-level fields.
+#[derive(Debug, Default)]
+pub(crate) struct LogicalTypes(BTreeMap<String, Encoding>);
+
+fn fields(schema: &Value) -> impl Iterator<Item = &Value> {
+    schema["fields"].as_array().into_iter().flatten()
+}
+
+impl LogicalTypes {
+    /// Reads the schema of a row or an envelope, as Connect's JSON converter writes it.
+    pub(crate) fn of_connect(schema: &Value, is_envelope: bool) -> Self {
+        let row = fields(schema)
+            .find(|it| is_envelope && it["field"] == "after")
+            .unwrap_or(schema);
+        Self(
+            fields(row)
+                .filter_map(|it| Some((it["field"].as_str()?.to_owned(), Encoding::of(it)?)))
+                .collect(),
+        )
+    }
+
+    /// Reads an Avro schema. An envelope defines its row in `before`, and `after` refers to that by name.
+    pub(crate) fn of_avro(schema: &Value, is_envelope: bool) -> Self {
+        let images = fields(schema)
+            .filter(|it| is_envelope && (it["name"] == "before" || it["name"] == "after"));
+        let row = images
+            .filter_map(|it| it["type"].as_array())
+            .flatten()
+            .find(|it| it.is_object())
+            .unwrap_or(schema);
+        Self(
+            fields(row)
+                .filter_map(|it| {
+                    Some((it["name"].as_str()?.to_owned(), Encoding::of(&it["type"])?))
+                })
+                .collect(),
+        )
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Replaces the physical types in the type of a row.
+    pub(crate) fn declare(&self, row: &mut ValueType) {
+        let ValueType::Struct(fields) = row else {
+            return;
+        };
+        for (name, of) in fields {
+            if let Some(encoding) = self.0.get(name) {
+                encoding.declare(of);
+            }
+        }
+    }
+
+    /// Converts the JSON of a field, or returns `None` to keep it.
+    pub(crate) fn convert(&self, field: &str, json: &str) -> Option<String> {
+        self.0.get(field)?.convert(&json.parse().ok()?)
+    }
+}
+
+/// Returns the physical type of a Connect schema. `serde_json` limits its depth.
+pub(crate) fn value_type(schema: &Value) -> ValueType {
+    match schema["type"].as_str().unwrap_or_default() {
+        "boolean" => ValueType::Boolean,
+        "int8" | "int16" | "int32" => ValueType::Int32,
+        "int64" => ValueType::Int64,
+        "float" => ValueType::Float32,
+        "double" => ValueType::Float64,
+        "string" => ValueType::String,
+        "bytes" => ValueType::Bytes,
+        "array" => ValueType::List(value_type(&schema["items"]).into()),
+        "map" if schema["keys"]["type"] == "string" => {
+            ValueType::Map(value_type(&schema["values"]).into())
+        }
+        "struct" => {
+            let named = fields(schema)
+                .filter_map(|it| Some((it["field"].as_str()?.to_owned(), value_type(it))));
+            ValueType::Struct(
+                named
+                    .filter(|it| it.0.len() <= ValueType::NAME_BYTES_MAX)
+                    .take(ValueType::FIELDS_MAX)
+                    .collect(),
+            )
+        }
+        _ => ValueType::Any,
+    }
+}

@@ -1,0 +1,70 @@
+//! Copying of a field's value from one row of a sink's table to another.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use arrow::array::{AsArray as _, RecordBatch, StringArray};
+use arrow::datatypes::Schema;
+use arrow::error::ArrowError;
+use serde_json::value::RawValue;
+
+use crate::OVERFLOW;
+use crate::names::ColumnNames;
+use crate::overflow::pointer_token;
+
+/// A copier of top-level fields, whose values are in their columns, in `_overflow`, or partly in both.
+#[derive(Debug)]
+pub struct FieldCopier(ColumnNames);
+
+fn overflow(row: &RecordBatch) -> serde_json::Result<BTreeMap<String, &RawValue>> {
+    let text = row
+        .column_by_name(OVERFLOW)
+        .and_then(|it| it.as_string_opt::<i32>()?.iter().next()?);
+    serde_json::from_str(text.unwrap_or("{}"))
+}
+
+impl FieldCopier {
+    /// Creates a copier for rows with this schema.
+    #[must_use]
+    pub fn new(schema: &Schema) -> Self {
+        Self(ColumnNames::new(schema.fields(), true))
+    }
+
+    /// Returns `new` with the value that `field` has in `old`, or `None` if that is null. Both batches have one row and the copier's schema.
+    ///
+    /// # Errors
+    /// A row's `_overflow` is not a JSON object.
+    pub fn copy(
+        &self,
+        field: &str,
+        old: &RecordBatch,
+        new: &RecordBatch,
+    ) -> Result<Option<RecordBatch>, ArrowError> {
+        let invalid = |error| ArrowError::JsonError(format!("invalid {OVERFLOW}: {error}"));
+        let (mut columns, mut has_value) = (new.columns().to_vec(), false);
+        if let Some(position) = self
+            .0
+            .positions
+            .get(field)
+            .copied()
+            .or_else(|| self.0.ignoring_case(field))
+        {
+            columns[position] = Arc::clone(old.column(position));
+            has_value = columns[position].is_valid(0);
+        }
+        let (mut values, token) = (overflow(old).map_err(invalid)?, pointer_token(field));
+        values.retain(|pointer, _| {
+            pointer
+                .strip_prefix(&token)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        });
+        if !values.is_empty() {
+            values.extend(overflow(new).map_err(invalid)?);
+            let text = serde_json::to_string(&values).map_err(invalid)?;
+            columns[new.schema_ref().index_of(OVERFLOW)?] = Arc::new(StringArray::from(vec![text]));
+        }
+        (has_value || !values.is_empty())
+            .then(|| RecordBatch::try_new(new.schema(), columns))
+            .transpose()
+    }
+}

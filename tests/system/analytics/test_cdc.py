@@ -1,0 +1,133 @@
+"""Change data capture from a real PostgreSQL: its records, settings and checks."""
+import json
+from decimal import Decimal
+
+import pytest
+from confluent_kafka.schema_registry import SchemaRegistryClient
+from confluent_kafka.schema_registry.avro import AvroDeserializer
+from confluent_kafka.serialization import SerializationContext
+from waiting import wait_until
+
+from system.analytics.captures import LARGE_TEXT, PASSWORD
+from system.analytics.lake import UNCHANGED
+from system.analytics.postgres import Postgres, debezium
+from system.harness.web import request
+
+pytestmark = pytest.mark.brokers("standalone", "kafka")
+
+
+def test_follows_rows_columns_and_new_tables(broker, service, database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, a text, twice int GENERATED ALWAYS AS (id * 2) STORED); INSERT INTO t VALUES (1, 'x')")
+    database.sql('CREATE TABLE "P q" (id int PRIMARY KEY) PARTITION BY RANGE (id); CREATE TABLE low PARTITION OF "P q" FOR VALUES FROM (0) TO (9); INSERT INTO low VALUES (1)')
+    database.capture("public.t")
+    database.sql("ALTER TABLE t ADD b int; UPDATE t SET a = 'y'; ALTER TABLE t DROP a; UPDATE t SET id = 2, b = 5; ALTER TABLE t ALTER b SET NOT NULL; TRUNCATE t")
+    database.command("alter", "--tables", "public.t,public.P q")
+    assert database.changes("t") == [("r", {"id": 1, "a": "x"}), ("u", {"id": 1, "a": "y", "b": None}), ("d", {"id": 1, "b": 0}), ("c", {"id": 2, "b": 5}), ("t", None)]
+    database.sql('CREATE TABLE high PARTITION OF "P q" DEFAULT; UPDATE "P q" SET id = 10; TRUNCATE low')
+    assert database.changes("P_q") == [("r", {"id": 1}), ("d", {"id": 1}), ("c", {"id": 10})]
+    database.wait(lambda status: "a partition was truncated" in str(status["source"]["warnings"]))
+    assert b"Retained log" in request("GET", f"{service.console}/cdc?name={database.name}").body
+    database.command("delete")
+    assert database.sql("SELECT slot_name FROM pg_replication_slots WHERE database = current_database()") == []
+    database.post("public.t").rejected(40002, "has been written to")
+    assert PASSWORD.encode() not in b"".join(it.value() or b"" for it in broker.consume("_tailwater_jobs")) + service.log.read_bytes()
+
+
+def test_warns_of_unreported_changes_until_a_new_snapshot(database):
+    changes = {
+        "a": ("ALTER TABLE a RENAME v TO w", "new name"), "b": ("ALTER TABLE b ALTER v TYPE text", "new type"), "c": ("ALTER TABLE c ADD w int DEFAULT 1", "with a default"),
+        "d": ("ALTER TABLE d DROP v, ADD v int", "added again"), "e": ("ALTER TABLE e ATTACH PARTITION spare DEFAULT", "attached"),
+        "f": ("ALTER TABLE f ADD w int; CREATE TABLE f1 PARTITION OF f DEFAULT", None),
+    }
+
+    def warnings():
+        database.command("status", "--wait")
+        return {it[len("in public.")]: it for it in database.wait(bool)["source"]["warnings"] if it.startswith("in ")}
+
+    database.sql("".join(f"CREATE TABLE {it} (id int PRIMARY KEY, v int) PARTITION BY LIST (id);" for it in changes) + "CREATE TABLE spare (LIKE e); INSERT INTO spare VALUES (1, 2)")
+    database.capture(",".join(f"public.{it}" for it in changes))
+    database.sql(";".join(it for it, _ in changes.values()))
+    database.command("resume")
+    assert {table: changes[table][1] in text for table, text in warnings().items()} == dict.fromkeys("abcde", True)
+    database.command("snapshot", "public.e")
+    assert list(warnings()) == list("abcd")
+    database.command("resume")
+    assert database.changes("e") == [("t", None), ("r", {"id": 1, "v": 2})]
+
+
+def test_avro_is_read_by_a_stock_client_and_evolves(service, database):
+    database.create_types()
+    database.capture("public.types", "--encoding", "avro")
+    database.sql(f"ALTER TABLE types ADD größe int NOT NULL DEFAULT 3, DROP xml; UPDATE types SET text = {LARGE_TEXT} WHERE id = 1; UPDATE types SET integer = 1 WHERE id = 1")
+    decode = AvroDeserializer(SchemaRegistryClient({"url": service.registry}))
+    records = [[decode(part, SerializationContext(it.topic(), name)) for name, part in (("key", it.key()), ("value", it.value()))] for it in database.messages("types")]
+    key, value = records[-1]
+    expected = {"numeric_10_2_": Decimal("-1.28"), "int__": [1, None, -3], "date": 20512, "bytea": b"\0\xff\x80", "text": UNCHANGED, "gr_u00f6_u00dfe": 3}
+    assert (key, value["op"], {name: value["after"][name] for name in expected}) == ({"id": 1}, "u", expected)
+    database.sql("ALTER TABLE types ALTER integer TYPE text; DELETE FROM types")
+    database.wait_for_failure("changed incompatibly")
+
+
+def test_creation_prints_the_statements_that_fix_the_database(cli, database):
+    with Postgres() as database.server, database.server.connect() as admin:
+        admin.execute(f"CREATE ROLE cdc LOGIN PASSWORD '{PASSWORD}'; CREATE SCHEMA s; CREATE TABLE s.t AS SELECT 1 n; ALTER TABLE s.t ENABLE ROW LEVEL SECURITY")
+        database.url = f"postgres://cdc@127.0.0.1:{database.server.port}/postgres"
+        create = ["cdc", "create", database.name, "--postgres", database.url, "--password-secret", "database", "--tables", "s.t", "--wait"]
+        statements = cli.text(*create, status=1, says="is not ready").splitlines()
+        assert len(statements) == 7
+        for statement in statements:
+            admin.execute(statement)
+        database.server.restart("fast")
+        cli.run(*create, says="max_slot_wal_keep_size is unlimited")
+        assert database.wait(bool)["records_written"] == 1
+    cli.run("cdc", "delete", database.name, status=1, says="--keep-slot")
+    database.command("alter", "--keep-slot")
+    database.command("delete")
+
+
+def test_verifies_tls_and_is_managed_by_apply(broker, service, cli, database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY)")
+    (service.secrets / "ca").write_text(database.server.certificate.read_text())
+    named = database.url.replace("127.0.0.1", "localhost")
+    database.post("public.t", ca_secret="ca").rejected(50302, "TLS failed")
+    database.post("public.t", postgres=f"{named}?sslmode=verify-full").rejected(50302, "TLS failed")
+    database.post("public.t", password_secret="ca").rejected(50302, "password authentication failed")
+    database.post("public.t", postgres=named.replace("@", ":secret@")).rejected(40002, "--password-secret")
+    database.post("public.T").rejected(40002, 'no table "public.T"')
+    file, settings = broker.work / "cdc.yaml", {"postgres": named, "password_secret": "database", "ca_secret": "ca", "tables": ["public.t"]}
+    file.write_text(json.dumps({"sinks": {"archive": {"topic": database.topic("t"), "parquet": "archive"}}, "cdc": {database.name: settings}}))
+    cli.run("apply", "-f", file)
+    file.write_text(cli.text("apply", "export"))
+    cli.run("apply", "-f", file, "--diff")
+    assert database.changes("t") == []
+    assert database.sql("SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE usename = 'cdc' AND datname = current_database()") == [(True,)]
+    assert [it["from_kind"] for it in cli.rows("lineage", database.topic("t"))] == ["cdc", "topic", "sink"]
+    cli.run("sinks", "delete", "archive")
+
+
+def comparable(message, prefix):
+    """Removes times, positions, the order of tables and the producer's name, and the defaults and descriptions in Debezium's schemas."""
+    def stable(members):
+        ignored = {"ts_ms", "ts_us", "ts_ns", "lsn", "sequence", "txId", "default", "doc", "connector" in members and "version"}
+        return {key: value for key, value in members.items() if key not in ignored}
+
+    parts = [it and json.loads(it.decode().replace(f'"name":"{prefix}', '"name":"').replace("_in_data_collection", ""), object_hook=stable) for it in (message.key(), message.value())]
+    return parts, [it for it in message.headers() or [] if not it[0].startswith("__debezium.context.")]
+
+
+@pytest.mark.slow
+def test_records_equal_debeziums(broker, database):
+    database.create_types()
+    database.sql("CREATE TABLE keyed (a int, b text, n numeric(4,1) NOT NULL, at timestamptz NOT NULL, large text, PRIMARY KEY (b, a))")
+    database.sql("CREATE TABLE whole (LIKE keyed INCLUDING ALL); CREATE TABLE bag (LIKE keyed); ALTER TABLE whole REPLICA IDENTITY FULL; ALTER TABLE bag REPLICA IDENTITY FULL")
+    topics = {it: broker.topic(name=f"oracle.public.{it}") for it in ("types", "keyed", "whole", "bag")}
+    database.capture(",".join(f"public.{it}" for it in topics))
+    with debezium(broker, database.server, database.name, "oracle"):
+        wait_until("Debezium has its snapshot", lambda: len(broker.consume(topics["types"])) == 3, 300)
+        database.insert_types()
+        for it in ("keyed", "whole", "bag"):
+            database.sql(f"INSERT INTO {it} VALUES (1, 'b', 1, now(), {LARGE_TEXT}); UPDATE {it} SET n = 2; ALTER TABLE {it} ADD c int; UPDATE {it} SET a = 2; DELETE FROM {it}; TRUNCATE {it}")
+        wait_until("Debezium has all changes", lambda: any(b'"op":"t"' in (it.value() or b"") for it in broker.consume(topics["bag"])), 120)
+    for table, topic in topics.items():
+        for ours, theirs in zip(database.messages(table), broker.consume(topic), strict=True):
+            assert comparable(ours, database.name) == comparable(theirs, "oracle")

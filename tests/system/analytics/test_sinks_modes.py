@@ -1,0 +1,245 @@
+"""Sinks that merge, overwrite and compact, as pyiceberg and deltalake read their tables."""
+import base64
+import json
+import random
+from datetime import UTC, date, datetime
+from decimal import Decimal
+
+import pyarrow
+import pyarrow.parquet
+import pytest
+from confluent_kafka.schema_registry import SchemaRegistryClient
+from confluent_kafka.schema_registry.avro import AvroSerializer
+from confluent_kafka.serialization import SerializationContext
+from deltalake import TableFeatures, write_deltalake
+
+from system.analytics.lake import UNCHANGED, Delta, change
+
+pytestmark = pytest.mark.brokers("standalone")
+
+TYPED = {"price": Decimal("-1.28"), "due": date(1969, 12, 31), "paid": datetime(1970, 1, 1, 0, 0, 0, 5, UTC), "photo": b"\xff"}
+
+
+@pytest.fixture(scope="module")
+def broker(unstarted_broker, lakehouse):
+    unstarted_broker.environment.update(lakehouse.client_environment())
+    return unstarted_broker.start()
+
+
+class Sinks:
+    """A topic with a sink in each format."""
+
+    def __init__(self, lake, records=(), partitions=1, mode="merge", **settings):
+        self.lake, self.topic = lake, lake.broker.topic(partitions, configs={"retention.ms": -1})
+        lake.broker.produce(self.topic, records)
+        self.iceberg, self.delta = self.tables = lake.caught_up(lake.create(self.topic, lake.mutable_formats(), mode=mode, **settings))
+
+    def send(self, *records, **options):
+        self.lake.broker.produce(self.topic, records, **options)
+        self.lake.caught_up(self.tables)
+
+    def select(self, *names):
+        assert (rows := self.iceberg.select(*names)) == self.delta.select(*names)
+        return rows
+
+    def assert_fail(self, records, says):
+        self.lake.broker.produce(self.topic, records, partition=0)
+        for table in self.tables:
+            self.lake.service.wait_for_state("sinks", table.name, "failed", says)
+
+
+def test_command_line_merges_a_keyed_topic(broker, service, cli, lake):
+    topic, table = broker.topic(3), Delta(lake)
+    binary = b"\0\0\0\0\1\xff"
+    broker.produce(topic, [("a", {"n": 1}), ("b", {"n": 2}), (binary, {"n": 3}), ("a", {"n": 4}), ("x" * 99, {"n": 5})])
+    cli.run("sinks", "create", table.name, "--topic", topic, "--delta", table.location, "--mode", "merge", "--commit-interval", "100ms", "--wait")
+    broker.produce(topic, [("b", None), ("unknown", None), (binary, {"n": 6}), ("x" * 99, None)])
+    assert service.wait_until_caught_up("sinks", table.name)["status"]["bytes_rewritten"] > 0
+    assert table.select("n", "_key") == [(4, "a"), (6, "\\x0000000001ff")]
+    assert "rewritten" in cli.text("sinks", "status", table.name).lower()
+
+
+def test_rows_move_between_partitions_and_keep_unchanged_values(lake):
+    large = {"text": "large", "numbers": [1, 2]}
+    sinks = Sinks(lake, [change("r", id=n, region="e u%", user={"a": "x"}, **large) for n in (1, 2, 3, 3)], partition_by="region,day")
+    sinks.send(change("c", id=4, region=None, text="new", numbers=[1, "odd"]))
+    unchanged = {"text": UNCHANGED, "numbers": [UNCHANGED]}
+    sinks.send(change("u", id=1, region="us", user={"b": "y"}, **unchanged), change("d", id=2), change("u", id=4, region=None, **unchanged))
+    assert sinks.select("id", "region", "user", "text", "numbers", "_overflow") == [
+        (1, "us", {"a": None, "b": "y"}, "large", [1, 2], None),
+        (3, "e u%", {"a": "x", "b": None}, "large", [1, 2], None),
+        (4, None, None, "new", [1, None], '{"/numbers/1":"odd"}'),
+    ]
+    sinks.send(change("t"))
+    assert sinks.select("id") == []
+
+
+@pytest.mark.slow
+def test_unchanged_value_follows_a_new_key_and_is_never_invented(broker, service, lake):
+    sinks = Sinks(lake, [change("c", id=1, text="large")])
+    lake.delete(sinks.tables)
+    broker.produce(sinks.topic, [change("d", id=1), ({"id": 1}, None), change("c", id=2, text=UNCHANGED)], headers=[("__debezium.oldkey", '{"id": 1}')])
+    lake.caught_up(lake.create(sinks.topic, sinks.tables, mode="merge", commit_interval_ms=86_400_000))
+    assert sinks.select("id", "text") == [(2, "large")]
+    lake.delete(sinks.tables)
+    lake.create(sinks.topic, sinks.tables, mode="merge")
+    sinks.assert_fail([change("u", id=3, text=UNCHANGED)], "previous value is unknown")
+    lake.delete(sinks.tables)
+    lake.caught_up(lake.create(sinks.topic, sinks.tables, "skip", mode="merge"))
+    assert sinks.select("id", "text") == [(2, "large"), (3, None)]
+    assert "previous value is unknown" in service.wait_until_caught_up("sinks", sinks.delta.name)["status"]["warning"]
+
+
+def test_no_commit_divides_a_change_of_the_key(broker, service, lake):
+    sinks = Sinks(lake, [change("c", id=1, text="large")])
+    broker.produce(sinks.topic, [change("d", id=0), change("d", id=1), ({"id": 1}, None)], headers=[("__debezium.newkey", '{"id": 2}')])
+    for table in sinks.tables:
+        service.wait_for_job("sinks", table.name, lambda job: job["status"]["partitions"][0]["committed_offset"] > 1)
+    sinks.send(change("c", id=2, text=UNCHANGED), headers=[("__debezium.oldkey", '{"id": "AQ=="}')])
+    sinks.send(change("c", id=3, text=UNCHANGED))
+    assert sinks.select("id", "text") == [(2, "large"), (3, UNCHANGED)]
+    sinks.assert_fail([change("u", id=2, renamed=UNCHANGED)], "previous value is unknown")
+
+
+def test_first_merge_reports_missing_and_foreign_rows(broker, service, lake):
+    broker.produce(topic := broker.topic(), [change("r", id=n) for n in (1, 2)])
+    broker.delete_records(topic, 1)
+    tables = lake.create(topic, lake.mutable_formats(), mode="merge")
+    assert all("may lack rows" in service.wait_until_caught_up("sinks", it.name)["status"]["warning"] for it in tables)
+    lake.delete(tables)
+    for table in lake.create(broker.topic(), tables, mode="merge"):
+        service.wait_for_state("sinks", table.name, "failed", "not from the current topic")
+
+
+def test_connect_schemas_decide_the_types(lake):
+    def wrapped(id_type, op, **row):
+        fields = [
+            {"field": "id", "type": id_type},
+            {"field": "price", "type": "bytes", "name": "org.apache.kafka.connect.data.Decimal", "parameters": {"scale": "2"}},
+            {"field": "due", "type": "int32", "name": "io.debezium.time.Date"},
+            {"field": "paid", "type": "int64", "name": "io.debezium.time.MicroTimestamp"},
+            {"field": "photo", "type": "bytes"},
+        ]
+        schemas = fields[:1], [{"field": "after", "type": "struct", "fields": fields}]
+        return tuple({"schema": {"type": "struct", "fields": schema}, "payload": payload} for schema, payload in zip(schemas, change(op, **row)))
+
+    row = {"price": "gA==", "due": -1, "paid": 5}
+    sinks = Sinks(lake, [wrapped("int32", "c", id=n, photo="/w==", **row) for n in (1, 2)])
+    sinks.send(wrapped("int64", "u", id=1, photo=base64.b64encode(UNCHANGED.encode()).decode(), **row), wrapped("int64", "c", id=2**40, photo="/w==", **row))
+    assert sinks.select("id", *TYPED, "_overflow") == [(n, *TYPED.values(), None) for n in (1, 2, 2**40)]
+
+
+def test_avro_keys_survive_a_new_schema(service, lake):
+    def record(name, **fields):
+        return {"type": "record", "name": name, "fields": [{"name": field, "type": ["null", of], "default": None} for field, of in fields.items()]}
+
+    def encoded(id_type, op, **row):
+        price = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
+        due, paid = {"type": "int", "connect.name": "io.debezium.time.Date"}, {"type": "long", "connect.name": "io.debezium.time.MicroTimestamp"}
+        value = record("Value", id=id_type, price=price, due=due, paid=paid, photo="bytes", stock={"type": "map", "values": "long"})
+        schemas = {"key": record("Key", id=id_type), "value": record("Envelope", before=value, after="Value", source=record("Source", db="string"), op="string")}
+        return tuple(AvroSerializer(registry, json.dumps(schemas[part]))(data, SerializationContext(sinks.topic, part)) for part, data in zip(schemas, change(op, **row)))
+
+    sinks, registry, row = Sinks(lake), SchemaRegistryClient({"url": service.registry}), {"price": TYPED["price"], "due": -1, "paid": 5, "stock": {"a": 1}}
+    sinks.send(*(encoded("int", "r", id=n, photo=b"\xff", **row) for n in (1, 2, 3, 4)))
+    sinks.send(encoded("long", "u", id=1, photo=UNCHANGED.encode(), **row), encoded("long", "d", id=2), (encoded("long", "d", id=3)[0], None))
+    assert sinks.select("id", *TYPED, "stock") == [(n, *TYPED.values(), [("a", 1)]) for n in (1, 4)]
+
+
+@pytest.mark.slow
+def test_several_topic_partitions(lake):
+    sinks = Sinks(lake, partitions=2)
+    sinks.send(change("c", id=1, n=2), partition=1, timestamp=2000)
+    sinks.send(change("c", id=1, n=1), partition=0, timestamp=1000)
+    sinks.assert_fail([change("c", id=2, n=3), change("t"), change("d", id=1)], "one partition")
+    assert sinks.select("id", "n") == [(1, 2), (2, 3)]
+
+
+@pytest.mark.slow
+def test_rejected_records_change_nothing(service, lake):
+    sinks = Sinks(lake, [change("c", id=n) for n in (1, 2)], on_error="skip")
+    sinks.send({"id": 9}, change("x", id=1), change("d", id=2), ({"id": 1}, "not JSON"), change("c", id=3))
+    assert sinks.select("id") == [(1,), (3,)]
+    assert service.wait_until_caught_up("sinks", sinks.delta.name)["status"]["records_rejected"] == 3
+
+
+@pytest.mark.slow
+def test_other_engines_rewrite_the_table(lake):
+    sinks = Sinks(lake, [change("c", id=n, region="e u", items=[{"a": "x"}], old="kept") for n in range(4)], partition_by="region")
+    for table in sinks.tables:
+        table.load().delete("id = 0")
+    sinks.delta.load().create_checkpoint()
+    sinks.iceberg.load().update_schema().rename_column("old", "renamed").commit()
+    sinks.send(change("d", id=1))
+    assert sinks.select("id", "region", "items") == [(n, "e u", [{"a": "x"}]) for n in (2, 3)]
+    assert sinks.iceberg.column("renamed") == ["kept"] * 2
+    foreign = pyarrow.table({"id": [7], "region": ["us"]})
+    sinks.iceberg.load().append(foreign)
+    write_deltalake(sinks.delta.location, foreign, mode="append", schema_mode="merge")
+    sinks.assert_fail([change("u", id=7)], "rows without a _key")
+
+
+@pytest.mark.slow
+def test_delta_features_and_int96_timestamps(broker, service, lake):
+    topic, tables = broker.topic(), [Delta(lake) for _ in range(3)]
+    broker.produce(topic, [change("c", id=n, until="9999-12-31T00:00:00Z") for n in (1, 2)])
+    vectors, append_only, spark = lake.caught_up(lake.create(topic, tables, mode="merge", types=["until=timestamp"]))
+    vectors.load().alter.add_feature(TableFeatures.DeletionVectors, allow_protocol_versions_increase=True)
+    append_only.load().alter.set_table_properties({"delta.appendOnly": "true"})
+    pyarrow.parquet.write_table(spark.read(), file := spark.directory / "spark.parquet", use_deprecated_int96_timestamps=True)
+    spark.load().delete()
+    add = {"path": file.name, "size": file.stat().st_size, "partitionValues": {}, "modificationTime": 0, "dataChange": True}
+    (spark.directory / f"_delta_log/{spark.load().version() + 1:020}.json").write_text(json.dumps({"add": add}))
+    broker.produce(topic, [change("d", id=1)])
+    service.wait_for_state("sinks", vectors.name, "failed", "deletionVectors")
+    service.wait_for_state("sinks", append_only.name, "failed", "appendOnly")
+    assert lake.caught_up([spark])[0].select("id", "until") == [(2, datetime(9999, 12, 31, tzinfo=UTC))]
+
+
+def test_overwrite_replaces_the_rows_once_for_each_job(broker, service, lake):
+    sinks = Sinks(lake, [{"n": 0}], mode="append")
+    sinks.topic = broker.topic()
+    for n in (1, 2):
+        lake.delete(sinks.tables)
+        lake.create(sinks.topic, sinks.tables, mode="overwrite")
+        sinks.send({"n": n})
+    assert sinks.select("n") == [(1,), (2,)]
+    for table in sinks.tables:
+        table.load().delete("n = 1")
+    service.kill()
+    service.start()
+    sinks.send({"n": 3})
+    assert sinks.select("n") == [(2,), (3,)]
+    lake.delete(sinks.tables)
+    lake.create(sinks.topic, sinks.tables, mode="merge")
+    sinks.assert_fail([], "appending sink")
+
+
+@pytest.mark.slow
+def test_small_files_are_compacted(lake):
+    sinks = Sinks(lake, mode="append", compact=True, partition_by="part_id")
+    for n in range(8):
+        sinks.send(*({"n": n, "part_id": part, f"new{n // 4}": n} for part in range(8)))
+    assert sinks.select("n", "part_id", "new1") == [(n, part, n if n >= 4 else None) for n in range(8) for part in range(8)]
+    iceberg, delta = sinks.iceberg.load(), sinks.delta.load()
+    assert len(iceberg.scan().plan_files()) < 64 > len(delta.file_uris())
+    assert "replace" in [it.summary.operation.value for it in iceberg.snapshots()] and "OPTIMIZE" in [it["operation"] for it in delta.history()]
+    assert iceberg.current_snapshot().summary["total-records"] == "64"
+
+
+@pytest.mark.slow
+def test_table_larger_than_the_buffers(broker, service, lake):
+    texts = [random.Random(n).randbytes(2000).hex() for n in range(50_000)]
+    sinks = Sinks(lake, [change("c", id=n, n=0, text=text) for n, text in enumerate(texts)], commit_interval_ms=5000)
+    sinks.send(*(change("u", id=n, n=1, text=UNCHANGED) for n in range(1, len(texts), 2)))
+    assert sinks.select("id", "n", "text") == [(n, n % 2, text) for n, text in enumerate(texts)]
+
+
+@pytest.mark.slow
+def test_long_history_stays_readable(lake):
+    sinks = Sinks(lake)
+    for n in range(120):
+        sinks.send(change("c", id=n % 30, n=n))
+    assert sinks.select("n") == [(n,) for n in range(90, 120)]
+    table = sinks.iceberg.load()
+    assert all(len(table.scan(snapshot_id=it.snapshot_id).to_arrow()) for it in table.snapshots())
