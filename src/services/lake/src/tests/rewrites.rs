@@ -23,6 +23,7 @@ async fn table(format: Format, mode: SinkMode) -> Fixture {
 }
 
 #[tokio::test]
+#[ignore = "slow; the nightly run has it"]
 async fn merge_is_planned_again_if_another_writer_replaces_a_file_at_any_step() {
     for format in FORMATS {
         for step in 0.. {
