@@ -35,7 +35,7 @@ def test_follows_rows_columns_and_new_tables(broker, service, database):
 
 def test_warns_of_unreported_changes_until_a_new_snapshot(database):
     changes = {
-        "a": ("ALTER TABLE a RENAME v TO w", "new name"), "b": ("ALTER TABLE b ALTER v TYPE text", "new type"), "c": ("ALTER TABLE c ADD w int DEFAULT 1", "with a default"),
+        "a": ("ALTER TABLE a RENAME v TO w", "new name"), "b": ("ALTER TABLE b ALTER v TYPE time(0)", "new type"), "c": ("ALTER TABLE c ADD w int DEFAULT 1", "with a default"),
         "d": ("ALTER TABLE d DROP v, ADD v int", "added again"), "e": ("ALTER TABLE e ATTACH PARTITION spare DEFAULT", "attached"),
         "f": ("ALTER TABLE f ADD w int; CREATE TABLE f1 PARTITION OF f DEFAULT", None),
     }
@@ -44,7 +44,7 @@ def test_warns_of_unreported_changes_until_a_new_snapshot(database):
         database.command("status", "--wait")
         return {it[len("in public.")]: it for it in database.wait(bool)["source"]["warnings"] if it.startswith("in ")}
 
-    database.sql("".join(f"CREATE TABLE {it} (id int PRIMARY KEY, v int) PARTITION BY LIST (id);" for it in changes) + "CREATE TABLE spare (LIKE e); INSERT INTO spare VALUES (1, 2)")
+    database.sql("".join(f"CREATE TABLE {it} (id int PRIMARY KEY, v time) PARTITION BY LIST (id);" for it in changes) + "CREATE TABLE spare (LIKE e); INSERT INTO spare VALUES (1, '00:00')")
     database.capture(",".join(f"public.{it}" for it in changes))
     database.sql(";".join(it for it, _ in changes.values()))
     database.command("resume")
@@ -52,7 +52,9 @@ def test_warns_of_unreported_changes_until_a_new_snapshot(database):
     database.command("snapshot", "public.e")
     assert list(warnings()) == list("abcd")
     database.command("resume")
-    assert database.changes("e") == [("t", None), ("r", {"id": 1, "v": 2})]
+    assert database.changes("e") == [("t", None), ("r", {"id": 1, "v": 0})]
+    database.sql("ALTER TABLE e DETACH PARTITION spare; DELETE FROM spare; ALTER TABLE e ATTACH PARTITION spare DEFAULT")
+    wait_until("it warns again", lambda: "e" in warnings())
 
 
 def test_avro_is_read_by_a_stock_client_and_evolves(service, database):
@@ -98,8 +100,13 @@ def test_verifies_tls_and_is_managed_by_apply(broker, service, cli, database):
     file.write_text(json.dumps({"sinks": {"archive": {"topic": database.topic("t"), "parquet": "archive"}}, "cdc": {database.name: settings}}))
     cli.run("apply", "-f", file)
     file.write_text(cli.text("apply", "export"))
+    database.command("pause")
+    database.command("snapshot", "--all")
     cli.run("apply", "-f", file, "--diff")
-    assert database.changes("t") == []
+    file.write_text(json.dumps({"cdc": {database.name: settings | {"on_error": "skip"}}}))
+    cli.run("apply", "-f", file)
+    database.command("resume")
+    assert database.changes("t") == [("t", None)]
     assert database.sql("SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE usename = 'cdc' AND datname = current_database()") == [(True,)]
     assert [it["from_kind"] for it in cli.rows("lineage", database.topic("t"))] == ["cdc", "topic", "sink"]
     cli.run("sinks", "delete", "archive")

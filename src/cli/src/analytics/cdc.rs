@@ -97,7 +97,7 @@ pub(crate) enum CdcAction {
 
 impl CdcAction {
     pub(crate) fn run(&self, command: &Jobs<CdcOptions>) -> anyhow::Result<()> {
-        let (Self::Snapshot { name, tables, all }, now) = (self, jiff::Timestamp::now());
+        let Self::Snapshot { name, tables, all } = self;
         command.change(name, "requested a snapshot in", |client| {
             let mut spec = client.job(JobKind::Cdc, name)?.spec;
             if let JobOutput::Cdc(cdc) = &mut spec.output {
@@ -106,9 +106,7 @@ impl CdcAction {
                 } else {
                     tables.clone()
                 } {
-                    let earlier = cdc.snapshot_request(&table).cloned();
-                    cdc.snapshots.retain(|it| Some(it) != earlier.as_ref());
-                    cdc.snapshots.push(format!("{table}@{now:.3}"));
+                    *cdc.snapshots.entry(table.clone()).or_default() += 1;
                     if !cdc.tables.contains(&table) {
                         cdc.tables.push(table);
                     }

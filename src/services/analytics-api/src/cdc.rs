@@ -1,5 +1,7 @@
 //! The settings and status of change data capture.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 /// The settings of a job that captures the changes of database tables.
@@ -25,9 +27,10 @@ pub struct CdcSpec {
     /// The columns that keep the database's text form, each as `SCHEMA.TABLE.COLUMN`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub text_columns: Vec<String>,
-    /// Requests to replace a table's rows with a new snapshot, each as `SCHEMA.TABLE@ID`. Each new ID takes effect once.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub snapshots: Vec<String>,
+    /// How often each table's rows were to be replaced with a new snapshot. Raising a count requests one, and the service never
+    /// lowers it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub snapshots: BTreeMap<String, u64>,
     /// Whether deleting the job leaves its replication slot in the database.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_slot: bool,
@@ -41,14 +44,6 @@ impl CdcSpec {
             |it: char| !it.is_ascii_alphanumeric() && !".-".contains(it),
             "_",
         )
-    }
-
-    /// Returns the entry of [`CdcSpec::snapshots`] for a table.
-    #[must_use]
-    pub fn snapshot_request(&self, table: &str) -> Option<&String> {
-        self.snapshots
-            .iter()
-            .rfind(|it| it.rsplit_once('@').is_some_and(|it| it.0 == table))
     }
 
     /// Returns the name of a job's publication.

@@ -47,7 +47,7 @@ impl JobSpec {
         serde_json::from_value(spec)
     }
 
-    /// Returns the settings that have a value, without an uploaded module and the topics that follow from a query.
+    /// Returns the settings that have a value, without an uploaded module, requests for snapshots and the topics that follow from a query.
     #[must_use]
     pub fn settings(&self) -> JobSettings {
         let spec = json!(self);
@@ -61,6 +61,8 @@ impl JobSpec {
             .flatten()
         {
             match value.as_object() {
+                Some(_) if key == "snapshots" => {}
+
                 Some(children) => settings.extend(
                     children
                         .iter()

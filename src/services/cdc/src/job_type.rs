@@ -101,6 +101,14 @@ impl ProcessorType for Captures {
         _: &Caller,
     ) -> Result<Prepared> {
         self.check(spec)?;
+        if let (JobOutput::Cdc(new), Some(old)) = (&mut spec.output, old) {
+            for (table, &count) in &settings(old).snapshots {
+                new.snapshots
+                    .entry(table.clone())
+                    .and_modify(|it| *it = count.max(*it))
+                    .or_insert(count);
+            }
+        }
         // This one change must be possible when the database is gone.
         let only_keeps_slot = |old: &CdcSpec| {
             *settings(spec)

@@ -55,7 +55,7 @@ pub(crate) struct Capture {
 
 fn gap<T>(cause: impl std::fmt::Display) -> Result<T> {
     Err(JobError::Fatal(format!(
-        "{cause}, so the capture cannot continue without a gap; to start again from the current rows, run `tailwater cdc snapshot` for the table, or with --all"
+        "{cause}, so the capture cannot continue without a gap; to start again from the current rows, run `tailwater cdc snapshot` with the table if one is named here, and otherwise with --all"
     )))
 }
 
@@ -139,7 +139,7 @@ impl Capture {
             {
                 return gap(format!("table {name} has been replaced"));
             }
-            let request = settings(&self.spec).snapshot_request(&name).cloned();
+            let request = settings(&self.spec).snapshots.get(&name).copied();
             let known = self
                 .state
                 .tables
@@ -372,9 +372,7 @@ impl Processor for Capture {
     fn start(&mut self, _: &mut Outputs) -> Result<Option<RequestHandler>> {
         let cdc = settings(&self.spec);
         self.state.tables.retain(|_, table| {
-            let is_requested = cdc
-                .snapshot_request(&table.name)
-                .is_some_and(|it| Some(it) != table.request.as_ref());
+            let is_requested = cdc.snapshots.get(&table.name) > table.request.as_ref();
             table.stage != Stage::Pending && cdc.tables.contains(&table.name) && !is_requested
         });
         // If no table continues, neither does the slot, which may have been lost.

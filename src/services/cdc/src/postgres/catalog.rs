@@ -26,7 +26,8 @@ pub(super) struct TableInfo {
     /// Whether the publication has all its rows and columns, under its own name.
     pub(super) is_fully_published: bool,
     pub(super) partition_files: BTreeSet<u32>,
-    /// The partitions that existed before the transaction that attached them.
+    /// The transactions that have added its partitions, and those of them that attached an existing table.
+    pub(super) partition_links: BTreeSet<u32>,
     pub(super) attached: BTreeSet<u32>,
     /// By their numbers, which are never reused.
     pub(super) columns: BTreeMap<i16, ColumnVersion>,
@@ -59,6 +60,8 @@ impl TableInfo {
 pub(super) struct ColumnVersion {
     pub(super) name: String,
     pub(super) type_oid: u32,
+    /// `None` for `varchar`, whose length changes no value.
+    pub(super) type_modifier: Option<i32>,
     pub(super) has_default: bool,
 }
 
@@ -108,7 +111,8 @@ pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<
          LEFT JOIN pg_publication_rel m ON prrelid = c.oid AND prpubid = p.oid,
          LATERAL (
            SELECT coalesce(json_object_agg(attnum, json_build_object(
-               'name', attname, 'type_oid', atttypid::int8, 'has_default', atthasdef OR atthasmissing OR attnotnull
+               'name', attname, 'type_oid', atttypid::int8, 'has_default', atthasdef OR atthasmissing OR attnotnull,
+               'type_modifier', CASE WHEN atttypid <> 'varchar'::regtype THEN atttypmod END
              )) FILTER (WHERE attgenerated = ''), '{{}}') AS columns,
              string_agg(attname, ', ') FILTER (WHERE attgenerated <> '') AS generated,
              string_agg(attname, ', ') FILTER (WHERE c.relreplident <> 'f' AND
@@ -117,14 +121,14 @@ pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<
          ) attributes,
          LATERAL (
            SELECT coalesce(array_agg(l.relfilenode::int8) FILTER (WHERE l.oid <> c.oid), '{{}}') AS partition_files,
-             coalesce(array_agg(l.oid::int8) FILTER (WHERE l.oid <> c.oid AND NOT EXISTS (
-               SELECT FROM pg_inherits i, pg_type t WHERE inhrelid = l.oid AND t.oid = l.reltype AND i.xmin = t.xmin
-             )), '{{}}') AS attached,
+             array_remove(array_agg(i.xmin::text::int8), NULL) AS partition_links,
+             coalesce(array_agg(i.xmin::text::int8) FILTER (WHERE i.xmin <> t.xmin), '{{}}') AS attached,
              coalesce(sum(greatest(l.reltuples, pg_stat_get_live_tuples(l.oid))) FILTER (WHERE l.relkind = 'r'), 0)::int8 AS estimated_rows,
              coalesce(array_agg(l.oid::regclass::text) FILTER (WHERE l.relreplident <> 'f' AND
                (l.relreplident = 'n' OR {own_key} = '{{}}' OR {own_key} <> {key})), '{{}}') AS without_identity,
              coalesce(array_agg(l.oid::regclass::text) FILTER (WHERE l.relpersistence <> 'p' OR l.relkind = 'f'), '{{}}') AS unlogged
-           FROM pg_class l WHERE l.oid = ANY(ARRAY({tree}))
+           FROM pg_class l JOIN pg_type t ON t.oid = l.reltype LEFT JOIN pg_inherits i ON i.inhrelid = l.oid AND l.oid <> c.oid
+           WHERE l.oid = ANY(ARRAY({tree}))
          ) parts
          WHERE c.relkind IN ('r', 'p') AND nspname || '.' || c.relname IN ({list})"
     ))?;

@@ -21,7 +21,7 @@ pub(super) struct TableState {
     pub(super) name: String,
     pub(super) stage: Stage,
     /// The request that has caused its snapshot.
-    pub(super) request: Option<String>,
+    pub(super) request: Option<u64>,
     /// The representation of its key columns, once it has been read.
     pub(super) key_parsers: Option<Vec<Parser>>,
     /// Why its topic may differ from it until the next snapshot.
@@ -31,17 +31,17 @@ pub(super) struct TableState {
     membership: Option<String>,
     partition_files: BTreeSet<u32>,
     columns: BTreeMap<i16, ColumnVersion>,
-    attached: BTreeSet<u32>,
+    partition_links: BTreeSet<u32>,
 }
 
 impl TableState {
-    pub(super) fn new(table: &TableInfo, request: Option<String>) -> Self {
+    pub(super) fn new(table: &TableInfo, request: Option<u64>) -> Self {
         let TableInfo {
             key,
             membership,
             partition_files,
             columns,
-            attached,
+            partition_links,
             ..
         } = table.clone();
         Self {
@@ -54,7 +54,7 @@ impl TableState {
             membership,
             partition_files,
             columns,
-            attached,
+            partition_links,
         }
     }
 
@@ -77,7 +77,7 @@ impl TableState {
             .take()
             .or_else(|| self.unreported_change(table));
         self.partition_files.clone_from(&table.partition_files);
-        self.attached.clone_from(&table.attached);
+        self.partition_links.clone_from(&table.partition_links);
         self.columns.extend(table.columns.clone());
         Ok(())
     }
@@ -85,15 +85,17 @@ impl TableState {
     fn unreported_change(&self, table: &TableInfo) -> Option<String> {
         if !self.partition_files.is_subset(&table.partition_files) {
             return Some("a partition was truncated, rewritten, detached or dropped".to_owned());
-        } else if self.partition_files != table.partition_files
-            && !table.attached.is_subset(&self.attached)
-        {
+        } else if !table.attached.is_subset(&self.partition_links) {
             return Some("a partition was attached".to_owned());
         }
         table.columns.iter().find_map(|(number, new)| {
             let change = match self.columns.get(number) {
                 Some(old) if old.name != new.name => "has a new name",
-                Some(old) if old.type_oid != new.type_oid => "has a new type",
+                Some(old)
+                    if (old.type_oid, old.type_modifier) != (new.type_oid, new.type_modifier) =>
+                {
+                    "has a new type"
+                }
                 None if new.has_default => "was added with a default",
                 None if self.columns.values().any(|it| it.name == new.name) => {
                     "was dropped and added again"

@@ -148,10 +148,7 @@ pub(crate) async fn check_unused(
     if let (JobOutput::Cdc(new), Some(JobOutput::Cdc(old))) =
         (&spec.output, old.map(|it| &it.output))
     {
-        let is_requested = |table: &&String| {
-            new.snapshot_request(table)
-                .is_some_and(|it| !old.snapshots.contains(it))
-        };
+        let is_requested = |table: &&String| new.snapshots.get(*table) > old.snapshots.get(*table);
         known.extend(
             new.tables
                 .iter()
