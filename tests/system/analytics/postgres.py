@@ -53,7 +53,7 @@ def debezium(broker, server, database, prefix):
     files = {
         "worker.properties": {"bootstrap.servers": broker.bootstrap, "key.converter": converter, "value.converter": converter, "offset.storage.file.filename": "offsets",
                               "listeners": f"http://127.0.0.1:{brokers.free_port()}", "plugin.discovery": "service_load"},
-        "connector.properties": {"name": prefix, "connector.class": "io.debezium.connector.postgresql.PostgresConnector", "plugin.name": "pgoutput", "topic.prefix": prefix,
+        "connector.properties": {"name": prefix, "connector.class": "io.debezium.connector.postgresql.PostgresConnector", "plugin.name": "pgoutput", "slot.name": database, "topic.prefix": prefix,
                                  "database.hostname": "127.0.0.1", "database.port": server.port, "database.user": "postgres", "database.dbname": database, "skipped.operations": "none"},
     }
     for name, settings in files.items():
