@@ -89,14 +89,15 @@ def test_only_a_trusted_proxy_can_name_its_clients(broker, start_service, proxie
         wait_until("the sign-in is audited", lambda: "192.0.2.3" in audit.read_text())
 
 
-def test_guesses_through_an_undeclared_proxy_lock_nobody_out(broker, service):
-    name, password = broker.user("behind-undeclared").split(":")
+@pytest.mark.parametrize("connections", [10, pytest.param(250, marks=pytest.mark.slow)])
+def test_guesses_through_an_undeclared_proxy_lock_nobody_out(broker, service, connections):
+    name, password = broker.user(f"behind-undeclared-{connections}").split(":")
 
     def status(password):
         return service.request("GET", "/v1/tables", user=f"{name}:{password}").status
 
-    with ThreadPoolExecutor(10) as clients:
-        assert list(clients.map(status, [*range(30), password])) == [401] * 30 + [200]
+    with ThreadPoolExecutor(connections) as clients:
+        assert list(clients.map(status, [*range(connections + 20), password])) == [401] * (connections + 20) + [200]
 
 
 def test_requires_tls_if_configured(broker, alice, start_service, cleanup):

@@ -9,19 +9,21 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until};
 
 use axum::http::HeaderMap;
 
 use crate::connections::limit_key;
 use crate::proxies::forwarded_for;
-use crate::{Budget, ServiceError, lock};
+use crate::{Budget, lock};
 
 /// The failures for one user name from one address per [`FAILURE_WINDOW`] after which guesses are [`GUESS_INTERVAL`] apart.
 const BURST_FAILURES: usize = 5;
 const GUESS_INTERVAL: Duration = Duration::from_millis(250);
-/// The longest wait for a turn. Each waiting attempt has a connection, which limits their number.
-const WAIT_MAX: Duration = Duration::from_secs(40);
+/// After this wait, an attempt follows the previous one more closely. The real user may be among those that wait, so none is
+/// rejected. Each has a connection, which limits their number: the 512 of one address take 16 seconds.
+const OVERDUE_AFTER: Duration = Duration::from_secs(5);
+const OVERDUE_INTERVAL: Duration = Duration::from_micros(31_250);
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum failures that are remembered of one address. At the limit, the oldest is forgotten.
 const FAILURES_PER_ADDRESS_MAX: usize = 16_384;
@@ -93,40 +95,33 @@ impl SignInAttempts {
             .is_some_and(|it| count_recent(it, now, |it| it.1 == client) >= BURST_FAILURES)
     }
 
-    /// Returns the earliest time of the next guess, if guesses are being limited.
-    fn next_guess(&self, source: SignInSource, user: &str) -> Option<Instant> {
+    /// Returns the time of the last guess, if guesses are being limited.
+    pub(crate) fn last_guess(&self, source: SignInSource, user: &str) -> Option<Instant> {
         let (all, (user, _)) = (lock(&self.by_address), self.key(source, user));
         let attempts = all.get(&limit_key(source.address))?;
         let (last, _) = attempts.iter().rfind(|(_, key)| key.0 == user)?;
         (count_recent(attempts, Instant::now(), |it| it.0 == user) >= BURST_FAILURES)
-            .then(|| *last + GUESS_INTERVAL)
+            .then_some(*last)
     }
 
     /// Waits until a password may be tested. Hold the result until it has proved right, or has been [counted](Self::count).
-    ///
-    /// # Errors
-    /// So many guesses are waiting that the turn did not come in time.
     pub async fn wait_for_turn(
         &self,
         source: SignInSource,
         user: &str,
-    ) -> Result<impl Send + use<>, ServiceError> {
-        if self.next_guess(source, user).is_none() {
-            return Ok(None);
-        }
+    ) -> Option<impl Send + use<>> {
+        self.last_guess(source, user)?;
         let (address, (name, client)) = (limit_key(source.address), self.key(source, user));
-        let turn = async {
-            let of_client = self
-                .turns
-                .acquire(&format!("{address} {name} {client}"), 1)
-                .await;
-            let of_address = self.turns.acquire(&format!("{address} {name}"), 1).await;
-            sleep_until(self.next_guess(source, user).unwrap_or_else(Instant::now)).await;
-            Some((of_client, of_address))
-        };
-        timeout(WAIT_MAX, turn)
-            .await
-            .map_err(|_| ServiceError::TooManyFailures)
+        let overdue = Instant::now() + OVERDUE_AFTER;
+        let of_client = self
+            .turns
+            .acquire(&format!("{address} {name} {client}"), 1)
+            .await;
+        let of_address = self.turns.acquire(&format!("{address} {name}"), 1).await;
+        if let Some(last) = self.last_guess(source, user) {
+            sleep_until(overdue.clamp(last + OVERDUE_INTERVAL, last + GUESS_INTERVAL)).await;
+        }
+        Some((of_client, of_address))
     }
 
     /// Counts an attempt before its result is known, so that concurrent attempts are limited too.
@@ -198,7 +193,7 @@ mod tests {
         );
         assert!(!waits(guesser, "other") && !waits(source(2, None), "admin"));
         drop(turn);
-        assert!(attempts.wait_for_turn(guesser, "admin").await.is_ok());
+        assert!(attempts.wait_for_turn(guesser, "admin").await.is_some());
     }
 
     #[test]

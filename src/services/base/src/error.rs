@@ -4,8 +4,6 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use tailwater_client::{Error, ErrorCode};
 
-use crate::attempts::FAILURE_WINDOW;
-
 /// The reason why a request failed, or a service cannot start.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ServiceError {
@@ -15,9 +13,6 @@ pub enum ServiceError {
     /// The credentials are missing, malformed, expired or rejected.
     #[error("authentication failed: {0}")]
     Unauthenticated(&'static str),
-    /// Too many guesses at the user's password are waiting at the client's address.
-    #[error("too many failed authentications of this user from this address; retry in a minute")]
-    TooManyFailures,
     /// The `Host` header may be the result of DNS rebinding.
     #[error(
         "unknown host name: use an IP address, localhost, a bootstrap server's name or a name in --services-hosts"
@@ -106,7 +101,6 @@ impl ServiceError {
             Self::UnknownHost | Self::CrossOrigin => 40302,
             Self::BodyTimedOut => 40801,
             Self::BodyTooLarge(_) => 41301,
-            Self::TooManyFailures => 42901,
             Self::Config(_) | Self::Internal => 50000,
             Self::Busy(_) => 50301,
             Self::Unverified(_) => 50302,
@@ -137,14 +131,11 @@ fn kafka_error_code(error: &Error) -> i32 {
 impl IntoResponse for ServiceError {
     fn into_response(self) -> Response {
         let mut response = error_response(self.status(), self.error_code(), &self.to_string());
-        let retry_after_s = match self {
-            Self::TooManyFailures => FAILURE_WINDOW.as_secs(),
-            Self::Busy(_) => 1,
-            _ => return response,
-        };
-        response
-            .headers_mut()
-            .insert(header::RETRY_AFTER, HeaderValue::from(retry_after_s));
+        if let Self::Busy(_) = self {
+            response
+                .headers_mut()
+                .insert(header::RETRY_AFTER, HeaderValue::from(1));
+        }
         response
     }
 }

@@ -169,13 +169,10 @@ impl Logins {
                 Some(login) => login.name.clone(),
                 None => parse()?.name,
             };
-            let waited = self
+            turn = self
                 .limiter
                 .wait_for_turn(source, &limiter_name(scheme, &name))
                 .await;
-            turn = Some(waited.inspect_err(|error| {
-                self.record_failure(&name, address, scheme_name(scheme), error)
-            })?);
         }
         let login = match cached {
             Some(login) => {
@@ -256,6 +253,13 @@ impl Logins {
             return Err(error);
         }
         let kind = match table.known_names.contains(name) {
+            true if self
+                .limiter
+                .last_guess(source, &limiter_name(scheme, name))
+                .is_some() =>
+            {
+                QueueKind::GuessedName
+            }
             true => QueueKind::KnownName,
             false if self.limiter.is_failing(source, now) => QueueKind::FailingSource,
             false => QueueKind::NewName,

@@ -23,6 +23,7 @@ const BUSY: ServiceError = ServiceError::Busy("concurrent authentications");
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum QueueKind {
     KnownName,
+    GuessedName,
     NewName,
     FailingSource,
 }

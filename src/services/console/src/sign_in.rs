@@ -45,15 +45,7 @@ pub(crate) async fn submit(
         }
     };
     let source = SignInSource::new(client, &headers);
-    let Ok(turn) = console.sign_in_attempts.wait_for_turn(source, &user).await else {
-        let message = "Too many failed attempts. Wait a minute and try again.";
-        return page(
-            &console,
-            &fields,
-            StatusCode::TOO_MANY_REQUESTS,
-            Some(message),
-        );
-    };
+    let turn = console.sign_in_attempts.wait_for_turn(source, &user).await;
     console
         .sign_in_attempts
         .count(source, &user, Instant::now());
