@@ -5,13 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind, JobSpec};
+use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind, JobSpec, ValueTemplate};
 use tailwater_client::{
     Address, Client, Config, NewTopic, Producer, ProducerConfig, Record, Thread, block_on,
 };
 use tailwater_metadata::error_code::TOPIC_ALREADY_EXISTS;
-
-use crate::produce::ValueTemplate;
 
 /// `CUSTOMER` stands for the record's key.
 const ORDER: &str = r#"{"id":{{i}},"customer":"CUSTOMER","item":"{{choice:lamp:chair:table:shelf:rug}}","count":{{random:1:5}},"price":{{random:5:400}},"status":"{{choice:paid:paid:shipped:failed}}","at":"{{time}}"}"#;
@@ -49,17 +47,19 @@ pub fn produce_demo_orders(brokers: &[SocketAddr]) -> anyhow::Result<()> {
         return Err(error.into());
     }
     let mut producer = Producer::new(client, ProducerConfig::default());
-    let (mut orders, mut customers) = (
-        ValueTemplate::parse(ORDER)?,
-        ValueTemplate::parse(CUSTOMER)?,
+    let (orders, customers) = (
+        ValueTemplate::parse(ORDER).map_err(anyhow::Error::msg)?,
+        ValueTemplate::parse(CUSTOMER).map_err(anyhow::Error::msg)?,
     );
     let topic: Arc<str> = Arc::from("orders");
+    let mut number = 0;
     loop {
-        let customer = customers.next();
-        let order = str::from_utf8(&orders.next())?.replace("CUSTOMER", str::from_utf8(&customer)?);
+        let customer = customers.render(number);
+        let order = orders.render(number).replace("CUSTOMER", &customer);
+        number += 1;
         let record = Record {
             timestamp: Timestamp::now().as_millisecond(),
-            key: Some(customer),
+            key: Some(customer.into()),
             value: Some(order.into()),
             ..Record::default()
         };

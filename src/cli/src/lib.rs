@@ -128,8 +128,14 @@ pub(crate) enum Command {
     /// Manage the jobs that index topics for search
     #[command(alias = "index")]
     Indexes(analytics::Jobs<analytics::IndexOptions>),
-    /// Manage change data capture, which copies PostgreSQL tables and their changes to topics
+    /// Manage change data capture, which copies PostgreSQL, MySQL or MariaDB tables and their changes to topics
     Cdc(analytics::Jobs<analytics::CdcOptions>),
+    /// Manage built-in connectors and those of a Kafka Connect cluster
+    #[command(alias = "connector")]
+    Connectors(analytics::Connectors),
+    /// Manage pipelines between topics, databases, files, HTTP and lake tables
+    #[command(alias = "pipeline")]
+    Pipelines(analytics::Jobs<analytics::PipelineOptions>),
     /// Manage the jobs that filter, change or route records with jq or WebAssembly
     #[command(alias = "transform")]
     Transforms(analytics::Jobs<analytics::TransformOptions>),
@@ -249,7 +255,9 @@ pub fn run(
         Command::Transforms(transforms) => {
             transforms.run(|action| action.run(transforms, load_transform))
         }
+        Command::Connectors(connectors) => connectors.run(),
         Command::Cdc(captures) => captures.run(|action| action.run(captures)),
+        Command::Pipelines(pipelines) => pipelines.run(|action| action.run(pipelines)),
         Command::Views(views) => views.run(|action| action.run(views)),
         Command::Lineage(lineage) => lineage.run(),
         Command::Dlq(dlq::Dlq::Replay(replay)) => replay.run(),

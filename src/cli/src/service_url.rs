@@ -40,14 +40,8 @@ impl ServiceUrl<'_> {
     pub(crate) fn resolve(&self, target: &Target) -> anyhow::Result<Option<Endpoint>> {
         let (bootstrap, settings) = target.resolved()?;
         let Some(url) = self.named() else {
-            let is_local = |host: &str| {
-                host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-            };
-            let brokers = client_config(&bootstrap, &[])?.bootstrap;
-            let is_default = brokers.iter().all(|one| is_local(&one.host))
-                && brokers.iter().any(|one| one.port == PORT);
             // Any local user could be listening on this port, so it gets no credentials.
-            return Ok(is_default.then(|| Endpoint {
+            return Ok(is_default_broker(&bootstrap)?.then(|| Endpoint {
                 url: self.local.to_owned(),
                 trust: None,
                 authorization: None,
@@ -72,4 +66,12 @@ impl ServiceUrl<'_> {
             authorization: credentials.as_ref().and_then(authorization),
         }))
     }
+}
+
+/// Returns whether `bootstrap` names the broker on this host at the default port.
+pub(crate) fn is_default_broker(bootstrap: &str) -> anyhow::Result<bool> {
+    let is_local =
+        |host: &str| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    let brokers = client_config(bootstrap, &[])?.bootstrap;
+    Ok(brokers.iter().all(|one| is_local(&one.host)) && brokers.iter().any(|one| one.port == PORT))
 }

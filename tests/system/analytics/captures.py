@@ -1,6 +1,8 @@
 """The fixture `database`, and a table with all common types."""
 import json
 
+from waiting import wait_until
+
 from system.harness.deployment import unique
 
 PASSWORD = "pa55 wörd"
@@ -20,16 +22,29 @@ TYPES = {
 }
 
 
+def comparable(message, prefix):
+    """Removes times, positions, the order of tables and the producer's name, and the defaults and descriptions in Debezium's schemas."""
+    def stable(members):
+        ignored = {"ts_ms", "ts_us", "ts_ns", "lsn", "sequence", "txId", "pos", "row", "thread", "default", "doc", "connector" in members and "version"}
+        return {key: value for key, value in members.items() if key not in ignored}
+
+    parts = [it and json.loads(it.decode().replace(f'"name":"{prefix}', '"name":"').replace("_in_data_collection", ""), object_hook=stable) for it in (message.key(), message.value())]
+    return parts, [it for it in message.headers() or [] if not it[0].startswith("__debezium.context.")]
+
+
 class Database:
     """A new database, whose tables the user `cdc` owns. The job that captures it has the same name."""
 
     def __init__(self, server, service, cli, cleanup):
         self.server, self.service, self.cli, self.name = server, service, cli, unique("shop").replace("-", "_")
-        with server.connect() as connection:
-            connection.execute(f"CREATE DATABASE {self.name} OWNER cdc")
         (service.secrets / "database").write_text(PASSWORD)
-        self.url = f"postgres://cdc@127.0.0.1:{server.port}/{self.name}"
+        self.create()
         cleanup.callback(service.request, "DELETE", f"/v1/cdc/{self.name}")
+
+    def create(self):
+        self.kind, self.schema, self.url = "postgres", "public", f"postgres://cdc@127.0.0.1:{self.server.port}/{self.name}"
+        with self.server.connect() as connection:
+            connection.execute(f"CREATE DATABASE {self.name} OWNER cdc")
 
     def sql(self, statements, parameters=None, role="cdc"):
         with self.server.connect(self.name) as connection:
@@ -47,10 +62,10 @@ class Database:
             self.sql(f"INSERT INTO types VALUES (DEFAULT{', %s' * len(TYPES)})", row)
 
     def post(self, *tables, **settings):
-        return self.service.request("POST", "/v1/cdc", {"name": self.name, "cdc": {"postgres": self.url, "password_secret": "database", "tables": tables, **settings}})
+        return self.service.request("POST", "/v1/cdc", {"name": self.name, "cdc": {self.kind: self.url, "password_secret": "database", "tables": tables, **settings}})
 
     def capture(self, tables, *flags):
-        self.cli.run("cdc", "create", self.name, "--postgres", self.url, "--password-secret", "database", "--tables", tables, *flags, "--wait")
+        self.cli.run("cdc", "create", self.name, f"--{self.kind}", self.url, "--password-secret", "database", "--tables", tables, *flags, "--wait")
 
     def command(self, action, *flags):
         return self.cli.text("cdc", action, self.name, *flags)
@@ -61,8 +76,15 @@ class Database:
     def wait_for_failure(self, says):
         assert says in self.wait(lambda status: status["state"] == "failed")["error"]
 
+    def check_snapshot_yields(self):
+        """Alters the large table `t` during its snapshot."""
+        self.post(f"{self.schema}.t").ok(201)
+        self.wait(lambda status: status["records_written"])
+        self.sql("ALTER TABLE t ADD b int")
+        wait_until("the job has yielded", lambda: "let another session alter" in self.service.log.read_text().partition(self.name)[2])
+
     def topic(self, table):
-        return f"{self.name}.public.{table}"
+        return f"{self.name}.{self.schema}.{table}"
 
     def messages(self, table):
         self.command("status", "--wait")

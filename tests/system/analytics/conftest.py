@@ -66,6 +66,11 @@ def transforms(service, cleanup):
 
 
 @pytest.fixture
+def pipelines(service, cleanup):
+    return Processors("pipeline", service, cleanup)
+
+
+@pytest.fixture
 def views(service, cleanup):
     return Processors("view", service, cleanup)
 

@@ -37,6 +37,9 @@ class Postgres(contextlib.AbstractContextManager):
         environment = {"PATH": f"{programs}:{os.environ['PATH']}", "PGDATA": str(self.directory / "data")}
         subprocess.run(command, user=self.user, cwd=self.directory, env=environment, check=True, stdout=subprocess.DEVNULL)
 
+    def debezium_settings(self, database):
+        return {"connector.class": "io.debezium.connector.postgresql.PostgresConnector", "plugin.name": "pgoutput", "slot.name": database, "database.user": "postgres", "database.dbname": database}
+
     def restart(self, mode):
         self.run("pg_ctl", "restart", "-m", mode, "-l", "log")
 
@@ -45,16 +48,15 @@ class Postgres(contextlib.AbstractContextManager):
 
 
 @contextlib.contextmanager
-def debezium(broker, server, database, prefix):
+def debezium(broker, server, database, prefix, worker=()):
     """Captures all tables of a database. Apart from also capturing TRUNCATE, it has the default settings."""
     pom = Path(__file__).with_name("debezium") / "pom.xml"
     installation.once("debezium", [pom], lambda jars: installation.run("mvn", "-q", "-B", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={jars}"))
     converter = "org.apache.kafka.connect.json.JsonConverter"
     files = {
         "worker.properties": {"bootstrap.servers": broker.bootstrap, "key.converter": converter, "value.converter": converter, "offset.storage.file.filename": "offsets",
-                              "listeners": f"http://127.0.0.1:{brokers.free_port()}", "plugin.discovery": "service_load"},
-        "connector.properties": {"name": prefix, "connector.class": "io.debezium.connector.postgresql.PostgresConnector", "plugin.name": "pgoutput", "slot.name": database, "topic.prefix": prefix,
-                                 "database.hostname": "127.0.0.1", "database.port": server.port, "database.user": "postgres", "database.dbname": database, "skipped.operations": "none"},
+                              "listeners": f"http://127.0.0.1:{brokers.free_port()}", "plugin.discovery": "service_load", **dict(worker)},
+        "connector.properties": {"name": prefix, "topic.prefix": prefix, "database.hostname": "127.0.0.1", "database.port": server.port, "skipped.operations": "none", **server.debezium_settings(database)},
     }
     for name, settings in files.items():
         (broker.work / name).write_text("".join(f"{key}={value}\n" for key, value in settings.items()))

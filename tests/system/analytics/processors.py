@@ -1,4 +1,4 @@
-"""The fixtures `transforms` and `views`."""
+"""The fixtures `transforms`, `pipelines` and `views`."""
 import contextlib
 import json
 import os

@@ -19,6 +19,7 @@ class AnalyticsService(ServicesProcess):
         self.directory, self.secrets = self.log.with_suffix(""), broker.work / "secrets"
         self.secrets.mkdir(exist_ok=True)
         self.flags += ["--analytics-postgres", f"127.0.0.1:{self.postgres_port}", "--analytics-dir", self.directory, "--analytics-secrets-dir", self.secrets]
+        self.flags += ["--analytics-source-dirs", broker.work.parent]
 
     def request(self, method, path, body=None, user=None, headers=None):
         """Sends a request as `user`, which is NAME:PASSWORD, and returns a `web.Response`."""

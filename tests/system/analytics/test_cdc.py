@@ -8,7 +8,7 @@ from confluent_kafka.schema_registry.avro import AvroDeserializer
 from confluent_kafka.serialization import SerializationContext
 from waiting import wait_until
 
-from system.analytics.captures import LARGE_TEXT, PASSWORD
+from system.analytics.captures import LARGE_TEXT, PASSWORD, comparable
 from system.analytics.lake import UNCHANGED
 from system.analytics.postgres import Postgres, debezium
 from system.harness.web import request
@@ -24,37 +24,13 @@ def test_follows_rows_columns_and_new_tables(broker, service, database):
     database.command("alter", "--tables", "public.t,public.P q")
     assert database.changes("t") == [("r", {"id": 1, "a": "x"}), ("u", {"id": 1, "a": "y", "b": None}), ("d", {"id": 1, "b": 0}), ("c", {"id": 2, "b": 5}), ("t", None)]
     database.sql('CREATE TABLE high PARTITION OF "P q" DEFAULT; UPDATE "P q" SET id = 10; TRUNCATE low')
-    assert database.changes("P_q") == [("r", {"id": 1}), ("d", {"id": 1}), ("c", {"id": 10})]
-    database.wait(lambda status: "a partition was truncated" in str(status["source"]["warnings"]))
+    assert database.changes("P_q") == [("r", {"id": 1}), ("d", {"id": 1}), ("c", {"id": 10}), ("t", None), ("r", {"id": 10})]
+    assert "a partition was truncated" in database.wait(bool)["warning"]
     assert b"Retained log" in request("GET", f"{service.console}/cdc?name={database.name}").body
     database.command("delete")
     assert database.sql("SELECT slot_name FROM pg_replication_slots WHERE database = current_database()") == []
     database.post("public.t").rejected(40002, "has been written to")
     assert PASSWORD.encode() not in b"".join(it.value() or b"" for it in broker.consume("_tailwater_jobs")) + service.log.read_bytes()
-
-
-def test_warns_of_unreported_changes_until_a_new_snapshot(database):
-    changes = {
-        "a": ("ALTER TABLE a RENAME v TO w", "new name"), "b": ("ALTER TABLE b ALTER v TYPE time(0)", "new type"), "c": ("ALTER TABLE c ADD w int DEFAULT 1", "with a default"),
-        "d": ("ALTER TABLE d DROP v, ADD v int", "added again"), "e": ("ALTER TABLE e ATTACH PARTITION spare DEFAULT", "attached"),
-        "f": ("ALTER TABLE f ADD w int; CREATE TABLE f1 PARTITION OF f DEFAULT", None),
-    }
-
-    def warnings():
-        database.command("status", "--wait")
-        return {it[len("in public.")]: it for it in database.wait(bool)["source"]["warnings"] if it.startswith("in ")}
-
-    database.sql("".join(f"CREATE TABLE {it} (id int PRIMARY KEY, v time) PARTITION BY LIST (id);" for it in changes) + "CREATE TABLE spare (LIKE e); INSERT INTO spare VALUES (1, '00:00')")
-    database.capture(",".join(f"public.{it}" for it in changes))
-    database.sql(";".join(it for it, _ in changes.values()))
-    database.command("resume")
-    assert {table: changes[table][1] in text for table, text in warnings().items()} == dict.fromkeys("abcde", True)
-    database.command("snapshot", "public.e")
-    assert list(warnings()) == list("abcd")
-    database.command("resume")
-    assert database.changes("e") == [("t", None), ("r", {"id": 1, "v": 0})]
-    database.sql("ALTER TABLE e DETACH PARTITION spare; DELETE FROM spare; ALTER TABLE e ATTACH PARTITION spare DEFAULT")
-    wait_until("it warns again", lambda: "e" in warnings())
 
 
 def test_avro_is_read_by_a_stock_client_and_evolves(service, database):
@@ -63,7 +39,7 @@ def test_avro_is_read_by_a_stock_client_and_evolves(service, database):
     database.sql(f"ALTER TABLE types ADD größe int NOT NULL DEFAULT 3, DROP xml; UPDATE types SET text = {LARGE_TEXT} WHERE id = 1; UPDATE types SET integer = 1 WHERE id = 1")
     decode = AvroDeserializer(SchemaRegistryClient({"url": service.registry}))
     records = [[decode(part, SerializationContext(it.topic(), name)) for name, part in (("key", it.key()), ("value", it.value()))] for it in database.messages("types")]
-    key, value = records[-1]
+    key, value = records[4]
     expected = {"numeric_10_2_": Decimal("-1.28"), "int__": [1, None, -3], "date": 20512, "bytea": b"\0\xff\x80", "text": UNCHANGED, "gr_u00f6_u00dfe": 3}
     assert (key, value["op"], {name: value["after"][name] for name in expected}) == ({"id": 1}, "u", expected)
     database.sql("ALTER TABLE types ALTER integer TYPE text; DELETE FROM types")
@@ -110,16 +86,6 @@ def test_verifies_tls_and_is_managed_by_apply(broker, service, cli, database):
     assert database.sql("SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE usename = 'cdc' AND datname = current_database()") == [(True,)]
     assert [it["from_kind"] for it in cli.rows("lineage", database.topic("t"))] == ["cdc", "topic", "sink"]
     cli.run("sinks", "delete", "archive")
-
-
-def comparable(message, prefix):
-    """Removes times, positions, the order of tables and the producer's name, and the defaults and descriptions in Debezium's schemas."""
-    def stable(members):
-        ignored = {"ts_ms", "ts_us", "ts_ns", "lsn", "sequence", "txId", "default", "doc", "connector" in members and "version"}
-        return {key: value for key, value in members.items() if key not in ignored}
-
-    parts = [it and json.loads(it.decode().replace(f'"name":"{prefix}', '"name":"').replace("_in_data_collection", ""), object_hook=stable) for it in (message.key(), message.value())]
-    return parts, [it for it in message.headers() or [] if not it[0].startswith("__debezium.context.")]
 
 
 @pytest.mark.slow

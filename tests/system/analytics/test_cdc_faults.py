@@ -121,3 +121,9 @@ def test_suspended_instance_is_replaced_and_adds_nothing(service, start_service,
         other.wait_for_job("cdc", database.name, lambda job: job["status"]["records_written"] == 1)
     database.sql("INSERT INTO t DEFAULT VALUES")
     assert database.changes("t") == [("c", {"id": 1}), ("c", {"id": 2})]
+
+
+@pytest.mark.slow
+def test_snapshot_yields_to_a_migration(database):
+    database.sql("CREATE TABLE t AS SELECT generate_series(1, 2000000) a; ALTER TABLE t REPLICA IDENTITY FULL")
+    database.check_snapshot_yields()

@@ -1,4 +1,5 @@
 """The console's queries, jobs and search, in Chromium and over plain HTTP."""
+import json
 import re
 
 import pytest
@@ -95,6 +96,8 @@ def test_views_transforms_lineage_and_charts(console, visitor):
     assert "done" in query(visitor, "CREATE MATERIALIZED VIEW spent AS SELECT customer, sum(price) FROM orders GROUP BY 1")
     console.visit("/transforms")
     console.change("create-job", "Created", name="copy", topic="spent", outputs="copied", jq=".")
+    console.visit("/pipelines")
+    console.change("create-job", "Created", name="piped", source="topics: [copied]", steps="[jq: .]", output="topic: piped")
     console.visit("/view?name=spent")
     console.expect("view", "Watermark")
     console.visit("/lineage?topic=spent")
@@ -102,3 +105,14 @@ def test_views_transforms_lineage_and_charts(console, visitor):
     console.visit("/query?sql=SELECT to_timestamp(n * 3600), n - 5 AS rising, 10 * sin(n) AS wave FROM generate_series(1, 20) n")
     console.browser.click("#query .primary")
     console.expect("chart", "Chart")
+
+
+def test_connector_is_created_from_its_class_and_shows_its_error(broker, service, console):
+    broker.produce(topic := broker.topic(), [{"n": 1}, {"n": 2}, {"n": 3}, MARKUP])
+    console.visit("/connector-class?name=tailwater.DeltaSink")
+    console.change("create-connector", "Created connector delta.", name="delta", config=json.dumps({"topics": topic, "location": f"{broker.work}/delta"}))
+    console.expect("connectors", "Available classes")
+    service.wait_for_state("sinks", "delta", "failed", user=service.root)
+    console.visit("/connector?name=delta")
+    console.expect("connector", "offset 3")
+    console.change("delete-connector", "Deleted connector delta.")

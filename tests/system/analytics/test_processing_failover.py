@@ -1,9 +1,10 @@
-"""Transforms and views on three nodes, one for each engine."""
+"""Transforms, views and pipelines on three nodes, one for each engine."""
 import json
 import shutil
 
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
+from system.analytics.pipelines import WebServer
 from system.analytics.processors import Processors
 from system.analytics.service import AnalyticsService
 
@@ -15,13 +16,15 @@ def test_exactly_once_through_failovers_and_a_restore_from_compacted_state(clust
     service = AnalyticsService(cluster.start()).start()
     transforms, views = (Processors(kind, service, cleanup) for kind in ("transform", "view"))
     cluster.create_topic("numbers", 1)
-    numbers = []
+    numbers, hook = [], WebServer(cleanup)
+    Processors("pipeline", service, cleanup).create(source={"topics": ["numbers"]}, output={"webhook": {"url": hook.url}})
 
     def produce():
         numbers.extend(added := range(len(numbers), len(numbers) + 100))
         cluster.produce("numbers", [{"n": n} for n in added])
 
     def check():
+        cluster.wait("the webhook has each number once", lambda: [json.loads(it)["n"] for it in hook.accepted()] == numbers)
         assert [json.loads(it)["n"] for it in transforms.values(copy)] == numbers
         assert sorted(views.rows(totals)) == [[rest, sum(numbers[rest::7]), len(numbers[rest::7])] for rest in range(7)]
 

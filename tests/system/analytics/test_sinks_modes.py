@@ -8,6 +8,7 @@ from decimal import Decimal
 import pyarrow
 import pyarrow.parquet
 import pytest
+from confluent_kafka.admin import NewPartitions
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.serialization import SerializationContext
@@ -153,6 +154,36 @@ def test_several_topic_partitions(lake):
     sinks.send(change("c", id=1, n=1), partition=0, timestamp=1000)
     sinks.assert_fail([change("c", id=2, n=3), change("t"), change("d", id=1)], "one partition")
     assert sinks.select("id", "n") == [(1, 2), (2, 3)]
+
+
+@pytest.mark.slow
+def test_partitions_with_unordered_timestamps_and_transactions_are_read_completely(broker, lake):
+    topic, pick, producer = broker.topic(7, {"retention.ms": -1}), random.Random(1), broker.producer({"transactional.id": "unordered"})
+    producer.init_transactions()
+    for n, end in enumerate([producer.commit_transaction, producer.abort_transaction] * 2):
+        producer.begin_transaction()
+        for key in range(10_000):
+            producer.produce(topic, json.dumps({"n": n}), str(key), timestamp=pick.randrange(1, 9999))
+        producer.flush()
+        end()
+    [table] = lake.caught_up(lake.create(topic, [Delta(lake)], mode="merge"))
+    assert table.select("n") == [(2,)] * 10_000
+
+
+def test_delete_in_a_new_partition_waits_for_older_records(broker, lake):
+    topic, table = broker.topic(), Delta(lake)
+    broker.produce(topic, [change("c", id=0, text="x")])
+    lake.caught_up(lake.create(topic, [table], mode="merge"))
+    lake.delete([table])
+    # The insert is many fetches and commits into the old partition.
+    broker.produce(topic, [*[change("u", id=0, text="x" * 500_000)] * 80, change("c", id=1)])
+    broker.admin.create_partitions([NewPartitions(topic, 3)])[topic].result()
+    broker.produce(topic, [change("d", id=1), change("c", id=2)], partition=1)
+    lake.caught_up(lake.create(topic, [table], mode="merge"))
+    assert table.select("id") == [(0,), (2,)]
+    broker.admin.create_partitions([NewPartitions(topic, 4)])[topic].result()
+    broker.produce(topic, [change("d", id=2)], partition=3)
+    assert lake.caught_up([table])[0].select("id") == [(0,)]
 
 
 @pytest.mark.slow

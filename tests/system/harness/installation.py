@@ -10,7 +10,7 @@ from system import TESTS
 from system.harness.stores import Azurite, SeaweedFs
 
 CACHE = SCRATCH / "system"
-VENV = CACHE / "python"
+VENV, MYSQL = CACHE / "python", CACHE / "mysql-9.6"
 REQUIREMENTS, SERVICES = TESTS / "system/requirements.txt", TESTS / "system/services"
 GUESTS, RUST_WASM = TESTS / "system/analytics/guests", "rust-wasm-1.96"
 
@@ -56,18 +56,25 @@ def rust_wasm(directory):
         run("rustup", "target", "add", "wasm32-unknown-unknown", cwd=directory)
 
 
+def mysql(directory):
+    """Debian has no MySQL, so without micromamba the tests use the `mysqld` in the PATH."""
+    if shutil.which("micromamba"):
+        run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "mysql-server=9.6")
+
+
 def jar(artifact):
     return lambda directory: run("mvn", "-q", "-B", "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={directory}")
 
 
 def install():
-    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "chromium", "psql", "postgresql", "openssl", "curl", "ip", "unshare")
+    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "chromium", "psql", "postgresql", "mariadb-install-db", "my_print_defaults", "openssl", "curl", "ip", "unshare")
     run(TESTS / "clients/run", "install")
     once(VENV.name, [REQUIREMENTS], python)
     once("node", [SERVICES / "node/package-lock.json"], node)
     once("go", (SERVICES / "go").rglob("*.*"), go)
     once("guests", GUESTS.iterdir(), guests)
     once(RUST_WASM, [], rust_wasm)
+    once(MYSQL.name, [], mysql)
     once("tpch-1.2", [], jar("io.trino.tpch:tpch:1.2"))
     once("jdbc-42.7.15", [], jar("org.postgresql:postgresql:42.7.15"))
     SeaweedFs.install()

@@ -4,14 +4,14 @@ use std::io::Write as _;
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use tailwater_analytics_api::{CdcSpec, Job, JobKind, JobOutput};
+use tailwater_analytics_api::{CdcSpec, Job, JobKind};
 use tailwater_terminal::{TerminalSafe, notice};
 
 use super::Jobs;
 use super::job_options::JobOptions;
 
 #[derive(Debug, Args, Serialize)]
-#[command(group = clap::ArgGroup::new("database").arg("postgres").required(true).requires("tables"))]
+#[command(group = clap::ArgGroup::new("database").args(["postgres", "mysql"]).required(true).requires("tables"))]
 pub(crate) struct EncodingOptions {
     /// Encoding of keys and values. As in Kafka Connect, json has the schema in each record
     #[arg(long, default_value = "json", value_parser = ["json", "schemaless-json", "avro"])]
@@ -23,9 +23,12 @@ pub(crate) struct EncodingOptions {
 
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct CdcOptions {
-    /// Database, such as postgres://cdc@db/shop. Another host needs verified TLS, unless you add ?sslmode=require or disable
+    /// PostgreSQL database, such as postgres://cdc@db/shop. Another host needs verified TLS, unless you add ?sslmode=require or disable
     #[arg(long, value_name = "URL")]
     postgres: Option<String>,
+    /// MySQL or MariaDB server, such as mysql://cdc@db, with the same sslmode. Its tables are DATABASE.TABLE
+    #[arg(long, value_name = "URL")]
+    mysql: Option<String>,
     /// All tables to capture, separated by commas. Each gets the topic NAME.SCHEMA.TABLE
     #[arg(long, value_name = "SCHEMA.TABLE", value_delimiter = ',')]
     tables: Option<Vec<String>>,
@@ -41,6 +44,9 @@ pub(crate) struct CdcOptions {
     /// Let `delete` leave the replication slot, for a database that is gone
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     keep_slot: Option<bool>,
+    /// Accept MySQL tables with cascading foreign keys, although the topics will lack the changes that those make
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    ignore_cascades: Option<bool>,
     /// Policy for a change that is too large or cannot be converted [default: stop]
     #[arg(long, value_name = "POLICY", value_parser = ["stop", "skip"])]
     on_error: Option<String>,
@@ -55,15 +61,19 @@ impl JobOptions for CdcOptions {
     type Action = CdcAction;
 
     fn explain(old: &Job, new: Option<&Job>) {
-        let (JobOutput::Cdc(cdc), name) = (&old.spec.output, &old.spec.name) else {
+        let (Some(cdc), name) = (old.spec.capture(), &old.spec.name) else {
             return;
         };
-        if let Some(JobOutput::Cdc(new)) = new.map(|it| &it.spec.output) {
+        if let Some(new) = new.and_then(|it| it.spec.capture()) {
             for table in cdc.tables.iter().filter(|it| !new.tables.contains(it)) {
                 notice!(
-                    "warning: {table} is no longer captured; to add it again, run `tailwater cdc snapshot {name} {table}`"
+                    "warning: {table} is no longer captured; to add it again, run `tailwater {} snapshot {name} {table}`",
+                    old.spec.kind().plural()
                 );
             }
+            return;
+        }
+        if cdc.mysql.is_some() {
             return;
         }
         match &old.status.source {
@@ -89,27 +99,28 @@ pub(crate) enum CdcAction {
         /// Tables, which are added to the job if necessary
         #[arg(value_name = "SCHEMA.TABLE", required_unless_present = "all")]
         tables: Vec<String>,
-        /// Take all tables of the job, with a new replication slot
+        /// Take all tables of the job, and start at the end of the log
         #[arg(long, conflicts_with = "tables")]
         all: bool,
     },
 }
 
 impl CdcAction {
-    pub(crate) fn run(&self, command: &Jobs<CdcOptions>) -> anyhow::Result<()> {
+    pub(crate) fn run<O: JobOptions>(&self, command: &Jobs<O>) -> anyhow::Result<()> {
         let Self::Snapshot { name, tables, all } = self;
         command.change(name, "requested a snapshot in", |client| {
-            let mut spec = client.job(JobKind::Cdc, name)?.spec;
-            if let JobOutput::Cdc(cdc) = &mut spec.output {
-                for table in if *all {
-                    cdc.tables.clone()
-                } else {
-                    tables.clone()
-                } {
-                    *cdc.snapshots.entry(table.clone()).or_default() += 1;
-                    if !cdc.tables.contains(&table) {
-                        cdc.tables.push(table);
-                    }
+            let mut spec = client.job(O::KIND, name)?.spec;
+            let Some(cdc) = spec.capture_mut() else {
+                anyhow::bail!("{name} reads no database")
+            };
+            for table in if *all {
+                cdc.tables.clone()
+            } else {
+                tables.clone()
+            } {
+                *cdc.snapshots.entry(table.clone()).or_default() += 1;
+                if !cdc.tables.contains(&table) {
+                    cdc.tables.push(table);
                 }
             }
             Ok(client.alter_job(&spec)?)

@@ -194,6 +194,20 @@ pub(super) fn merge(settings: &mut JobSettings, options: &impl Serialize) -> any
     resolve_paths(settings, Path::new(""))
 }
 
+/// Resolves the paths in a part of a pipeline.
+fn resolve_nested_paths(value: &mut Value, directory: &Path) -> anyhow::Result<()> {
+    match value {
+        Value::Array(items) => items
+            .iter_mut()
+            .try_for_each(|it| resolve_nested_paths(it, directory)),
+        Value::Object(members) => {
+            let mut settings = JobSettings::from_iter(std::mem::take(members));
+            resolve_paths(&mut settings, directory).map(|()| members.extend(settings))
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Makes paths that are relative to `directory` absolute, because the service has another working directory. Replaces the
 /// path of a module with its digest and its content.
 pub(crate) fn resolve_paths(settings: &mut JobSettings, directory: &Path) -> anyhow::Result<()> {
@@ -215,11 +229,15 @@ pub(crate) fn resolve_paths(settings: &mut JobSettings, directory: &Path) -> any
         ]);
     }
     for (key, value) in settings {
+        if ["source", "steps", "output", "file", "lake"].contains(&key.as_str()) {
+            resolve_nested_paths(value, directory)?;
+        }
         let Value::String(text) = value else { continue };
         let is_relative = match key.as_str() {
             "delta" | "parquet" => {
                 !text.is_empty() && !text.starts_with('/') && !text.contains(':')
             }
+            "path" => !text.starts_with('/'),
             "vectors.model" => text.starts_with('.'),
             _ => false,
         };

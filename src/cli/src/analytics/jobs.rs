@@ -83,7 +83,7 @@ enum Action<O: JobOptions> {
         #[arg(long)]
         skip_deleted: bool,
     },
-    /// Delete a job. What it has written is kept, except a view's topic. A capture loses its replication slot
+    /// Delete a job. What it has written is kept, except a view's topic. A capture loses its replication slot, and a pipeline its undelivered records
     Delete {
         /// Job name
         name: String,
@@ -147,9 +147,11 @@ fn row(job: &Job) -> Row {
     let source = status.source.as_ref();
     vec![
         json!(spec.name),
-        json!(source.is_none().then_some(&spec.topic)),
+        json!((!spec.topic.is_empty()).then_some(&spec.topic)),
         json!(status.state),
-        source.map_or(json!(status.lag()), |it| json!(it.lag_bytes())),
+        source
+            .filter(|_| status.lag() == 0)
+            .map_or(json!(status.lag()), |it| json!(it.lag_bytes())),
         json!(status.records_written),
         json!(status.records_rejected),
         json!(spec.output_summary()),
@@ -162,7 +164,7 @@ fn row(job: &Job) -> Row {
         json!(status.state_bytes),
         json!((spec.kind() == JobKind::Sink).then_some(status.bytes_rewritten)),
         json!(source.and_then(|it| it.retained_bytes)),
-        json!(source.map(|it| &it.slot)),
+        json!(source.map(|it| &it.slot).filter(|it| !it.is_empty())),
         json!(source.and_then(|it| Some(it.snapshot.as_ref()?.to_string()))),
         json!(status.last_commit_ms.map(format_time)),
         json!(job.owner),
@@ -258,7 +260,7 @@ impl<O: JobOptions> Jobs<O> {
         self.output.change(name, || {
             let client = self.client()?;
             let mut job = change(&client).map_err(|error| match O::KIND {
-                JobKind::Cdc if !self.output.is_non_default() => {
+                JobKind::Cdc | JobKind::Pipeline if !self.output.is_non_default() => {
                     super::cdc::print_statements(error)
                 }
                 _ => error,
@@ -355,7 +357,7 @@ fn catch_up(
         JobKind::Cdc => Progress::steps("capturing", 1),
         _ => Progress::waiting("waiting for a commit"),
     };
-    let mut log_goal = None;
+    let (mut log_goal, mut has_second_goal) = (None, kind == JobKind::Pipeline);
     // A terminal shows errors in the progress line. Elsewhere, the first one explains the wait.
     let mut is_explained = std::io::stderr().is_terminal();
     loop {
@@ -379,8 +381,10 @@ fn catch_up(
         let mut activity = format!("lag {}", status.lag());
         if let Some(source) = &status.source {
             log_goal = log_goal.or(source.end_position);
-            is_reached =
-                source.snapshot.is_none() && log_goal.is_some() && source.position >= log_goal;
+            is_reached = (is_reached || kind == JobKind::Cdc)
+                && source.snapshot.is_none()
+                && log_goal.is_some()
+                && source.position >= log_goal;
             activity = source.snapshot.as_ref().map_or_else(
                 || "reading the log".to_owned(),
                 |snapshot| {
@@ -392,6 +396,8 @@ fn catch_up(
         }
         let error = status.error.as_deref().unwrap_or_default();
         match status.state {
+            // What the source has read may still be in the buffer.
+            JobState::Running if is_reached && std::mem::take(&mut has_second_goal) => goal.clear(),
             JobState::Running if is_reached => return Ok(job),
             JobState::Failed => bail!("{kind} {name} has failed: {error}"),
             JobState::Paused => bail!(

@@ -1,14 +1,17 @@
 //! The commands that use the analytics service. They are HTTP clients, so they need none of its engines.
 
 mod cdc;
+mod connectors;
 mod job_options;
 mod jobs;
 mod lineage;
+mod pipelines;
 mod query;
 mod search;
 mod transforms;
 mod views;
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
@@ -17,15 +20,18 @@ use serde::de::DeserializeOwned;
 use tailwater_analytics_api::{AnalyticsClient, AnalyticsError};
 
 pub(super) use self::cdc::CdcOptions;
+pub(super) use self::connectors::Connectors;
 pub(super) use self::job_options::{IndexOptions, SinkOptions, resolve_paths};
 pub(super) use self::jobs::Jobs;
 pub(super) use self::lineage::Lineage;
+pub(super) use self::pipelines::PipelineOptions;
 pub(super) use self::query::Query;
 pub(super) use self::search::Search;
 pub use self::transforms::TransformLoader;
 pub(super) use self::transforms::TransformOptions;
 pub(super) use self::views::ViewOptions;
-use super::service_url::ServiceUrl;
+use super::service_url::{ServiceUrl, is_default_broker};
+use tailwater_client::block_on;
 use tailwater_settings::client::Target;
 use tailwater_terminal::Usage;
 
@@ -39,6 +45,9 @@ pub(crate) struct AnalyticsArgs {
     /// or port 8084 if the broker is localhost:9092]
     #[arg(long, global = true, value_name = "URL")]
     analytics_url: Option<String>,
+    /// Set once the service is known to belong to the selected cluster.
+    #[arg(skip)]
+    verified: OnceLock<()>,
 }
 
 impl AnalyticsArgs {
@@ -50,7 +59,7 @@ impl AnalyticsArgs {
         }
     }
 
-    /// Returns a client, or `None` if no service is named and the broker is not at the default address. Does not connect.
+    /// Returns a client, or `None` if no service is named and the broker is not at the default address.
     pub(super) fn client_if_known(
         &self,
         target: &Target,
@@ -62,10 +71,43 @@ impl AnalyticsArgs {
         let client = client
             .map_err(|error| Usage(error.to_string()))?
             .with_timeout(Some(REQUEST_TIMEOUT));
+        // If nothing selects a broker, the service alone selects the cluster.
+        if target.is_explicit() || !is_default_broker(&target.resolved()?.0)? {
+            self.verify(&client, target)?;
+        }
         Ok(Some(client.with_authorization(endpoint.authorization)))
     }
 
-    /// Returns a client. Does not connect.
+    /// Checks that a service from the environment belongs to the cluster of `target`.
+    pub(super) fn verify(&self, client: &AnalyticsClient, target: &Target) -> anyhow::Result<()> {
+        if self.analytics_url.is_some()
+            || self.url().named().is_none()
+            || self.verified.get().is_some()
+        {
+            return Ok(());
+        }
+        let actual = match client.cluster_id() {
+            // Earlier versions do not tell.
+            Err(AnalyticsError::Rejected { status: 404, .. }) => None,
+            id => id?,
+        };
+        let expected = block_on(target.connect()?.describe(Some(&[])))?.id;
+        if actual.is_none() || actual != expected {
+            let (verb, bootstrap) = (
+                if actual.is_some() {
+                    "belongs"
+                } else {
+                    "may belong"
+                },
+                target.resolved()?.0,
+            );
+            return Err(Usage(format!("the service in $TAILWATER_ANALYTICS_URL {verb} to another cluster than {bootstrap}: name the right one with --analytics-url URL")).into());
+        }
+        self.verified.get_or_init(|| ());
+        Ok(())
+    }
+
+    /// Returns a client.
     pub(super) fn client(&self, target: &Target) -> anyhow::Result<AnalyticsClient> {
         let missing = || Usage("name the analytics service with --analytics-url URL".to_owned());
         Ok(self.client_if_known(target)?.ok_or_else(missing)?)

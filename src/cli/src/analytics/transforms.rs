@@ -260,8 +260,12 @@ impl Test {
 }
 
 /// Prints the log lines in the state topic, which the user must be allowed to read.
-fn print_log(command: &Jobs<TransformOptions>, name: &str, follows: bool) -> anyhow::Result<()> {
-    let job = command.client()?.job(JobKind::Transform, name)?;
+pub(super) fn print_log<O: JobOptions>(
+    command: &Jobs<O>,
+    name: &str,
+    follows: bool,
+) -> anyhow::Result<()> {
+    let job = command.client()?.job(O::KIND, name)?;
     let (topic, mut consumer) = (
         Arc::from(job.spec.state_topic(&job.id)),
         Consumer::new(command.target.connect()?),

@@ -2,11 +2,12 @@
 
 use std::fmt;
 
-use tailwater_analytics_api::JobKind;
+use tailwater_analytics_api::{JobKind, JobSpec};
 use tailwater_client::security::Acl;
 use tailwater_client::{ConfigChange, ConfigResource, NewTopic, QuotaEntity, block_on};
 use tailwater_settings::client::BlockingClient;
 
+use super::connectors::ConnectorChange;
 use super::jobs::JobChange;
 use super::schemas::SubjectChange;
 use super::spec::Problem;
@@ -26,6 +27,7 @@ pub(super) enum Action {
     RemoveAcl(Acl),
     Subject(Box<SubjectChange>),
     Job(Box<JobChange>),
+    Connector(Box<ConnectorChange>),
 }
 
 /// An action with its description.
@@ -58,10 +60,14 @@ impl Change {
             Action::Subject(change) if change.verb() == "delete" => {
                 Some("producers can then no longer use its schemas")
             }
+            Action::Connector(change) if change.verb() == "delete" => {
+                Some("this forgets its properties, and a built-in connector's position")
+            }
             Action::Job(change) if change.verb() == "delete" => Some(match change.spec.kind() {
                 JobKind::Cdc => {
                     "this drops its replication slot, so no job can continue its topics"
                 }
+                JobKind::Pipeline => "this deletes its position and its undelivered records",
                 JobKind::View => "this deletes all its rows",
                 _ => "this stops it and forgets its settings",
             }),
@@ -79,11 +85,21 @@ impl Change {
         match &self.action {
             Action::Subject(change) => change.verb(),
             Action::Job(change) => change.verb(),
+            Action::Connector(change) => change.verb(),
             Action::CreateTopic(_) | Action::AddAcl(_) => "create",
             Action::DeleteTopic(_) | Action::RemoveAcl(_) => "delete",
             Action::AddPartitions(..) | Action::AlterConfigs(..) | Action::AlterQuotas(..) => {
                 "update"
             }
+        }
+    }
+
+    /// Returns the settings of the job that changes, if there is one.
+    pub(super) fn job(&self) -> Option<&JobSpec> {
+        match &self.action {
+            Action::Job(change) => Some(&change.spec),
+            Action::Connector(change) => change.job.as_ref(),
+            _ => None,
         }
     }
 
@@ -99,6 +115,7 @@ impl Change {
             Action::AlterQuotas(entity, _) => format!("quotas {}", format_entity(entity)),
             Action::AddAcl(acl) | Action::RemoveAcl(acl) => format!("ACL {}", format_acl(acl)),
             Action::Subject(change) => format!("subject {}", change.subject),
+            Action::Connector(change) => format!("connector {}", change.name),
             Action::Job(change) => format!("{} {}", change.spec.kind(), change.spec.name),
         }
     }
@@ -147,7 +164,7 @@ impl Change {
         Problem { path, message }
     }
 
-    /// Sends the change, or only validates it. Deletions, ACLs and jobs cannot be validated.
+    /// Sends the change, or only validates it. Deletions, ACLs and jobs cannot be validated, and connectors were with the plan.
     pub(super) fn send(
         &self,
         client: &mut BlockingClient,
@@ -155,7 +172,8 @@ impl Change {
     ) -> anyhow::Result<()> {
         Ok(match &self.action {
             Action::Subject(change) => return Ok(change.send(only_validate)?),
-            Action::Job(_) if only_validate => Ok(()),
+            Action::Job(_) | Action::Connector(_) if only_validate => Ok(()),
+            Action::Connector(change) => return Ok(change.send()?),
             Action::Job(change) => return Ok(change.send()?),
             Action::CreateTopic(topic) => block_on(client.create_topic(topic, only_validate)),
             Action::AddPartitions(name, count) => {

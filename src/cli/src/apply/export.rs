@@ -11,7 +11,8 @@ use tailwater_settings::client::BlockingClient;
 use tailwater_terminal::{TerminalSafe, notice};
 
 use super::file::{
-    AclEntry, ClusterFile, DEFAULT, JobEntries, Pattern, QuotaEntry, Scalar, TopicEntry, Values,
+    AclEntry, ClusterFile, ConnectorEntries, DEFAULT, JobEntries, Pattern, QuotaEntry, Scalar,
+    TopicEntry, Values,
 };
 use super::spec::Limits;
 use super::state::{ClusterState, is_secret, managed_values, warn_of_fenced_brokers};
@@ -23,7 +24,8 @@ pub(super) fn run(
     client: &mut BlockingClient,
     registry: Option<&RegistryClient>,
     is_named: bool,
-    [sinks, indexes, transforms, views, cdc]: [Option<JobEntries>; 5],
+    [sinks, indexes, transforms, views, cdc, pipelines]: [Option<JobEntries>; 6],
+    connectors: Option<ConnectorEntries>,
 ) -> anyhow::Result<()> {
     let schemas = match registry.map(schemas::export).transpose() {
         Err(RegistryError::Unreachable(_)) if !is_named => None,
@@ -71,6 +73,8 @@ pub(super) fn run(
         transforms,
         views,
         cdc,
+        pipelines,
+        connectors,
     };
     let text = serde_yaml_ng::to_string(&file)?;
     Ok(TerminalSafe::stdout(std::io::stdout().lock()).write_all(text.as_bytes())?)
@@ -80,7 +84,7 @@ pub(super) fn run(
 pub(super) fn job_sections(
     service: Option<&AnalyticsClient>,
     is_named: bool,
-) -> Result<[Option<JobEntries>; 5], AnalyticsError> {
+) -> Result<[Option<JobEntries>; 6], AnalyticsError> {
     let sections = service.map(|service| {
         Ok([
             jobs::export(service, JobKind::Sink)?,
@@ -88,6 +92,11 @@ pub(super) fn job_sections(
             jobs::export(service, JobKind::Transform)?,
             jobs::export(service, JobKind::View)?,
             jobs::export(service, JobKind::Cdc)?,
+            match jobs::export(service, JobKind::Pipeline) {
+                // The service has an earlier version.
+                Err(AnalyticsError::Rejected { status: 404, .. }) => None,
+                other => other?,
+            },
         ])
     });
     match sections {

@@ -14,7 +14,7 @@ pub(super) const DEFAULT: &str = "default";
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(
     deny_unknown_fields,
-    expecting = "a mapping with topics, brokers, acls, quotas, schemas, sinks, indexes, transforms, views or cdc"
+    expecting = "a mapping with topics, brokers, acls, quotas, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors"
 )]
 pub(super) struct ClusterFile {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -39,7 +39,14 @@ pub(super) struct ClusterFile {
     pub(super) views: Option<JobEntries>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cdc: Option<JobEntries>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) pipelines: Option<JobEntries>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) connectors: Option<ConnectorEntries>,
 }
+
+/// The properties of each connector.
+pub(super) type ConnectorEntries = BTreeMap<String, Values>;
 
 /// Jobs of one kind by name. A setting that is absent has its default.
 pub(super) type JobEntries = BTreeMap<String, JobSettings>;

@@ -103,7 +103,14 @@ pub(super) fn plan(
             plan.changes.push(change(spec, Operation::Create, details));
             continue;
         };
-        if let Some(key) = old.immutable_difference(spec) {
+        if let Some(connector) = &old.connector {
+            let message = format!(
+                "{kind} {name} belongs to connector {}: define it in the section `connectors`",
+                connector.name
+            );
+            plan.problems
+                .push(Problem::new(&[kind.plural(), name], message));
+        } else if let Some(key) = old.immutable_difference(spec) {
             let message = format!(
                 "cannot change `{key}` of {kind} {name}: delete it first, or use another name"
             );
@@ -117,6 +124,7 @@ pub(super) fn plan(
     if prunes {
         let deletions = existing
             .values()
+            .filter(|spec| spec.connector.is_none())
             .map(|spec| change(spec, Operation::Delete, Vec::new()));
         plan.changes.splice(..0, deletions);
         // The service creates these topics, so the file need not list them.
@@ -140,21 +148,18 @@ fn reads(reader: &JobSpec, writer: &JobSpec) -> bool {
 
 /// Sorts the changes so that a job is created after those whose topics it reads, and deleted before them.
 pub(super) fn order(changes: &mut [Change]) {
-    let follows = |change: &Change, other: &Change| match (&change.action, &other.action) {
-        (Action::Job(job), Action::Job(other)) => match (&job.operation, &other.operation) {
-            (Operation::Delete, Operation::Delete) => reads(&other.spec, &job.spec),
-            (Operation::Create, Operation::Create | Operation::Update) => {
-                reads(&job.spec, &other.spec)
-            }
+    let follows = |change: &Change, other: &Change| match change.job().zip(other.job()) {
+        Some((job, other_job)) => match (change.verb(), other.verb()) {
+            ("delete", "delete") => reads(other_job, job),
+            ("create", "create" | "update") => reads(job, other_job),
             _ => false,
         },
-        _ => false,
+        None => false,
     };
     for start in 0..changes.len() {
         let rest = &mut changes[start..];
-        let is_ready = |it: &Change| {
-            !matches!(it.action, Action::Job(_)) || !rest.iter().any(|other| follows(it, other))
-        };
+        let is_ready =
+            |it: &Change| it.job().is_none() || !rest.iter().any(|other| follows(it, other));
         let next = rest.iter().position(is_ready).unwrap_or(0);
         rest[..=next].rotate_right(1);
     }
@@ -181,7 +186,8 @@ pub(super) fn export(
     client: &AnalyticsClient,
     kind: JobKind,
 ) -> Result<Option<JobEntries>, AnalyticsError> {
-    let jobs = client.jobs(kind)?;
+    let mut jobs = client.jobs(kind)?;
+    jobs.retain(|job| job.spec.connector.is_none());
     let entries = jobs
         .iter()
         .map(|job| (job.spec.name.clone(), job.spec.settings()));

@@ -4,6 +4,7 @@
 //! changes nothing unless all of them pass its own checks (`data_loss`, `lockout`) and the cluster's validation.
 
 mod change;
+mod connectors;
 mod data_loss;
 mod export;
 mod file;
@@ -22,7 +23,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use tailwater_analytics_api::{AnalyticsError, JobKind};
+use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, JobKind};
 use tailwater_client::{Error, block_on};
 use tailwater_schema::RegistryError;
 use tailwater_settings::client::BlockingClient;
@@ -92,7 +93,7 @@ const COLUMNS: [Column; 4] = [
     Column("action", "create, update or delete"),
     Column(
         "resource",
-        "topic, broker, ACL, quota entity, subject, sink or index",
+        "topic, broker, ACL, quota entity, subject, job or connector",
     ),
     Column("changes", "the values that change"),
     Column(
@@ -149,9 +150,19 @@ impl Apply {
             let registry = self.registry.client_if_known(target)?;
             let is_named = self.registry.url().named().is_some();
             let service = self.analytics.client_if_known(target)?;
-            let jobs =
-                export::job_sections(service.as_ref(), self.analytics.url().named().is_some())?;
-            return export::run(&mut target.connect()?, registry.as_ref(), is_named, jobs);
+            if let Some(service) = &service {
+                self.analytics.verify(service, target)?;
+            }
+            let has_service = self.analytics.url().named().is_some();
+            let jobs = export::job_sections(service.as_ref(), has_service)?;
+            let connectors = connectors::export(service.as_ref(), has_service)?;
+            return export::run(
+                &mut target.connect()?,
+                registry.as_ref(),
+                is_named,
+                jobs,
+                connectors,
+            );
         }
         let source = self.read()?;
         let directory = self.filename.as_deref().and_then(Path::parent);
@@ -192,6 +203,13 @@ impl Apply {
         Ok(Source { name, text })
     }
 
+    /// Returns the analytics service, which must belong to the cluster even if that is only the default.
+    fn service(&self) -> anyhow::Result<AnalyticsClient> {
+        let service = self.analytics.client(&self.cluster_args.target)?;
+        self.analytics.verify(&service, &self.cluster_args.target)?;
+        Ok(service)
+    }
+
     fn plan(&self, client: &mut BlockingClient, spec: &Spec) -> anyhow::Result<Plan> {
         let state = ClusterState::read(client, Some(spec))?;
         let caller = lockout::caller(&self.cluster_args.target.config()?);
@@ -203,8 +221,10 @@ impl Apply {
                 .splice(..0, schemas::plan(&registry, subjects, self.prune)?);
         }
         for (kind, specs) in &spec.jobs {
-            let service = self.analytics.client(&self.cluster_args.target)?;
-            jobs::plan(&service, *kind, specs, self.prune, &mut plan)?;
+            jobs::plan(&self.service()?, *kind, specs, self.prune, &mut plan)?;
+        }
+        if let Some(entries) = &spec.connectors {
+            connectors::plan(&self.service()?, entries, self.prune, &mut plan)?;
         }
         jobs::order(&mut plan.changes);
         // A view's topic is deleted only with the view. Without the service, the plan shows it as any other deletion.

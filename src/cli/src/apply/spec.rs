@@ -10,7 +10,8 @@ use tailwater_client::{ConfigResource, QuotaEntity};
 use tailwater_terminal::Usage;
 
 use super::file::{
-    AclEntry, ClusterFile, DEFAULT, Pattern, QuotaEntry, Scalar, TopicEntry, Values,
+    AclEntry, ClusterFile, ConnectorEntries, DEFAULT, Pattern, QuotaEntry, Scalar, TopicEntry,
+    Values,
 };
 use super::jobs;
 use super::schemas::{self, SubjectSpec};
@@ -52,6 +53,7 @@ pub(super) struct Spec {
     pub(super) schemas: Option<Vec<SubjectSpec>>,
     /// The jobs of each kind that is managed.
     pub(super) jobs: Vec<(JobKind, Vec<JobSpec>)>,
+    pub(super) connectors: Option<ConnectorEntries>,
 }
 
 /// Returns whether the brokers own the topic, so that a file cannot manage it.
@@ -91,12 +93,14 @@ impl Spec {
             (JobKind::Transform, file.transforms),
             (JobKind::View, file.views),
             (JobKind::Cdc, file.cdc),
+            (JobKind::Pipeline, file.pipelines),
         ];
         let jobs = sections.into_iter().filter_map(|(kind, all)| {
             Some((kind, jobs::parse(kind, all?, directory, &mut problems)))
         });
         let spec = Self {
             jobs: jobs.collect(),
+            connectors: file.connectors,
             topics: file.topics,
             brokers: file.brokers.map(|all| parse_brokers(all, &mut problems)),
             acls: file.acls.map(|all| parse_acls(&all, &mut problems)),
@@ -111,8 +115,9 @@ impl Spec {
             && spec.quotas.is_none()
             && spec.schemas.is_none()
             && spec.jobs.is_empty()
+            && spec.connectors.is_none()
         {
-            let message = "the file has no topics, brokers, acls, quotas, schemas, sinks, indexes, transforms, views or cdc: start with `tailwater apply export`";
+            let message = "the file has no topics, brokers, acls, quotas, schemas, sinks, indexes, transforms, pipelines, views, cdc or connectors: start with `tailwater apply export`";
             problems.push(Problem::new(&[], message.to_owned()));
         }
         if problems.is_empty() {

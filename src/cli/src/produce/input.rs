@@ -13,10 +13,10 @@ use tailwater_client::Record;
 use tailwater_terminal::{Progress, Usage};
 
 use super::InputFormat;
-use super::template::ValueTemplate;
 use crate::escapes::unescape;
 use crate::json;
 use crate::tool_properties::ToolProperties;
+use tailwater_analytics_api::ValueTemplate;
 
 /// Maximum line length: above the largest record that fits a broker's default `socket.request.max.bytes`.
 const LINE_BYTES_MAX: usize = 128 << 20;
@@ -31,6 +31,7 @@ pub(super) enum Input {
     /// Values generated from a template.
     ValueTemplate {
         template: ValueTemplate,
+        made: u64,
         left: u64,
     },
     Lines(Lines),
@@ -83,9 +84,14 @@ impl Input {
                 *left -= 1;
                 Ok(Some((None, with(value.clone()))))
             }
-            Input::ValueTemplate { template, left } => {
+            Input::ValueTemplate {
+                template,
+                made,
+                left,
+            } => {
+                *made += 1;
                 *left -= 1;
-                Ok(Some((None, with(Some(template.next())))))
+                Ok(Some((None, with(Some(template.render(*made - 1).into())))))
             }
             Input::Lines(lines) => lines.next(common),
         }

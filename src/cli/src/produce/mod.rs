@@ -1,7 +1,6 @@
 //! `produce`: sends a single value, lines of text, JSON records or generated values.
 
 mod input;
-mod template;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -23,7 +22,7 @@ use super::registry::EncodeArgs;
 use crate::unoptimized;
 use input::{Input, LineFormat, Lines};
 
-pub(super) use template::ValueTemplate;
+use tailwater_analytics_api::ValueTemplate;
 
 /// The broker records the stage times of every request whose client ID has this prefix.
 const EXPLAINED_CLIENT: &str = "tailwater-explain";
@@ -190,7 +189,8 @@ impl Produce {
             (_, _, true) => once(None),
             (_, Some(value), _) => once(Some(Bytes::from(value.clone()))),
             (Some(template), ..) => Input::ValueTemplate {
-                template: ValueTemplate::parse(template)?,
+                template: ValueTemplate::parse(template).map_err(Usage)?,
+                made: 0,
                 left: self.count.unwrap_or(1),
             },
             _ => {
@@ -221,7 +221,10 @@ impl Produce {
         let encoder = self.encoding.encoder(&self.topic, &self.target)?;
         let mut client = self.target.config()?;
         if self.explain {
-            client.client_id = format!("{EXPLAINED_CLIENT}-{}", template::random_uuid());
+            client.client_id = format!(
+                "{EXPLAINED_CLIENT}-{}",
+                uuid::Builder::from_random_bytes(tailwater_security::random_bytes()).into_uuid()
+            );
         }
         let name = client.client_id.clone();
         let client = block_on(Client::connect(Thread::default(), client))?;

@@ -8,8 +8,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CdcSpec {
-    /// The database: `postgres://USER@HOST[:PORT]/DATABASE[?sslmode=MODE]`.
-    pub postgres: String,
+    /// A PostgreSQL database: `postgres://USER@HOST[:PORT]/DATABASE[?sslmode=MODE]`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub postgres: Option<String>,
+    /// Instead, a MySQL or MariaDB server: `mysql://USER@HOST[:PORT][?sslmode=MODE]`. Its databases are the schemas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mysql: Option<String>,
     /// The secret with the user's password.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub password_secret: Option<String>,
@@ -34,9 +38,21 @@ pub struct CdcSpec {
     /// Whether deleting the job leaves its replication slot in the database.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_slot: bool,
+    /// Whether MySQL tables may have foreign keys with cascading actions, whose changes the server does not log.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ignore_cascades: bool,
 }
 
 impl CdcSpec {
+    /// Returns the URL of the database, which is empty if it has none.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        self.postgres
+            .as_deref()
+            .or(self.mysql.as_deref())
+            .unwrap_or_default()
+    }
+
     /// Returns the topic of a job's table. As in Debezium, `_` replaces the characters that a topic's name cannot have.
     #[must_use]
     pub fn topic(job: &str, table: &str) -> String {
@@ -52,11 +68,12 @@ impl CdcSpec {
         format!("tailwater_{job}")
     }
 
-    /// Both settings decide the bytes of keys.
+    /// These settings decide the bytes of keys.
     pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         (self.encoding != new.encoding)
             .then_some("encoding")
             .or((self.decimals != new.decimals).then_some("decimals"))
+            .or((self.mysql.is_some() != new.mysql.is_some()).then_some("mysql"))
     }
 }
 
@@ -86,18 +103,22 @@ pub enum DecimalMode {
     Double,
 }
 
-/// The progress of a job in a database's log. Positions count bytes.
+/// The progress of a job in a database's log. A position is PostgreSQL's LSN, or the number of a MySQL log file times 2³² plus an
+/// offset in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceStatus {
     /// The position before which all transactions are committed to the topics.
     pub position: Option<u64>,
     /// The end of the log, unless the database does not respond.
     pub end_position: Option<u64>,
+    /// The bytes between the two positions, if that is not their difference.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unread_bytes: Option<u64>,
     /// The log that the database retains for this job.
     pub retained_bytes: Option<u64>,
     /// The snapshot that is being taken.
     pub snapshot: Option<SnapshotProgress>,
-    /// The name of the replication slot.
+    /// The name of the replication slot, which is empty for MySQL.
     pub slot: String,
     /// The current risks in the database, and the tables that need a new snapshot.
     pub warnings: Vec<String>,
@@ -107,12 +128,13 @@ impl SourceStatus {
     /// Returns the size of the log that the job has not committed, including that of other tables.
     #[must_use]
     pub fn lag_bytes(&self) -> Option<u64> {
-        Some(self.end_position?.saturating_sub(self.position?))
+        self.unread_bytes
+            .or_else(|| Some(self.end_position?.saturating_sub(self.position?)))
     }
 }
 
 /// The progress of a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotProgress {
     /// The table that is being read, or `None` until the database's older transactions have ended.
     pub table: Option<String>,

@@ -79,7 +79,7 @@ type Result<T> = std::result::Result<T, AnalyticsError>;
 /// A blocking client for queries, jobs and search. Clones share connections, and redirects are not followed.
 #[derive(Debug, Clone)]
 pub struct AnalyticsClient {
-    rest: RestClient,
+    pub(crate) rest: RestClient,
 }
 
 impl AnalyticsClient {

@@ -4,7 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{CdcSpec, IndexSpec, SinkSpec, SourceStatus, TransformSpec, ViewSpec};
+use crate::{
+    CdcSpec, IndexSpec, JobConnector, PipelineOutput, PipelineSource, PipelineSpec, SinkSpec,
+    SourceStatus, TransformSpec, ViewSpec,
+};
 
 /// The start of the names of all state topics.
 pub const STATE_TOPIC_PREFIX: &str = "_tailwater-state-";
@@ -23,22 +26,28 @@ pub enum JobKind {
     View,
     /// A job that captures the changes of database tables in topics.
     Cdc,
+    /// A job with a source, steps and an output.
+    Pipeline,
 }
 
 impl JobKind {
     /// All kinds.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Sink,
         Self::Index,
         Self::Transform,
         Self::View,
         Self::Cdc,
+        Self::Pipeline,
     ];
 
     /// Returns whether such a job writes to topics, and has a state topic.
     #[must_use]
     pub fn is_processor(self) -> bool {
-        matches!(self, Self::Transform | Self::View | Self::Cdc)
+        matches!(
+            self,
+            Self::Transform | Self::View | Self::Cdc | Self::Pipeline
+        )
     }
 
     /// Returns the plural, as in `/v1/sinks` and `tailwater sinks`.
@@ -50,6 +59,7 @@ impl JobKind {
             Self::Transform => "transforms",
             Self::View => "views",
             Self::Cdc => "cdc",
+            Self::Pipeline => "pipelines",
         }
     }
 }
@@ -67,7 +77,7 @@ pub struct JobSpec {
     /// The name: up to 100 letters, digits, `.`, `_` and `-`.
     pub name: String,
     /// The topic that the job reads. A sink can have several, separated by commas, in which `*` matches any characters.
-    /// A transform can have several names. The service sets those of a view, and a capture has none.
+    /// A transform can have several names. The service sets those of a view or a pipeline, and a capture has none.
     #[serde(default)]
     pub topic: String,
     /// The position at which the job starts to read.
@@ -82,6 +92,9 @@ pub struct JobSpec {
     /// The secret with the client properties that the job logs in with. By default it uses a delegation token of its owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials_secret: Option<String>,
+    /// The connector that defines the job. Only Kafka Connect's API sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub connector: Option<Box<JobConnector>>,
     /// The job's output, under the name of its kind.
     #[serde(flatten)]
     pub output: JobOutput,
@@ -101,6 +114,8 @@ pub enum JobOutput {
     View(Box<ViewSpec>),
     /// The changes of database tables.
     Cdc(Box<CdcSpec>),
+    /// A source, steps and an output.
+    Pipeline(Box<PipelineSpec>),
 }
 
 impl JobSpec {
@@ -113,7 +128,52 @@ impl JobSpec {
             JobOutput::Transform(_) => JobKind::Transform,
             JobOutput::View(_) => JobKind::View,
             JobOutput::Cdc(_) => JobKind::Cdc,
+            JobOutput::Pipeline(_) => JobKind::Pipeline,
         }
+    }
+
+    /// Returns the settings of a pipeline.
+    #[must_use]
+    pub fn pipeline(&self) -> Option<&PipelineSpec> {
+        match &self.output {
+            JobOutput::Pipeline(pipeline) => Some(pipeline),
+            _ => None,
+        }
+    }
+
+    /// Returns the settings of a capture, or of a pipeline's database.
+    #[must_use]
+    pub fn capture(&self) -> Option<&CdcSpec> {
+        match (&self.output, self.pipeline().map(|it| &it.source)) {
+            (JobOutput::Cdc(cdc), _) | (_, Some(PipelineSource::Database(cdc))) => Some(cdc),
+            _ => None,
+        }
+    }
+
+    /// Returns the same as [`JobSpec::capture`], to be changed.
+    pub fn capture_mut(&mut self) -> Option<&mut CdcSpec> {
+        match &mut self.output {
+            JobOutput::Cdc(cdc) => Some(cdc),
+            JobOutput::Pipeline(pipeline) => match &mut pipeline.source {
+                PipelineSource::Database(cdc) => Some(cdc),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// Sets the topics of a pipeline from its source, unless it has some.
+    pub fn derive_topics(&mut self) {
+        if let Some(pipeline) = self.pipeline().filter(|_| self.topic.is_empty()) {
+            self.topic = pipeline.source.topics();
+        }
+    }
+
+    /// Returns the topic in which a pipeline's results wait for an external output. The ACLs of the state topic cover it.
+    #[must_use]
+    pub fn buffer_topic(&self, id: impl fmt::Display) -> Option<String> {
+        (!matches!(self.pipeline()?.output, PipelineOutput::Topic(_)))
+            .then(|| self.state_topic(id) + "-buffer")
     }
 
     /// Returns the topics to which the job writes its results, late records and dead letters.
@@ -131,6 +191,10 @@ impl JobSpec {
                 .iter()
                 .map(|it| CdcSpec::topic(&self.name, it))
                 .collect(),
+            JobOutput::Pipeline(pipeline) => match &pipeline.output {
+                PipelineOutput::Topic(name) => vec![name.clone()],
+                _ => Vec::new(),
+            },
             JobOutput::Sink(_) | JobOutput::Index(_) => Vec::new(),
         };
         topics.extend(self.dead_letter_topic.clone());
@@ -144,10 +208,10 @@ impl JobSpec {
         format!("{STATE_TOPIC_PREFIX}{}..{:.8}", self.name, id.to_string())
     }
 
-    /// Returns whether [`JobSpec::topic`] is a list or a pattern. No topic's name has these characters.
+    /// Returns whether [`JobSpec::topic`] is a list or a pattern. A pipeline's is always a list, which may be empty.
     #[must_use]
     pub fn has_several_topics(&self) -> bool {
-        self.topic.contains([',', '*'])
+        self.topic.contains([',', '*']) || self.kind() == JobKind::Pipeline
     }
 
     /// Returns whether the job uses the service's files, network access or secrets, which requires `Alter` on the cluster.
@@ -157,6 +221,7 @@ impl JobSpec {
             || match &self.output {
                 JobOutput::Sink(_) | JobOutput::Cdc(_) => true,
                 JobOutput::Index(index) => index.is_privileged(),
+                JobOutput::Pipeline(pipeline) => pipeline.is_privileged(),
                 JobOutput::Transform(_) | JobOutput::View(_) => false,
             }
     }
@@ -166,7 +231,11 @@ impl JobSpec {
     pub fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
         match (&self.output, &new.output) {
             _ if self.name != new.name => Some("name"),
-            _ if self.topic != new.topic && self.kind() != JobKind::View => Some("topic"),
+            _ if self.topic != new.topic
+                && !matches!(self.kind(), JobKind::View | JobKind::Pipeline) =>
+            {
+                Some("topic")
+            }
             _ if self.start != new.start => Some("start"),
             (JobOutput::Sink(old), JobOutput::Sink(new)) => old.immutable_difference(new),
             // An index is rebuilt when its settings change.
@@ -174,6 +243,7 @@ impl JobSpec {
             (JobOutput::Transform(_), JobOutput::Transform(_)) => None,
             (JobOutput::View(old), JobOutput::View(new)) => (old.sql != new.sql).then_some("sql"),
             (JobOutput::Cdc(old), JobOutput::Cdc(new)) => old.immutable_difference(new),
+            (JobOutput::Pipeline(old), JobOutput::Pipeline(new)) => old.immutable_difference(new),
             _ => Some("kind"),
         }
     }
@@ -278,6 +348,10 @@ pub struct JobStatus {
     /// A capture's progress in its database.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceStatus>,
+    /// The rejected records and the warning of the source and steps of a pipeline that has a buffer. Only the stored status has
+    /// this: a response adds them to those of the output.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before_buffer: Option<(u64, Option<String>)>,
     /// The time of the last commit, in Unix milliseconds.
     pub last_commit_ms: Option<i64>,
     /// The progress in each partition.

@@ -12,25 +12,31 @@
 
 mod cdc;
 mod client;
+mod connector;
 pub mod dead_letter;
 mod index;
 mod job;
 mod lineage;
+mod pipeline;
 mod query;
 mod search;
 mod settings;
 mod sink;
+mod template;
 mod transform;
 mod view;
 
 pub use cdc::*;
 pub use client::{AnalyticsClient, AnalyticsError, QueryEvents};
+pub use connector::*;
 pub use index::*;
 pub use job::*;
 pub use lineage::*;
+pub use pipeline::*;
 pub use query::*;
 pub use search::*;
 pub use settings::{JobSettings, setting_text};
 pub use sink::*;
+pub use template::ValueTemplate;
 pub use transform::*;
 pub use view::*;

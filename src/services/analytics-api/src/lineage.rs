@@ -16,6 +16,8 @@ pub enum NodeKind {
     Group,
     /// A sink's table.
     Table,
+    /// A pipeline's source or output outside the cluster.
+    External,
     /// A job.
     #[serde(untagged)]
     Job(JobKind),

@@ -44,13 +44,22 @@ impl JobSpec {
             }
         }
         spec[kind.to_string()] = output;
-        serde_json::from_value(spec)
+        let mut spec: Self = serde_json::from_value(spec)?;
+        spec.derive_topics();
+        Ok(spec)
     }
 
     /// Returns the settings that have a value, without an uploaded module, requests for snapshots and the topics that follow from a query.
     #[must_use]
     pub fn settings(&self) -> JobSettings {
-        let spec = json!(self);
+        let mut spec = self.clone();
+        if let Some(cdc) = spec.capture_mut() {
+            cdc.snapshots.clear();
+        }
+        if let JobOutput::Pipeline(pipeline) = &mut spec.output {
+            pipeline.steps.iter_mut().for_each(|it| it.module = None);
+        }
+        let spec = json!(spec);
         let common = COMMON_KEYS
             .iter()
             .filter_map(|key| Some(((*key).to_owned(), spec.get(key)?.clone())));
@@ -60,9 +69,10 @@ impl JobSpec {
             .into_iter()
             .flatten()
         {
-            match value.as_object() {
-                Some(_) if key == "snapshots" => {}
-
+            match value
+                .as_object()
+                .filter(|_| self.kind() != JobKind::Pipeline)
+            {
                 Some(children) => settings.extend(
                     children
                         .iter()
@@ -74,7 +84,9 @@ impl JobSpec {
         settings.retain(|key, _| {
             !matches!(
                 (key.as_str(), self.kind()),
-                ("module", _) | ("topic", JobKind::View) | ("topic" | "start", JobKind::Cdc)
+                ("module", _)
+                    | ("topic", JobKind::View | JobKind::Pipeline)
+                    | ("topic" | "start", JobKind::Cdc)
             )
         });
         settings
@@ -89,6 +101,7 @@ impl JobSpec {
             JobOutput::Index(_) => "text".to_owned(),
             JobOutput::Transform(transform) => transform.outputs.join(","),
             JobOutput::View(_) => self.name.clone(),
+            JobOutput::Pipeline(pipeline) => pipeline.output.summary(),
             JobOutput::Cdc(_) => format!("{}.*", self.name),
         }
     }

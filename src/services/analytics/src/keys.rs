@@ -37,6 +37,12 @@ pub(crate) const KEYS: &[Key] = &[
         doc: "Directory for search indexes, the state of views and downloaded models. Default: `analytics` in the data directory, or ~/.local/state/tailwater/analytics-PORT without a broker.",
     },
     Key {
+        name: "analytics-source-dirs",
+        shape: "DIR,...",
+        default: None,
+        doc: "Directories whose files pipelines may read. Default: none.",
+    },
+    Key {
         name: "analytics-secrets-dir",
         shape: "DIR",
         default: None,
@@ -71,5 +77,23 @@ pub(crate) const KEYS: &[Key] = &[
         shape: "ORIGIN,...",
         default: None,
         doc: "Origins of the web pages that may call the analytics service (CORS), such as https://app.example, or * for all. Default: none.",
+    },
+    Key {
+        name: "connect-url",
+        shape: "URL",
+        default: None,
+        doc: "Kafka Connect cluster to which the analytics service forwards the connectors whose class is not built in. Default: none.",
+    },
+    Key {
+        name: "connect-ca",
+        shape: "FILE",
+        default: None,
+        doc: "CAs of the Kafka Connect cluster's certificate. Default: the system's.",
+    },
+    Key {
+        name: "connect-secret",
+        shape: "NAME",
+        default: None,
+        doc: "File in --analytics-secrets-dir with the USER:PASSWORD for the Kafka Connect cluster. Default: no authentication.",
     },
 ];

@@ -1,7 +1,7 @@
 //! The analytics service: SQL, lakehouse sinks and search behind one address (docs/analytics.md).
 //!
 //! This crate only connects the parts. `tailwater-sql` executes queries, and `tailwater-jobs` runs the job types of
-//! `tailwater-cdc`, `tailwater-lake`, `tailwater-search`, `tailwater-transforms` and SQL's views. All of them read topics through `tailwater-source`.
+//! `tailwater-cdc`, `tailwater-lake`, `tailwater-pipelines`, `tailwater-search`, `tailwater-transforms` and SQL's views. All of them read topics through `tailwater-source`.
 //!
 //! ```no_run
 //! # async fn run(config: tailwater_analytics::AnalyticsConfig) -> std::io::Result<()> {
@@ -27,11 +27,13 @@ use axum::response::Response;
 use tailwater_analytics_api::MODULE_BYTES_MAX;
 use tailwater_cdc::Captures;
 use tailwater_client::SaslCredentials;
+use tailwater_connect::ConnectCluster;
 use tailwater_jobs::{
     CredentialsLoader, JobDirectory, JobRuntime, JobsConfig, Peers, ProcessorLimits, Secrets,
     WorkerCommand,
 };
 use tailwater_lake::Sinks;
+use tailwater_pipelines::Pipelines;
 use tailwater_schema::RegistryClient;
 use tailwater_search::{SearchConfig, SearchService};
 use tailwater_security::tls::Keystore;
@@ -63,10 +65,14 @@ pub struct AnalyticsConfig {
     pub credentials: Option<SaslCredentials>,
     /// The schema registry, without authorization.
     pub registry: Option<RegistryClient>,
+    /// The cluster that runs the connectors whose class is not built in.
+    pub connect: Option<ConnectCluster>,
     /// The directory for indexes and downloaded models. Each instance needs its own.
     pub directory: PathBuf,
     /// The directory with the secrets that jobs can name.
     pub secrets_directory: Option<PathBuf>,
+    /// The directories whose files pipelines may read.
+    pub source_directories: Vec<PathBuf>,
     /// The reader of the secrets that hold Kafka credentials.
     pub load_credentials: CredentialsLoader,
     /// The URL at which the other instances reach this one.
@@ -99,7 +105,7 @@ pub async fn serve(
 ) -> io::Result<()> {
     let context = ServiceContext::new("analytics", config.service.clone(), http.local_addr()?)?;
     let (secrets, jobs) = (
-        Secrets::new(config.secrets_directory),
+        Secrets::new(config.secrets_directory).with_source_directories(config.source_directories),
         JobDirectory::default(),
     );
     let peers = Arc::new(Peers::new(config.trust, config.allows_insecure));
@@ -122,7 +128,13 @@ pub async fn serve(
         query_timeout: config.query_timeout,
     };
     let sql = SqlService::new(sql_config, &context)?;
-    let captures = Captures::new(secrets.clone(), config.registry.is_some());
+    let pipelines = Arc::new(Pipelines {
+        secrets: secrets.clone(),
+        captures: Arc::new(Captures::new(secrets.clone(), config.registry.is_some())),
+        transforms: Arc::new(Transforms::new(config.worker.service)),
+        sinks: Arc::new(Sinks::new(secrets.clone())),
+    });
+    let connectors = tailwater_connect::router(jobs.clone(), config.connect);
     let jobs_config = JobsConfig {
         credentials: config.credentials,
         sasl_mechanisms: config.service.sasl_mechanisms,
@@ -131,16 +143,17 @@ pub async fn serve(
         url: config.url,
         load_credentials: config.load_credentials,
         processors: vec![
-            Arc::new(Transforms::new(config.worker.service)),
+            Arc::clone(&pipelines.transforms),
             sql.views(),
-            Arc::new(captures),
+            Arc::clone(&pipelines.captures),
+            pipelines.clone(),
         ],
         worker: config.worker,
         limits: ProcessorLimits {
             state_bytes: config.view_state_bytes,
             stores_encrypted_topics: config.indexes_encrypted_topics,
         },
-        types: vec![Arc::new(Sinks::new(secrets.clone())), search.clone()],
+        types: vec![Arc::clone(&pipelines.sinks), search.clone(), pipelines],
         secrets,
         jobs,
     };
@@ -149,6 +162,7 @@ pub async fn serve(
         .router()
         .merge(search.router())
         .layer(map_request(limit_body))
+        .merge(connectors)
         .merge(runtime.router());
 
     let mut parts = JoinSet::new();
@@ -175,6 +189,6 @@ async fn limit_body(request: Request) -> Result<Request, ServiceError> {
 }
 
 async fn unknown_path() -> Response {
-    let message = "unknown path; the analytics service has /v1/query, /v1/tables, /v1/search, /v1/lineage, /v1/cdc, /v1/sinks, /v1/indexes, /v1/transforms and /v1/views";
+    let message = "unknown path; the analytics service has /connectors, /connector-plugins, /v1/query, /v1/tables, /v1/search, /v1/lineage, /v1/cdc, /v1/pipelines, /v1/sinks, /v1/indexes, /v1/transforms and /v1/views";
     error_response(StatusCode::NOT_FOUND, 40400, message)
 }

@@ -7,12 +7,14 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tailwater_analytics_api::AnalyticsClient;
-use tailwater_jobs::{WorkerCommand, run_processor};
+use tailwater_connect::ConnectCluster;
+use tailwater_jobs::{Secrets, WorkerCommand, run_processor};
+use tailwater_security::tls::Keystore;
 use tailwater_service_host::{
     BoxFuture, ExtraListener, KafkaEndpoint, RunContext, Service, ServiceUrl, ValidationContext,
     service_credentials,
 };
-use tailwater_settings::{Key, duration, size};
+use tailwater_settings::{Key, Settings, duration, size};
 use tailwater_terminal::to_message;
 
 use crate::keys::KEYS;
@@ -73,16 +75,21 @@ impl Service for AnalyticsService {
         let timeout = settings.parse("analytics-query-timeout", |text| {
             duration(text, Duration::from_secs(1), Duration::from_hours(24))
         });
-        let secrets = settings.parse("analytics-secrets-dir", |path| {
-            match Path::new(path).is_dir() {
-                true => Ok(PathBuf::from(path)),
-                false => Err("not a directory".to_owned()),
-            }
-        });
+        let directory = |path: &str| match Path::new(path).is_dir() {
+            true => Ok(PathBuf::from(path)),
+            false => Err("not a directory".to_owned()),
+        };
+        let secrets = settings.parse("analytics-secrets-dir", directory);
         let in_data_dir = context.data_dir.map(|parent| parent.join(self.name()));
         let own = AnalyticsSettings {
             directory: settings.path("analytics-dir").or(in_data_dir),
             secrets_directory: secrets?,
+            source_directories: settings
+                .parse("analytics-source-dirs", |list| {
+                    list.split(',').map(directory).collect()
+                })?
+                .unwrap_or_default(),
+            connect: ConnectSettings::read(settings)?,
             advertised_url: advertised?,
             allows_insecure: settings.switch("services-allow-insecure")?,
             indexes_encrypted_topics: settings.switch("analytics-index-encrypted")?,
@@ -103,8 +110,14 @@ impl Service for AnalyticsService {
                 service: context.service,
                 credentials: context.identity.sasl,
                 registry: context.registry,
+                connect: own
+                    .connect
+                    .map(|it| it.cluster())
+                    .transpose()
+                    .map_err(io::Error::other)?,
                 directory: own.directory.unwrap_or_else(|| state_directory(&local.url)),
                 secrets_directory: own.secrets_directory,
+                source_directories: own.source_directories,
                 load_credentials: service_credentials,
                 url: own.advertised_url.unwrap_or(local.url),
                 trust: local.trust.truststore(),
@@ -142,6 +155,7 @@ impl Service for AnalyticsService {
         match role {
             "transform" => run_processor(load, tailwater_transforms::open),
             "cdc" => run_processor(load, tailwater_cdc::open),
+            "pipeline" => run_processor(load, tailwater_pipelines::open),
             "view" => run_processor(load, tailwater_sql::open_view),
             tailwater_transforms::CHECK_ROLE => tailwater_transforms::run_check(),
             _ => tailwater_sql::run_worker(load),
@@ -154,12 +168,56 @@ impl Service for AnalyticsService {
 struct AnalyticsSettings {
     directory: Option<PathBuf>,
     secrets_directory: Option<PathBuf>,
+    source_directories: Vec<PathBuf>,
+    connect: Option<ConnectSettings>,
     advertised_url: Option<String>,
     allows_insecure: bool,
     indexes_encrypted_topics: bool,
     view_state_bytes: u64,
     query_memory_bytes: usize,
     query_timeout: Duration,
+}
+
+/// The arguments of [`ConnectCluster::new`].
+#[derive(Serialize, Deserialize)]
+struct ConnectSettings {
+    url: String,
+    ca: Option<PathBuf>,
+    login: Option<(Secrets, String)>,
+}
+
+impl ConnectSettings {
+    fn read(settings: &Settings) -> Result<Option<Self>, String> {
+        let text = |key| settings.value(key).map(|it| it.0.to_owned());
+        let secrets = Secrets::new(settings.path("analytics-secrets-dir"));
+        let own = Self {
+            url: text("connect-url").unwrap_or_default(),
+            ca: settings.path("connect-ca"),
+            login: text("connect-secret").map(|name| (secrets, name)),
+        };
+        if own.ca.is_some() && !own.url.starts_with("https://") {
+            return Err("connect-ca requires a connect-url with https://".to_owned());
+        }
+        if let Some((secrets, name)) = &own.login {
+            secrets
+                .read(name)
+                .map_err(|error| format!("connect-secret: {error}"))?;
+            if !tailwater_schema::is_confidential(&own.url)
+                && !settings.switch("services-allow-insecure")?
+            {
+                return Err("connect-secret requires a connect-url with https:// or on loopback, unless you accept the risk with --services-allow-insecure".to_owned());
+            }
+        } else if own.url.is_empty() {
+            return Ok(None);
+        }
+        own.cluster().map(|_| Some(own))
+    }
+
+    fn cluster(&self) -> Result<ConnectCluster, String> {
+        let trust = self.ca.clone().map(|path| Keystore::File(path, None));
+        ConnectCluster::new(&self.url, trust.as_ref(), self.login.clone())
+            .map_err(|reason| format!("connect-url: {reason}"))
+    }
 }
 
 /// Returns the default directory of a service without a broker. It has the port, so that two on one host do not share it.

@@ -31,6 +31,7 @@ fn valid_name(name: &str) -> String {
 pub(crate) fn schema(from: &Schema, defined: &mut BTreeSet<String>) -> Value {
     let mut avro = match &from.kind {
         Type::Boolean => json!({"type": "boolean"}),
+        Type::Int8 => json!({"type": "int", "connect.type": "int8"}),
         Type::Int16 => json!({"type": "int", "connect.type": "int16"}),
         Type::Int32 => json!({"type": "int"}),
         Type::Int64 => json!({"type": "long"}),
@@ -43,6 +44,7 @@ pub(crate) fn schema(from: &Schema, defined: &mut BTreeSet<String>) -> Value {
         }
         Type::Bytes => json!({"type": "bytes"}),
         Type::Array(item) => json!({"type": "array", "items": schema(item, defined)}),
+        Type::StringMap => json!({"type": "map", "values": "string"}),
         Type::Struct(fields) => record(
             from.name.as_deref().expect("each struct has a name"),
             fields,

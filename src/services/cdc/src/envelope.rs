@@ -9,10 +9,37 @@ use tailwater_jobs::JobError;
 use tailwater_schema::{RegistryClient, RegistryError, SchemaSource, SchemaType};
 
 use crate::json::JsonSchema;
-use crate::schema::{Datum, Schema, Type};
+use crate::schema::{Datum, ENUM, Schema, Type};
 use crate::{Result, avro, json};
 
 pub(crate) type Row<'a> = Vec<Datum<'a>>;
+
+/// No topic takes a larger row from a job, and encoding one could exceed the worker's memory.
+pub(crate) const ROW_BYTES_MAX: usize = 16 << 20;
+
+/// Returns the schema of an envelope's `source`, which ends with a connector's `own` fields.
+pub(crate) fn source_schema<'a>(
+    connector: &str,
+    own: impl IntoIterator<Item = (&'a str, Schema)>,
+) -> Schema {
+    let snapshot = Type::String.named(ENUM).with(
+        "allowed",
+        "true,first,first_in_data_collection,last_in_data_collection,last,false,incremental",
+    );
+    let common = [
+        ("version", Type::String.required()),
+        ("connector", Type::String.required()),
+        ("name", Type::String.required()),
+        ("ts_ms", Type::Int64.required()),
+        ("snapshot", snapshot.optional(true)),
+        ("db", Type::String.required()),
+        ("sequence", Type::String.optional()),
+        ("ts_us", Type::Int64.optional()),
+        ("ts_ns", Type::Int64.optional()),
+    ];
+    Type::of_fields(common.into_iter().chain(own))
+        .named(&format!("io.debezium.connector.{connector}.Source"))
+}
 
 /// An event in one table.
 pub(crate) enum Change<R> {

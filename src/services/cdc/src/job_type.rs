@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use tailwater_analytics_api::{
-    CdcSpec, ChangeEncoding, ErrorPolicy, Job, JobKind, JobOutput, JobSpec, StartPosition,
+    CdcSpec, ChangeEncoding, ErrorPolicy, Job, JobKind, JobOutput, JobSpec, SourceStatus,
+    StartPosition,
 };
 use tailwater_jobs::{JobError, Prepared, Processor, ProcessorContext, ProcessorType, Secrets};
 use tailwater_service::{Budget, Caller, ServiceError};
 use uuid::Uuid;
 
-use crate::Result;
-use crate::postgres::{self, Capture, Database};
+use crate::postgres::{self, Database};
+use crate::{Result, mysql};
 
 /// The threads that may wait for databases, in all and for one job.
 const REQUESTS_MAX: usize = 32;
@@ -36,7 +37,29 @@ pub(crate) fn settings(spec: &JobSpec) -> &CdcSpec {
 /// # Errors
 /// A secret cannot be read, or the database is unavailable.
 pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
-    Ok(Box::new(Capture::new(context)?))
+    Ok(match settings(&context.setup.spec).mysql {
+        Some(_) => Box::new(mysql::Capture::new(context)?),
+        None => Box::new(postgres::Capture::new(context)?),
+    })
+}
+
+fn prepare(spec: &JobSpec, secrets: &Secrets) -> Result<()> {
+    let cdc = settings(spec);
+    match cdc.mysql {
+        Some(_) => mysql::prepare(&mysql::endpoint(cdc, secrets)?, cdc),
+        None => postgres::prepare(&Database::new(cdc, secrets)?, spec),
+    }
+}
+
+fn refreshed(cdc: &CdcSpec, secrets: &Secrets, mut status: SourceStatus) -> Result<SourceStatus> {
+    if cdc.mysql.is_some() {
+        mysql::log_status(&mysql::endpoint(cdc, secrets)?, &mut status)?;
+    } else {
+        let log = postgres::log_status(&mut Database::new(cdc, secrets)?.connect()?, &status.slot)?;
+        (status.end_position, status.retained_bytes) = (Some(log.end_lsn), log.retained_bytes);
+        status.warnings.extend(log.warning());
+    }
+    Ok(status)
 }
 
 impl Captures {
@@ -53,7 +76,7 @@ impl Captures {
     async fn with_database<T: Send + 'static>(
         &self,
         spec: &JobSpec,
-        work: impl FnOnce(&Database, &JobSpec) -> Result<T> + Send + 'static,
+        work: impl FnOnce(&JobSpec, &Secrets) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (permit, spec, secrets) = (
             self.requests.acquire(&spec.name, 1).await,
@@ -62,7 +85,7 @@ impl Captures {
         );
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            work(&Database::new(settings(&spec), &secrets)?, &spec)
+            work(&spec, &secrets)
         });
         task.await.map_err(|_| ServiceError::Internal)?
     }
@@ -73,8 +96,14 @@ impl Captures {
             "a capture has neither `topic` nor `start`"
         } else if spec.on_error == ErrorPolicy::DeadLetter {
             "a capture has no dead letters: use the error policy stop or skip"
+        } else if cdc.postgres.is_some() == cdc.mysql.is_some() {
+            "a capture needs either `postgres` or `mysql`"
+        } else if cdc.keep_slot && cdc.mysql.is_some()
+            || cdc.ignore_cascades && cdc.postgres.is_some()
+        {
+            "`keep_slot` is only for PostgreSQL, and `ignore_cascades` only for MySQL"
         } else if cdc.tables.is_empty() || !cdc.tables.iter().all(|it| it.contains('.')) {
-            "name each table with its schema, such as public.orders"
+            "name each table with its schema, such as public.orders, or in MySQL with its database"
         } else if cdc.encoding == ChangeEncoding::Avro && !self.has_registry {
             "the encoding avro needs a schema registry, and this service has none"
         } else {
@@ -118,7 +147,7 @@ impl ProcessorType for Captures {
                 }
         };
         if !old.map(settings).is_some_and(only_keeps_slot) {
-            self.with_database(spec, postgres::prepare).await?;
+            self.with_database(spec, prepare).await?;
         }
         Ok(Prepared::default())
     }
@@ -126,27 +155,35 @@ impl ProcessorType for Captures {
     async fn refresh(&self, id: Uuid, job: &mut Job) {
         let source = job.status.source.get_or_insert_default();
         // They are unknown if the database does not respond.
-        (source.end_position, source.retained_bytes) = (None, None);
-        let log = self.with_database(&job.spec, move |database, spec| {
-            postgres::log_status(&mut database.connect()?, &postgres::slot_name(spec, id))
-        });
-        source.slot = postgres::slot_name(&job.spec, id);
-        match log.await {
-            Ok(log) => {
-                (source.end_position, source.retained_bytes) =
-                    (Some(log.end_lsn), log.retained_bytes);
-                source.warnings.extend(log.warning());
-            }
+        (
+            source.end_position,
+            source.retained_bytes,
+            source.unread_bytes,
+        ) = (None, None, None);
+        if settings(&job.spec).postgres.is_some() {
+            source.slot = postgres::slot_name(&job.spec, id);
+        }
+        let stored = source.clone();
+        match self
+            .with_database(&job.spec, |spec, secrets| {
+                refreshed(settings(spec), secrets, stored)
+            })
+            .await
+        {
+            Ok(current) => *source = current,
             Err(error) => source.warnings.push(format!("the lag is unknown: {error}")),
         }
     }
 
     async fn release(&self, id: Uuid, spec: &JobSpec) -> Result<()> {
-        if settings(spec).keep_slot {
+        if settings(spec).keep_slot || settings(spec).mysql.is_some() {
             return Ok(());
         }
-        let dropped = self.with_database(spec, move |database, spec| {
-            postgres::drop_slot(&mut database.connect()?, &postgres::slot_name(spec, id))
+        let dropped = self.with_database(spec, move |spec, secrets| {
+            postgres::drop_slot(
+                &mut Database::new(settings(spec), secrets)?.connect()?,
+                &postgres::slot_name(spec, id),
+            )
         });
         dropped.await.map_err(|error| {
             JobError::Unavailable(format!(

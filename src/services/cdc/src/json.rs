@@ -15,6 +15,7 @@ impl Serialize for JsonSchema<'_> {
         let (Self(schema, field), mut map) = (self, serializer.serialize_map(None)?);
         let name = match schema.kind {
             Type::Boolean => "boolean",
+            Type::Int8 => "int8",
             Type::Int16 => "int16",
             Type::Int32 => "int32",
             Type::Int64 => "int64",
@@ -23,6 +24,7 @@ impl Serialize for JsonSchema<'_> {
             Type::String => "string",
             Type::Bytes => "bytes",
             Type::Array(_) => "array",
+            Type::StringMap => "map",
             Type::Struct(_) => "struct",
         };
         map.serialize_entry("type", name)?;
@@ -32,6 +34,11 @@ impl Serialize for JsonSchema<'_> {
                 "fields",
                 &Vec::from_iter(fields.iter().map(|it| JsonSchema(&it.1, Some(&it.0)))),
             )?,
+            Type::StringMap => {
+                for part in ["keys", "values"] {
+                    map.serialize_entry(part, &JsonSchema(&Type::String.required(), None))?;
+                }
+            }
             _ => {}
         }
         map.serialize_entry("optional", &schema.is_optional)?;

@@ -1,6 +1,6 @@
 //! Change data capture: jobs that copy the rows and changes of database tables to topics (docs/cdc.md).
 //!
-//! `postgres` reads the database, and describes its rows in Kafka Connect's data model (`schema`). `envelope` makes Debezium's
+//! `postgres` and `mysql` read a database, and describe its rows in Kafka Connect's data model (`schema`). `envelope` makes Debezium's
 //! records of them, as `json` or `avro`. `job_type` is the part that runs in the service.
 //!
 //! ```no_run
@@ -11,12 +11,17 @@
 //! ```
 
 mod avro;
+mod endpoint;
 mod envelope;
 mod job_type;
 mod json;
+mod mysql;
 mod postgres;
+mod recovery;
 mod schema;
+mod transport;
 
 pub use job_type::{Captures, open};
+pub use postgres::{Connection as PostgresConnection, Database as PostgresDatabase};
 
 type Result<T, E = tailwater_jobs::JobError> = std::result::Result<T, E>;

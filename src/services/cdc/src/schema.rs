@@ -14,6 +14,7 @@ const PLACEHOLDER: &str = "__debezium_unavailable_value";
 #[derive(Clone)]
 pub(crate) enum Type {
     Boolean,
+    Int8,
     Int16,
     Int32,
     Int64,
@@ -22,6 +23,8 @@ pub(crate) enum Type {
     String,
     Bytes,
     Array(Box<Schema>),
+    /// A map of strings, whose value is always null.
+    StringMap,
     Struct(Vec<(String, Schema)>),
 }
 
@@ -90,6 +93,16 @@ impl Type {
 }
 
 impl Schema {
+    pub(crate) fn point() -> Self {
+        let fields = [
+            ("x", Type::Double.required()),
+            ("y", Type::Double.required()),
+            ("wkb", Type::Bytes.optional()),
+            ("srid", Type::Int32.optional()),
+        ];
+        Type::of_fields(fields).named("io.debezium.data.geometry.Point")
+    }
+
     pub(crate) fn optional(self, is_optional: bool) -> Self {
         Self {
             is_optional,
@@ -107,7 +120,7 @@ impl Schema {
         match &self.kind {
             _ if self.is_optional => Datum::Null,
             Type::Boolean => Datum::Boolean(false),
-            Type::Int16 | Type::Int32 | Type::Int64 => Datum::Integer(0),
+            Type::Int8 | Type::Int16 | Type::Int32 | Type::Int64 => Datum::Integer(0),
             Type::Float => Datum::Float(0.0),
             Type::Double => Datum::Double(0.0),
             Type::String if self.name.as_deref() == Some(ZONED_TIMESTAMP) => {
@@ -117,6 +130,7 @@ impl Schema {
             // A decimal has at least one byte.
             Type::Bytes => Datum::Bytes(vec![0]),
             Type::Array(_) => Datum::List(Vec::new()),
+            Type::StringMap => Datum::Null,
             Type::Struct(fields) => Datum::List(fields.iter().map(|it| it.1.filler()).collect()),
         }
     }

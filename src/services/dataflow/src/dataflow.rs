@@ -13,6 +13,10 @@ use crate::{Changes, PartitionId, Result, StateStore, WatermarkPolicy};
 /// The version of the operators' keys and values.
 const STATE_VERSION: u32 = 1;
 
+/// The reason why a topic with a TRUNCATE is not a table.
+pub const UNORDERED_TRUNCATE: &str =
+    "a TRUNCATE has no order among the records of other partitions; use a topic with one partition";
+
 /// Consecutive records of one partition.
 #[derive(Clone, Copy)]
 pub struct Input<'a> {
@@ -22,6 +26,10 @@ pub struct Input<'a> {
     pub records: &'a [Record],
     /// A row for each record, with the topic's columns in [`Dataflow::inputs`].
     pub rows: &'a RecordBatch,
+    /// In a step without records, how many keys of each table a TRUNCATE removes. Otherwise 0.
+    pub truncated_keys: usize,
+    /// Whether the first record is a TRUNCATE, which earlier steps have applied.
+    pub is_truncate: bool,
 }
 
 pub(crate) struct Node {
@@ -46,6 +54,8 @@ pub struct Dataflow {
     pub tables: BTreeSet<String>,
     /// The last thing that was odd about a record, as a message for the user.
     pub warning: Option<&'static str>,
+    /// Whether the last step has left keys that its TRUNCATE must remove.
+    pub is_truncating: bool,
 }
 
 impl Dataflow {
@@ -84,6 +94,7 @@ impl Dataflow {
         emit: impl FnOnce(&mut StateStore, Changes) -> Result<()>,
     ) -> Result<()> {
         let mut times = Vec::new();
+        self.is_truncating = false;
         store.atomically(|store| {
             let mut stack = Vec::<Changes>::new();
             for (index, node) in self.nodes.iter_mut().enumerate() {
@@ -103,6 +114,7 @@ impl Dataflow {
                     watermark,
                     last_time: None,
                     warning: None,
+                    is_truncating: false,
                 };
                 stack.push(
                     match input.is_some()
@@ -114,6 +126,7 @@ impl Dataflow {
                     },
                 );
                 times.push(step.last_time);
+                self.is_truncating |= step.is_truncating;
                 self.warning = step.warning.or(self.warning);
             }
             emit(store, stack.pop().expect("a plan has a root"))

@@ -22,7 +22,7 @@ impl Catalog {
     /// Returns whether a key of `serve` configures the services.
     pub fn is_services_key(&self, key: &str) -> bool {
         let prefix = key.split('-').next().unwrap_or_default();
-        prefix == "services" || self.names.contains(&prefix)
+        prefix == "services" || self.keys.iter().any(|it| it.name == key)
     }
 
     /// Returns the service `name`. The error is a message for the user.

@@ -21,7 +21,7 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 ///
 /// It is validated in the broker's process, so that a mistake fails the startup, and runs in the services process.
 pub trait Service: Sync {
-    /// Returns the name in `--services`: one word, with which all of the service's keys begin.
+    /// Returns the name in `--services`: one word, with which most of the service's keys begin.
     fn name(&self) -> &'static str;
 
     /// Returns the service's configuration keys. The host applies these, of which only the first is required:

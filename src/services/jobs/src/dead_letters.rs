@@ -228,17 +228,23 @@ fn parse_header<T: FromStr>(record: &Record, name: &str) -> Option<T> {
 }
 
 /// The job that has rejected a record, and the record's partition.
-pub(crate) struct DeadLetterOrigin<'a> {
-    pub(crate) job: &'a str,
-    pub(crate) job_id: Uuid,
-    pub(crate) topic: &'a str,
-    pub(crate) topic_id: Uuid,
-    pub(crate) partition: i32,
+pub struct DeadLetterOrigin<'a> {
+    /// The job's name.
+    pub job: &'a str,
+    /// Its ID.
+    pub job_id: Uuid,
+    /// The record's topic.
+    pub topic: &'a str,
+    /// That topic's ID.
+    pub topic_id: Uuid,
+    /// The record's partition.
+    pub partition: i32,
 }
 
 impl DeadLetterOrigin<'_> {
     /// Returns a copy of a record with its origin and error. It has the current time, so that retention does not remove it early.
-    pub(crate) fn dead_letter(&self, record: &Record, reason: &str) -> Record {
+    #[must_use]
+    pub fn dead_letter(&self, record: &Record, reason: &str) -> Record {
         let mut record = record.clone();
         let added = [
             (header::JOB, self.job.to_owned()),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-use tailwater_analytics_api::{Job, JobKind, JobSpec};
+use tailwater_analytics_api::{ConnectorConfig, Job, JobKind, JobSpec, TargetState};
 use tailwater_service::{Caller, lock};
 use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
@@ -65,6 +65,34 @@ impl JobDirectory {
     /// Creates a job for `caller`, with the checks and errors of the HTTP API.
     pub async fn create(&self, caller: &Caller, spec: JobSpec) -> Result<(), JobError> {
         Box::pin(self.request(caller, spec.kind()).await?.create(spec)).await
+    }
+
+    /// Changes a connector's job for `caller`, with the checks and errors of the HTTP API. It is a conflict if the connector's
+    /// properties are no longer `old`.
+    pub async fn alter_connector(
+        &self,
+        caller: &Caller,
+        old: &ConnectorConfig,
+        spec: JobSpec,
+    ) -> Result<(), JobError> {
+        let request = self.request(caller, spec.kind()).await?;
+        let job = request.controlled("alter", &spec.name).await?;
+        Box::pin(request.alter(&job, spec, Some(old))).await
+    }
+
+    /// Restarts a job for `caller`, in another state if there is a `target`, with the checks and errors of the HTTP API.
+    pub async fn restart(
+        &self,
+        caller: &Caller,
+        job: &JobSpec,
+        target: Option<TargetState>,
+    ) -> Result<(), JobError> {
+        Box::pin(
+            self.request(caller, job.kind())
+                .await?
+                .restart(&job.name, target),
+        )
+        .await
     }
 
     /// Deletes a job for `caller`, with the checks and errors of the HTTP API.

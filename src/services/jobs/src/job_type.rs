@@ -64,6 +64,11 @@ pub trait JobWriter: Send {
         None
     }
 
+    /// Returns whether no commit may have a record of one partition without the older records of the others.
+    fn needs_time_order(&self) -> bool {
+        false
+    }
+
     /// Returns how many of the last `records`, a few at most, must be written together with the one after them.
     fn incomplete_records(&self, _records: &[Record]) -> usize {
         0
@@ -72,6 +77,11 @@ pub trait JobWriter: Send {
     /// Adds records to the next commit, and returns those that it cannot process, in order. If
     /// [`JobContext::stops_at_rejection`], it must not add any record after the first of them.
     async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<Vec<Rejection>, JobError>;
+
+    /// Returns where the last `write` has ended, if before the end of its chunk.
+    fn take_interruption(&mut self) -> Option<Interruption> {
+        None
+    }
 
     /// Makes the added records, possibly none, durable and visible, atomically with the `offsets` of all partitions. It
     /// must fail with [`JobError::Unavailable`] if another writer has moved the offsets.
@@ -82,6 +92,15 @@ pub trait JobWriter: Send {
     async fn maintain(&mut self, _log_start: &Offsets) -> Result<(), JobError> {
         Ok(())
     }
+}
+
+/// The early end of a write, after which the runtime commits. Without this, a slow or failing output would repeat whole chunks.
+#[derive(Debug)]
+pub struct Interruption {
+    /// The position in [`RecordChunk::records`] of the first record that is neither written nor rejected.
+    pub index: usize,
+    /// The error that then ends the session, if any.
+    pub error: Option<JobError>,
 }
 
 /// A record that a writer cannot process.

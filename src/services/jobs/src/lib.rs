@@ -36,13 +36,15 @@ mod scheduler;
 mod secrets;
 mod session;
 mod state;
+mod time_order;
 mod topics;
 mod validation;
 mod worker;
 
+pub use dead_letters::DeadLetterOrigin;
 pub use directory::{JobDirectory, PlacedJob};
 pub use error::JobError;
-pub use job_type::{JobContext, JobType, JobWriter, Rejection};
+pub use job_type::{Interruption, JobContext, JobType, JobWriter, Rejection};
 pub use peers::Peers;
 pub use processing::{
     InputPartition, Inputs, Outputs, Prepared, Processed, Processor, ProcessorContext,
@@ -50,6 +52,7 @@ pub use processing::{
 };
 pub use runtime::{CredentialsLoader, JobRuntime, JobsConfig};
 pub use secrets::Secrets;
+pub use topics::matches as matches_pattern;
 pub use validation::is_encrypted;
 pub use worker::{SettingsLoader, WorkerCommand, WorkerLogin};
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use tailwater_analytics_api::{
     ErrorPolicy, JobKind, JobOutput, JobSpec, JobState, LineageEdge, LineageNode, NodeKind,
+    PipelineOutput,
 };
 use tailwater_client::{Client, Tokio};
 use tailwater_security::Operation;
@@ -25,20 +26,30 @@ fn node(kind: NodeKind, name: &str) -> LineageNode {
 
 fn job_edges<'a>(spec: &JobSpec, inputs: impl IntoIterator<Item = &'a str>) -> Vec<LineageEdge> {
     let job = node(NodeKind::Job(spec.kind()), &spec.name);
-    let table = if let JobOutput::Sink(sink) = &spec.output {
-        Some(node(NodeKind::Table, &sink.destination()))
-    } else {
-        None
+    let table = match (&spec.output, spec.pipeline().map(|it| &it.output)) {
+        (JobOutput::Sink(sink), _) | (_, Some(PipelineOutput::Lake(sink))) => {
+            Some(node(NodeKind::Table, &sink.destination()))
+        }
+        (_, None | Some(PipelineOutput::Topic(_))) => None,
+        (_, Some(output)) => Some(node(NodeKind::External, &output.summary())),
     };
+    let source = spec
+        .pipeline()
+        .filter(|_| spec.topic.is_empty())
+        .map(|it| node(NodeKind::External, &it.source.summary()));
     let outputs = spec
         .written_topics()
         .into_iter()
         .map(|it| node(NodeKind::Topic, &it))
         .chain(table);
-    let inputs = inputs.into_iter().map(|it| LineageEdge {
-        from: node(NodeKind::Topic, it),
-        to: job.clone(),
-    });
+    let inputs = inputs
+        .into_iter()
+        .map(|it| node(NodeKind::Topic, it))
+        .chain(source)
+        .map(|from| LineageEdge {
+            from,
+            to: job.clone(),
+        });
     inputs
         .chain(outputs.map(|to| LineageEdge {
             from: job.clone(),
@@ -85,6 +96,17 @@ pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobE
     let others = jobs.iter().filter(|it| {
         (it.settings.spec.kind(), &it.settings.spec.name) != (spec.kind(), &spec.name)
     });
+    if spec.capture().is_some()
+        && others
+            .clone()
+            .map(|it| &it.settings.spec)
+            .any(|it| it.name == spec.name && it.capture().is_some())
+    {
+        return Err(JobError::Invalid(format!(
+            "another job that reads a database has the name {}, and they would share a publication: use another name",
+            spec.name
+        )));
+    }
     let mut pairs = others
         .clone()
         .flat_map(|it| [(spec, &it.settings.spec), (&it.settings.spec, spec)]);
@@ -117,8 +139,8 @@ pub(crate) fn check_flows(jobs: &[StoredJob], spec: &JobSpec) -> Result<(), JobE
         .find(|it| it.to == job)
     {
         Some(last) => Err(JobError::Invalid(format!(
-            "{} {} would make a cycle: what it writes comes back to it through topic {}",
-            job.kind, job.name, last.from.name
+            "{} {} would make a cycle: what it writes comes back to it through {} {}",
+            job.kind, job.name, last.from.kind, last.from.name
         ))),
         None => Ok(()),
     }

@@ -4,7 +4,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use std::sync::atomic::Ordering;
-use tailwater_analytics_api::{JobKind, JobSpec, JobState, JobStatus};
+use tailwater_analytics_api::{JobKind, JobSpec, JobState, JobStatus, SourceStatus};
 use tailwater_service::ServiceContext;
 
 type Labels = [(&'static str, String); 2];
@@ -69,18 +69,18 @@ impl JobMetrics {
         );
         context.register_metric(
             "job_source_lag_bytes",
-            "Size of the database's log that a running capture has not committed yet",
+            "Size of the database's log that a capture has not committed yet",
             metrics.lag_bytes.clone(),
         );
         context.register_metric(
             "job_source_retained_bytes",
-            "Size of the log that the database retains for a running capture",
+            "Size of the log that the database retains for a capture",
             metrics.retained_bytes.clone(),
         );
         metrics
     }
 
-    pub(crate) fn update(&self, spec: &JobSpec, status: &JobStatus) {
+    pub(crate) fn update(&self, spec: &JobSpec, status: &JobStatus, source: Option<&SourceStatus>) {
         let labels = labels(spec);
         if spec.kind() != JobKind::Cdc {
             self.lag.get_or_create(&labels).set(status.lag());
@@ -88,10 +88,6 @@ impl JobMetrics {
         self.failing
             .get_or_create(&labels)
             .set(matches!(status.state, JobState::Retrying | JobState::Failed).into());
-        let source = status
-            .source
-            .as_ref()
-            .filter(|_| status.state == JobState::Running);
         for (gauges, bytes) in [
             (&self.state_bytes, status.state_bytes),
             (&self.lag_bytes, source.and_then(|it| it.lag_bytes())),
@@ -108,7 +104,10 @@ impl JobMetrics {
         for (counters, count) in [
             (&self.late, status.records_late),
             (&self.written, status.records_written),
-            (&self.rejected, status.records_rejected),
+            (
+                &self.rejected,
+                status.records_rejected + status.before_buffer.as_ref().map_or(0, |it| it.0),
+            ),
             (&self.overflowed, status.records_overflowed),
         ] {
             counters

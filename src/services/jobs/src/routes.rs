@@ -12,7 +12,9 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use tailwater_analytics_api::{Job, JobKind, JobSpec, LineageEdge, ResumeRequest, StartPosition};
+use tailwater_analytics_api::{
+    ConnectorConfig, Job, JobKind, JobSpec, LineageEdge, ResumeRequest, StartPosition, TargetState,
+};
 use tailwater_client::Record;
 use tailwater_security::Operation;
 use tailwater_service::{Caller, ServiceError};
@@ -85,6 +87,11 @@ async fn status(request: JobRequest, Path(name): Path<String>) -> Result<Json<Jo
 
 async fn create(request: JobRequest, body: Bytes) -> Result<(StatusCode, Json<Job>)> {
     let spec = request.parse_spec(&body)?;
+    if spec.connector.is_some() {
+        return Err(JobError::Invalid(
+            "only a request to /connectors can set `connector`".to_owned(),
+        ));
+    }
     let name = spec.name.clone();
     Box::pin(request.create(spec)).await?;
     Ok((StatusCode::CREATED, request.respond(&name).await?))
@@ -93,54 +100,45 @@ async fn create(request: JobRequest, body: Bytes) -> Result<(StatusCode, Json<Jo
 async fn alter(request: JobRequest, Path(name): Path<String>, body: Bytes) -> Result<Json<Job>> {
     let job = request.controlled("alter", &name).await?;
     let mut spec = request.parse_spec(&body)?;
-    if let Some(setting) = job.settings.spec.immutable_difference(&spec) {
+    let old = &job.settings.spec;
+    spec.connector.clone_from(&old.connector);
+    // A request for a snapshot changes no setting.
+    if let Some(connector) = old
+        .connector
+        .as_ref()
+        .filter(|_| old.settings() != spec.settings())
+    {
         return Err(JobError::Invalid(format!(
-            "cannot change the {setting} of {} {name}: delete it and create a new one",
-            request.kind
+            "{} {name} belongs to a connector: use `tailwater connectors alter {}`",
+            request.kind, connector.name
         )));
     }
-    let records = request
-        .check("alter", &mut spec, Some(&job.settings.spec))
-        .await?
-        .records;
-    let (_, client) = Box::pin(validation::prepare(
-        &request.runtime,
-        &request.caller,
-        job.id,
-        &job.definition.owner,
-        &spec,
-    ))
-    .await?;
-    if !records.is_empty() {
-        Box::pin(provision::store(client, spec.state_topic(job.id), &records)).await?;
-    }
-    request
-        .change("alter", &job, |settings| settings.spec = spec)
-        .await
+    Box::pin(request.alter(&job, spec, old.connector.as_ref().map(|it| &it.config))).await?;
+    request.respond(&name).await
 }
 
 async fn pause(request: JobRequest, Path(name): Path<String>) -> Result<Json<Job>> {
-    let job = request.controlled("pause", &name).await?;
-    request
-        .change("pause", &job, |settings| settings.is_paused = true)
-        .await
+    request.restart(&name, Some(TargetState::Paused)).await?;
+    request.respond(&name).await
 }
 
 async fn resume(request: JobRequest, Path(name): Path<String>, body: Bytes) -> Result<Json<Job>> {
     let job = request.controlled("resume", &name).await?;
     let (spec, mut skipped) = (&job.settings.spec, None);
     if !body.is_empty() && parse::<ResumeRequest>(&body)?.skip_deleted {
-        let topics = Box::pin(validation::snapshots(&request.caller, spec)).await?;
+        let topics = Box::pin(validation::snapshots(&request.caller, spec, Some(job.id))).await?;
         skipped = Some(offsets_to_store(spec, &topics, StartPosition::Earliest));
     }
     request
         .change("resume", &job, |settings| {
-            settings.is_paused = false;
+            settings.set_target(TargetState::Running);
             if let Some(skipped) = skipped {
                 (settings.skip_to, settings.skip_to_by_topic) = skipped;
             }
+            Ok(())
         })
-        .await
+        .await?;
+    request.respond(&name).await
 }
 
 /// Returns the offsets at one end of a job's only topic, or else those of each of its topics by ID.
@@ -263,8 +261,11 @@ impl JobRequest {
             own_topics,
             plan: prepared.plan.into(),
             initial: Arc::new(Settings {
+                is_paused: spec
+                    .connector
+                    .as_ref()
+                    .is_some_and(|it| it.target != TargetState::Running),
                 spec,
-                is_paused: false,
                 skip_to: Offsets::new(),
                 skip_to_by_topic: BTreeMap::new(),
             }),
@@ -282,6 +283,55 @@ impl JobRequest {
         stored
     }
 
+    pub(crate) async fn alter(
+        &self,
+        job: &StoredJob,
+        mut spec: JobSpec,
+        based_on: Option<&ConnectorConfig>,
+    ) -> Result<()> {
+        let name = &job.settings.spec.name;
+        if let Some(setting) = job.settings.spec.immutable_difference(&spec) {
+            return Err(JobError::Invalid(format!(
+                "cannot change the {setting} of {} {name}: delete it and create a new one",
+                self.kind
+            )));
+        }
+        let records = self
+            .check("alter", &mut spec, Some(&job.settings.spec))
+            .await?
+            .records;
+        let (_, client) = Box::pin(validation::prepare(
+            &self.runtime,
+            &self.caller,
+            job.id,
+            &job.definition.owner,
+            &spec,
+        ))
+        .await?;
+        if !records.is_empty() {
+            Box::pin(provision::store(client, spec.state_topic(job.id), &records)).await?;
+        }
+        self.change("alter", job, |settings| settings.set_spec(spec, based_on))
+            .await
+    }
+
+    /// Restarts a job, in another state if there is a `target`.
+    pub(crate) async fn restart(&self, name: &str, target: Option<TargetState>) -> Result<()> {
+        let operation = match target {
+            None => "restart",
+            Some(TargetState::Running) => "resume",
+            Some(_) => "pause",
+        };
+        let job = self.controlled(operation, name).await?;
+        self.change(operation, &job, |settings| {
+            if let Some(target) = target {
+                settings.set_target(target);
+            }
+            Ok(())
+        })
+        .await
+    }
+
     async fn store_definition(
         &self,
         id: Uuid,
@@ -290,11 +340,14 @@ impl JobRequest {
     ) -> Result<()> {
         let (_changing, spec) = (self.runtime.changing.lock().await, &definition.initial.spec);
         self.check_room(&spec.name, &definition.owner, is_limited)?;
+        let check_connector = || self.runtime.state().check_connector(id, spec);
+        check_connector()?;
         self.write("create", spec, definition.record(id)).await?;
         // Another instance may have created the same name first.
-        match self.runtime.state().find(self.kind, &spec.name) {
+        let winner = self.runtime.state().find(self.kind, &spec.name);
+        match winner {
             Some(job) if job.id != id => Err(self.already_exists(&spec.name)),
-            _ => Ok(()),
+            _ => check_connector(),
         }
     }
 
@@ -330,9 +383,11 @@ impl JobRequest {
                 }
             }
             // A running job would leave a transaction open, or create the topics again.
-            let _paused = self
-                .change("pause", &job, |settings| settings.is_paused = true)
-                .await?;
+            self.change("pause", &job, |settings| {
+                settings.set_target(TargetState::Paused);
+                Ok(())
+            })
+            .await?;
             self.runtime
                 .processor_type(self.kind)
                 .release(job.id, &job.settings.spec)
@@ -355,16 +410,18 @@ impl JobRequest {
         old: Option<&JobSpec>,
     ) -> Result<Prepared> {
         let mut prepared = Prepared::default();
-        if matches!(self.kind, JobKind::Transform | JobKind::Cdc) {
+        spec.derive_topics();
+        if self.kind.is_processor() && self.kind != JobKind::View {
             // The caller is authorized before a program is parsed or a host is contacted. Planning a view does that itself.
             validation::check_spec(&self.runtime, spec)?;
             access::check_settings(&self.caller, operation, spec).await?;
         }
-        if self.kind == JobKind::Cdc {
+        if spec.capture().is_some() && old.is_none() {
             // Preparing it changes the database.
-            if old.is_none() {
-                self.check_room(&spec.name, self.caller.name(), false)?;
-            }
+            self.check_room(&spec.name, self.caller.name(), false)?;
+            lineage::check_flows(&self.runtime.state().jobs(), spec)?;
+        }
+        if self.kind == JobKind::Cdc {
             Box::pin(provision::check_unused(
                 &mut *self.caller.client().await?,
                 spec,
@@ -392,7 +449,7 @@ impl JobRequest {
 
     fn parse_spec(&self, body: &[u8]) -> Result<JobSpec> {
         // Only a module may be large. Its Base64 has none of the characters that make JSON grow when it is parsed.
-        let has_module = self.kind == JobKind::Transform
+        let has_module = matches!(self.kind, JobKind::Transform | JobKind::Pipeline)
             && body.iter().filter(|it| b",[{".contains(it)).count() < BODY_BYTES_MAX;
         let spec: JobSpec = if has_module {
             parse_any_size(body)?
@@ -449,7 +506,7 @@ impl JobRequest {
         }
     }
 
-    async fn controlled(&self, operation: &str, name: &str) -> Result<StoredJob> {
+    pub(crate) async fn controlled(&self, operation: &str, name: &str) -> Result<StoredJob> {
         let job = self.visible(name).await?;
         access::check_control(&self.runtime, &self.caller, operation, &job).await?;
         Ok(job)
@@ -474,7 +531,11 @@ impl JobRequest {
         }
         let names = topics::known(&job.spec, &job.status);
         let may_read = access::may_read(&self.caller, &names).await?;
-        let snapshots = Box::pin(validation::snapshots(&self.caller, &stored.settings.spec));
+        let snapshots = Box::pin(validation::snapshots(
+            &self.caller,
+            &stored.settings.spec,
+            Some(stored.id),
+        ));
         if !may_read {
             // These can quote records.
             for message in [&mut job.status.error, &mut job.status.warning]
@@ -524,8 +585,8 @@ impl JobRequest {
         &self,
         operation: &str,
         job: &StoredJob,
-        edit: impl FnOnce(&mut Settings),
-    ) -> Result<Json<Job>> {
+        edit: impl FnOnce(&mut Settings) -> Result<()>,
+    ) -> Result<()> {
         let name = &job.settings.spec.name;
         let current = || {
             self.runtime
@@ -536,7 +597,7 @@ impl JobRequest {
         let changing = self.runtime.changing.lock().await;
         let mut settings =
             Settings::clone(&current().ok_or_else(|| self.not_found(name))?.settings);
-        edit(&mut settings);
+        edit(&mut settings)?;
         self.write(operation, &settings.spec, settings.record(job.id))
             .await?;
         drop(changing);
@@ -546,6 +607,6 @@ impl JobRequest {
         {
             sleep(CONFIRMATION_INTERVAL).await;
         }
-        self.respond(name).await
+        Ok(())
     }
 }

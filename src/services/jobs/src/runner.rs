@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tailwater_analytics_api::{JobState, JobStatus};
+use tailwater_analytics_api::{JobState, JobStatus, SourceStatus};
 use tailwater_service::lock;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -29,6 +29,11 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
 const SESSIONS_MAX: usize = 100;
 /// Maximum size of the partitions in a stored status, which must fit in a record.
 const REPORTED_BYTES_MAX: usize = 900_000;
+/// The time between requests to the database of a capture that is not running, and between looks at its state.
+const SOURCE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+const STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Limits those requests, so that unreachable databases leave threads for the requests of users. Others wait in FIFO order.
+static SOURCE_REFRESHES: Semaphore = Semaphore::const_new(8);
 /// Time allowed for the last commit of a job that is paused or changed.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -37,6 +42,8 @@ pub(crate) struct RunningJob {
     runner: Arc<Runner>,
     /// Empty if the job is paused, or its task has ended.
     task: JoinSet<()>,
+    /// The task of [`Runner::monitor_source`].
+    _monitor: JoinSet<()>,
 }
 
 impl RunningJob {
@@ -68,6 +75,7 @@ impl RunningJob {
             status: Mutex::new(status),
             pending: Mutex::new(pending),
             states: Mutex::default(),
+            stopped_source: Mutex::default(),
             sessions: Semaphore::new(SESSIONS_MAX),
             takes_turns: AtomicBool::new(false),
             committing: tokio::sync::Mutex::default(),
@@ -78,7 +86,24 @@ impl RunningJob {
         if starts {
             task.spawn(Arc::clone(&runner).run());
         }
-        Self { runner, task }
+        let mut monitor = JoinSet::new();
+        if runner.job.settings.spec.capture().is_some() {
+            monitor.spawn(Arc::clone(&runner).monitor_source());
+        }
+        Self {
+            runner,
+            task,
+            _monitor: monitor,
+        }
+    }
+
+    /// Returns the recent state of a capture's database, whether or not the job is running.
+    pub(crate) fn source(&self) -> Option<SourceStatus> {
+        let status = lock(&self.runner.status);
+        match status.state {
+            JobState::Running => status.source.clone(),
+            _ => lock(&self.runner.stopped_source).clone(),
+        }
     }
 
     pub(crate) fn job(&self) -> &StoredJob {
@@ -137,6 +162,8 @@ pub(crate) struct Runner {
     pub(crate) is_topic_deleted: AtomicBool,
     /// The state and the error of the work on each topic. The job's are those of the worst.
     states: Mutex<BTreeMap<String, (JobState, Option<String>)>>,
+    /// What the database of a capture has said since the job stopped running. Locked after `status`.
+    stopped_source: Mutex<Option<SourceStatus>>,
     sessions: Semaphore,
     /// Whether the job has more topics than sessions, so that each session must end after a while.
     pub(crate) takes_turns: AtomicBool,
@@ -213,6 +240,27 @@ impl Runner {
         self.runtime.changed.notify_one();
     }
 
+    /// Asks the database for the lag and the retained log while no worker reports them.
+    async fn monitor_source(self: Arc<Self>) {
+        loop {
+            sleep(STATE_POLL_INTERVAL).await;
+            if lock(&self.status).state == JobState::Running {
+                *lock(&self.stopped_source) = None;
+                continue;
+            }
+            let permit = SOURCE_REFRESHES.acquire().await;
+            let mut job = self.runtime.state().describe(&self.job);
+            job.status.clone_from(&lock(&self.status));
+            self.runtime
+                .processor_type(job.spec.kind())
+                .refresh(self.job.id, &mut job)
+                .await;
+            *lock(&self.stopped_source) = job.status.source;
+            drop(permit);
+            sleep(SOURCE_REFRESH_INTERVAL).await;
+        }
+    }
+
     async fn run(self: Arc<Self>) {
         tokio::select! {
             () = self.run_topics() => {}
@@ -223,7 +271,12 @@ impl Runner {
 
     async fn run_topics(self: &Arc<Self>) {
         let spec = &self.job.settings.spec;
-        if !spec.has_several_topics() || spec.kind().is_processor() {
+        if let Some(buffer) = spec.buffer_topic(self.job.id) {
+            lock(&self.states)
+                .extend([&spec.topic, &buffer].map(|it| (it.clone(), (JobState::Starting, None))));
+            tokio::join!(self.run_sessions(&spec.topic), self.run_sessions(&buffer));
+            return;
+        } else if !spec.has_several_topics() || spec.kind().is_processor() {
             return self.run_sessions(&spec.topic).await;
         }
         let (mut tasks, mut running, mut login) = (JoinSet::new(), BTreeSet::new(), None);
@@ -298,6 +351,7 @@ impl Runner {
     async fn run_sessions(&self, topic: &str) {
         let mut backoff = BACKOFF_MIN;
         let spec = &self.job.settings.spec;
+        let is_worker = spec.kind().is_processor() && topic == spec.topic;
         while !self.is_stopping() {
             let permit = self.sessions.acquire().await;
             if self.is_stopping() {
@@ -305,7 +359,7 @@ impl Runner {
             }
             let started = Instant::now();
             let session = Box::pin(async {
-                match spec.kind().is_processor() {
+                match is_worker {
                     true => Box::pin(supervisor::run(self)).await,
                     false => Session::open(self, topic).await?.run().await,
                 }
@@ -323,6 +377,14 @@ impl Runner {
                     if !topics::is_named(spec, topic) && !spec.kind().is_processor() =>
                 {
                     return self.forget(topic);
+                }
+                // A pipeline's output still gets the records that are in its buffer.
+                Err(error) if is_worker && error.is_permanent() => {
+                    return self.set_state(
+                        topic,
+                        JobState::Failed,
+                        Some(shorten(&error.to_string())),
+                    );
                 }
                 // Probably the writer of another of the job's topics has added columns.
                 Err(JobError::Conflict(_))

@@ -121,6 +121,7 @@ impl Scheduler {
                 Heartbeat {
                     url: url.clone(),
                     runs_processors: true,
+                    runs_pipelines: true,
                     seen: Instant::now(),
                 }
                 .record(instance),
@@ -159,9 +160,11 @@ impl Scheduler {
             *running = start(last.status, last.pending);
         }
         let report = running.report();
-        self.runtime
-            .metrics
-            .update(&job.settings.spec, &report.status);
+        self.runtime.metrics.update(
+            &job.settings.spec,
+            &report.status,
+            running.source().as_ref(),
+        );
         (job.has_fenced_report || job.report.as_deref() != Some(&report))
             .then(|| report.record(job.id))
     }

@@ -7,17 +7,22 @@ use tailwater_security::tls::Secret;
 use crate::JobError;
 use crate::validation::check_name;
 
-/// A directory with one file for each secret, as Docker and Kubernetes mount them. Jobs can read no other file.
+/// A directory with one file for each secret, as Docker and Kubernetes mount them. Jobs can read other files only in the
+/// directories that the operator has listed.
 #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
 pub struct Secrets {
     directory: Option<PathBuf>,
+    source_directories: Vec<PathBuf>,
 }
 
 impl Secrets {
     /// Uses the files in `directory`. Without one there are no secrets.
     #[must_use]
     pub fn new(directory: Option<PathBuf>) -> Self {
-        Self { directory }
+        Self {
+            directory,
+            source_directories: Vec::new(),
+        }
     }
 
     /// Reads a secret, without trailing line breaks.
@@ -33,7 +38,31 @@ impl Secrets {
         }
     }
 
-    pub(crate) fn path(&self, name: &str) -> Result<PathBuf, JobError> {
+    /// Lets jobs copy the files below `source_directories`, unless they are secrets.
+    #[must_use]
+    pub fn with_source_directories(self, source_directories: Vec<PathBuf>) -> Self {
+        Self {
+            source_directories,
+            ..self
+        }
+    }
+
+    /// Returns whether a job may copy what is at a canonical path.
+    #[must_use]
+    pub fn allows_source(&self, path: &std::path::Path) -> bool {
+        let contains = |directory: &PathBuf| {
+            directory
+                .canonicalize()
+                .is_ok_and(|it| path.starts_with(it))
+        };
+        self.source_directories.iter().any(contains) && !self.directory.iter().any(contains)
+    }
+
+    /// Returns the file of a secret.
+    ///
+    /// # Errors
+    /// Fails if the name is invalid or there is no directory.
+    pub fn path(&self, name: &str) -> Result<PathBuf, JobError> {
         check_name("secret", name)?;
         let missing = || {
             JobError::Invalid(format!(

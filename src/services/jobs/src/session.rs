@@ -14,6 +14,7 @@ use crate::counts::{CommitId, RecordCounts};
 use crate::dead_letters::DeadLetters;
 use crate::login::OwnerLogin;
 use crate::runner::Runner;
+use crate::time_order::TimeOrder;
 use crate::topics;
 use crate::{JobContext, JobError, JobWriter, Rejection, now_ms, shorten};
 
@@ -32,6 +33,8 @@ pub(crate) struct Session<'a> {
     context: JobContext,
     mirrors_topic: bool,
     reader: TopicReader,
+    /// Present if the writer needs it and the topic has several partitions.
+    order: Option<TimeOrder>,
     writer: Box<dyn JobWriter>,
     dead_letters: Option<DeadLetters>,
     committed: Offsets,
@@ -56,10 +59,12 @@ impl<'a> Session<'a> {
             Ordering::Relaxed,
         );
         let topic = topic?;
-        let is_one_of_several = spec.has_several_topics();
+        let buffer_id = job.definition.own_topics.get(name);
+        let is_one_of_several = spec.has_several_topics() && buffer_id.is_none();
         if !job.definition.had_topic(topic.id)
             && !job_type.mirrors_topic()
             && topics::is_named(spec, name)
+            || buffer_id.is_some_and(|it| *it != topic.id)
         {
             let error = SourceError::Recreated(topic.name);
             return Err(JobError::Fatal(format!(
@@ -95,6 +100,7 @@ impl<'a> Session<'a> {
             mirrors_topic: job_type.mirrors_topic(),
             reader: TopicReader::new(login.client, &context.topic),
             context,
+            order: None,
             dead_letters: None,
             committed,
             positions: Offsets::new(),
@@ -116,6 +122,7 @@ impl<'a> Session<'a> {
         if self.runner.state_of(&name) == JobState::Starting {
             self.runner.set_state(&name, JobState::Running, None);
         }
+        self.trim_buffer(self.committed.get(&0).copied()).await?;
         let began = Instant::now();
         let is_turn_over =
             || self.runner.takes_turns.load(Ordering::Relaxed) && began.elapsed() >= TURN;
@@ -126,11 +133,21 @@ impl<'a> Session<'a> {
                     Err(error) => return self.commit_and_fail(error.into()).await,
                 }
             }
-            match self.reader.poll(POLL_WAIT).await {
+            let polled = match &mut self.order {
+                Some(order) => {
+                    Box::pin(order.poll(&mut self.reader, &self.positions, POLL_WAIT)).await
+                }
+                None => self.reader.poll(POLL_WAIT).await.map(Vec::from_iter),
+            };
+            match polled {
                 // A record that was produced after the job was paused must not be written.
-                Ok(Some(chunk)) if !self.runner.is_stopping() => {
-                    let chunk = self.whole_changes(chunk);
-                    self.write(Arc::new(chunk)).await?
+                Ok(round) if !self.runner.is_stopping() => {
+                    let is_divisible =
+                        round.iter().filter(|it| !it.records.is_empty()).count() == 1;
+                    for chunk in round {
+                        let chunk = self.whole_changes(chunk);
+                        self.write(Arc::new(chunk), is_divisible).await?;
+                    }
                 }
                 Ok(_) => {}
                 // The next session finds the output ahead of the log, and rebuilds it.
@@ -138,6 +155,12 @@ impl<'a> Session<'a> {
                     return self
                         .commit_and_fail(JobError::Unavailable(error.to_string()))
                         .await;
+                }
+                // Another instance may have delivered them, which the next session finds out.
+                Err(SourceError::Deleted { log_start, .. })
+                    if self.is_past_buffer_start(log_start) =>
+                {
+                    return Ok(());
                 }
                 Err(SourceError::Deleted { .. }) if self.mirrors_topic => {
                     self.refresh_due = Instant::now()
@@ -157,6 +180,24 @@ impl<'a> Session<'a> {
             }
         }
         self.commit().await
+    }
+
+    /// Deletes the records of a pipeline's buffer before `offset`. For an output that stores no offsets, this is the commit.
+    async fn trim_buffer(&mut self, offset: Option<i64>) -> Result<(), JobError> {
+        if let Some(offset) = offset.filter(|it| self.is_past_buffer_start(*it)) {
+            Box::pin(
+                self.reader
+                    .client()
+                    .trim(&self.context.topic.name, 0, offset),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether this session reads a buffer, which started before `offset` when the session was opened.
+    fn is_past_buffer_start(&self, offset: i64) -> bool {
+        self.context.spec.pipeline().is_some() && offset > self.context.topic.partitions[&0].start
     }
 
     /// Starts to read new partitions, and moves past deleted records where that is allowed.
@@ -196,6 +237,10 @@ impl<'a> Session<'a> {
                 self.positions.insert(partition, position);
                 self.held.remove(&partition);
                 self.reader.assign(partition, position..i64::MAX);
+                if topic.partitions.len() > 1 && self.writer.needs_time_order() {
+                    self.order = Some(TimeOrder::default());
+                    self.held.clear();
+                }
             }
         }
         let spec = &job.settings.spec;
@@ -216,7 +261,8 @@ impl<'a> Session<'a> {
         chunk
     }
 
-    async fn write(&mut self, chunk: Arc<RecordChunk>) -> Result<(), JobError> {
+    /// Writes a chunk. If `is_divisible`, the records before one that stops the job are committed.
+    async fn write(&mut self, chunk: Arc<RecordChunk>, is_divisible: bool) -> Result<(), JobError> {
         let rejections = match chunk.records.is_empty() {
             true => Vec::new(),
             false => self.writer.write(Arc::clone(&chunk)).await?,
@@ -232,7 +278,11 @@ impl<'a> Session<'a> {
             let error = JobError::Fatal(format!(
                 "{rejection}; to get past it, set --on-error to skip or dead-letter"
             ));
-            return self.commit_and_fail(error).await;
+            return if is_divisible {
+                self.commit_and_fail(error).await
+            } else {
+                Err(error)
+            };
         }
         if let Some(last) = rejections.last() {
             if let Some(topic) = &self.context.spec.dead_letter_topic {
@@ -246,9 +296,25 @@ impl<'a> Session<'a> {
             }
             lock(&self.runner.status).warning = Some(shorten(&self.describe(&chunk, last)));
         }
-        self.positions.insert(chunk.partition, chunk.next_offset);
-        self.counts.written += (chunk.records.len() - rejections.len()) as u64;
+        let interruption = self.writer.take_interruption();
+        let done = interruption
+            .as_ref()
+            .map_or(chunk.records.len(), |it| it.index);
+        let position = chunk
+            .records
+            .get(done)
+            .map_or(chunk.next_offset, |it| it.offset);
+        self.positions.insert(chunk.partition, position);
+        self.counts.written += (done - rejections.len()) as u64;
         self.counts.rejected += rejections.len() as u64;
+        match interruption.map(|it| it.error) {
+            Some(Some(error)) => return self.commit_and_fail(error).await,
+            Some(None) => {
+                self.reader.assign(chunk.partition, position..i64::MAX);
+                self.commit_due = Instant::now();
+            }
+            None => {}
+        }
         Ok(())
     }
 
@@ -282,6 +348,7 @@ impl<'a> Session<'a> {
         let turn = self.runner.committing.lock().await;
         self.writer.commit(&offsets).await?;
         drop(turn);
+        self.trim_buffer(offsets.get(&0).copied()).await?;
         self.runner.complete_commit(id);
         self.committed = offsets;
         self.commit_due = Instant::now() + self.writer.commit_interval();

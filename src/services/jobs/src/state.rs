@@ -8,12 +8,15 @@ use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tailwater_analytics_api::{Job, JobKind, JobOutput, JobSpec, JobState, JobStatus};
+use tailwater_analytics_api::{
+    ConnectorConfig, Job, JobKind, JobOutput, JobSpec, JobState, JobStatus, TargetState,
+};
 use tailwater_client::Record;
 use tailwater_source::Offsets;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use crate::JobError;
 use crate::counts::PendingCommits;
 
 /// A value in the jobs topic.
@@ -38,7 +41,7 @@ pub(crate) trait Entry: Serialize + DeserializeOwned {
     }
 }
 
-/// The immutable part of a job. Of two jobs with the same name, the one with the lower offset exists.
+/// The immutable part of a job. Of two jobs with the same name or connector, the one with the lower offset exists.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Definition {
     /// The name of a principal of type `User`.
@@ -85,6 +88,34 @@ pub(crate) struct Settings {
     pub(crate) skip_to_by_topic: BTreeMap<Uuid, Offsets>,
 }
 
+impl Settings {
+    /// Pauses or resumes the job, and keeps its connector's state in step.
+    pub(crate) fn set_target(&mut self, target: TargetState) {
+        self.is_paused = target != TargetState::Running;
+        if let Some(connector) = &mut self.spec.connector {
+            connector.target = target;
+        }
+    }
+
+    /// Replaces the spec, unless its connector's properties are no longer those that it was `based_on`.
+    pub(crate) fn set_spec(
+        &mut self,
+        mut spec: JobSpec,
+        based_on: Option<&ConnectorConfig>,
+    ) -> Result<(), JobError> {
+        if self.spec.connector.as_ref().map(|it| &it.config) != based_on {
+            return Err(JobError::Conflict(
+                "another request has just changed the connector; retry".to_owned(),
+            ));
+        }
+        if let (Some(new), Some(old)) = (&mut spec.connector, &self.spec.connector) {
+            new.target = old.target;
+        }
+        self.spec = spec;
+        Ok(())
+    }
+}
+
 /// The assignment of a job.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Claim {
@@ -109,6 +140,9 @@ pub(crate) struct Heartbeat {
     /// Whether it can run transforms and views. Earlier versions cannot, and do not even see them.
     #[serde(default)]
     pub(crate) runs_processors: bool,
+    /// Likewise for pipelines, connectors and captures of MySQL.
+    #[serde(default)]
+    pub(crate) runs_pipelines: bool,
     /// When this process read the record. No clocks are compared between hosts.
     #[serde(skip, default = "Instant::now")]
     pub(crate) seen: Instant,
@@ -262,10 +296,16 @@ impl ClusterState {
     pub(crate) fn jobs(&self) -> Vec<StoredJob> {
         let mut definitions: Vec<_> = self.definitions.iter().collect();
         definitions.sort_by_key(|(_, (offset, _))| *offset);
-        let (mut names, mut jobs) = (BTreeSet::new(), Vec::new());
+        let (mut names, mut connectors, mut jobs) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for (&id, (offset, definition)) in definitions {
             let spec = &definition.initial.spec;
-            if !names.insert((spec.kind(), &spec.name)) || !self.is_readable(id) {
+            if !names.insert((spec.kind(), &spec.name))
+                || spec
+                    .connector
+                    .as_ref()
+                    .is_some_and(|it| !connectors.insert(&it.name))
+                || !self.is_readable(id)
+            {
                 continue;
             }
             let initial = || (*offset, Arc::clone(&definition.initial));
@@ -291,6 +331,20 @@ impl ClusterState {
             .find(|job| job.settings.spec.kind() == kind && job.settings.spec.name == name)
     }
 
+    /// Fails if the connector in `spec` has another job than `id`.
+    pub(crate) fn check_connector(&self, id: Uuid, spec: &JobSpec) -> Result<(), JobError> {
+        let others = self.jobs().into_iter().filter(|job| job.id != id);
+        let mut names =
+            others.filter_map(|job| Some(job.settings.spec.connector.as_ref()?.name.clone()));
+        match &spec.connector {
+            Some(own) if names.any(|it| it == own.name) => Err(JobError::Conflict(format!(
+                "Connector {} already exists",
+                own.name
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) fn is_local(&self, job: &StoredJob) -> bool {
         job.instance.is_some() && job.instance == self.local_instance
     }
@@ -303,12 +357,19 @@ impl ClusterState {
 
     pub(crate) fn describe(&self, job: &StoredJob) -> Job {
         let instance = job.instance.and_then(|id| self.instances.get(&id));
+        let mut status = job.status();
+        let (rejected, warning) = status.before_buffer.take().unwrap_or_default();
+        status.records_rejected += rejected;
+        status.warning = warning
+            .into_iter()
+            .chain(status.warning)
+            .reduce(|first, second| format!("{first}; {second}"));
         Job {
             id: job.id.to_string(),
             owner: format!("User:{}", job.definition.owner),
             spec: job.settings.spec.clone(),
             instance: instance.map(|(_, heartbeat)| heartbeat.url.clone()),
-            status: job.status(),
+            status,
         }
     }
 
@@ -338,23 +399,28 @@ impl ClusterState {
 
     /// Returns the jobs that `instance` should claim, so that the instances' job counts differ by at most one.
     pub(crate) fn claimable(&self, instance: Uuid) -> Vec<Uuid> {
-        [false, true]
+        [0, 1, 2]
             .map(|it| self.claimable_among(instance, it))
             .concat()
     }
 
-    /// Balances the processors or the other jobs. All versions must reach the same result for the latter.
-    fn claimable_among(&self, instance: Uuid, are_processors: bool) -> Vec<Uuid> {
+    /// Balances the jobs that one `generation` of the service has introduced. All versions that see them must reach the same result.
+    fn claimable_among(&self, instance: Uuid, generation: u8) -> Vec<Uuid> {
         let mut jobs = self.jobs();
-        jobs.retain(|job| match &job.settings.spec.output {
-            // The versions without processors cannot parse such a sink either.
-            JobOutput::Sink(sink) => sink.removes_files() == are_processors,
-            _ => job.settings.spec.kind().is_processor() == are_processors,
+        jobs.retain(|job| {
+            generation
+                == match &job.settings.spec.output {
+                    _ if job.settings.spec.connector.is_some() => 2,
+                    JobOutput::Pipeline(_) => 2,
+                    JobOutput::Cdc(cdc) if cdc.mysql.is_some() => 2,
+                    // The versions without processors cannot parse such a sink either.
+                    JobOutput::Sink(sink) => u8::from(sink.removes_files()),
+                    _ => u8::from(job.settings.spec.kind().is_processor()),
+                }
         });
-        let able = self
-            .instances
-            .iter()
-            .filter(|(_, (_, it))| it.runs_processors || !are_processors);
+        let able = self.instances.iter().filter(|(_, (_, it))| {
+            u8::from(it.runs_processors) + u8::from(it.runs_pipelines) >= generation
+        });
         let count = |id: Uuid| jobs.iter().filter(|job| job.instance == Some(id)).count();
         let mut loads: BTreeMap<Uuid, usize> = able.map(|(id, _)| (*id, count(*id))).collect();
         // Unassigned jobs first, and then sinks, because an index that moves has to be rebuilt.
@@ -444,6 +510,7 @@ mod tests {
         let mut state = ClusterState::default();
         let heartbeat = Heartbeat {
             runs_processors: true,
+            runs_pipelines: true,
             url: String::new(),
             seen: Instant::now(),
         };

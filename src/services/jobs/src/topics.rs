@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use tailwater_analytics_api::{JobKind, JobSpec, JobStatus};
+use tailwater_analytics_api::{JobKind, JobSpec, JobStatus, STATE_TOPIC_PREFIX};
 use tailwater_client::{Client, Tokio};
 use tailwater_security::Operation;
 
@@ -13,7 +13,11 @@ pub(crate) fn selectors(spec: &JobSpec) -> impl Iterator<Item = &str> {
     spec.topic
         .split(',')
         .map(str::trim)
-        .filter(|_| spec.kind() != JobKind::Cdc)
+        .filter(|_| match spec.kind() {
+            JobKind::Cdc => false,
+            JobKind::Pipeline => !spec.topic.is_empty(),
+            _ => true,
+        })
 }
 
 /// Returns the topics that a job names, and the existing ones that its patterns match and the client may read. A pattern
@@ -49,13 +53,14 @@ pub(crate) fn is_named(spec: &JobSpec, topic: &str) -> bool {
     selectors(spec).any(|it| it == topic)
 }
 
-/// Returns the topics that a job names, and those for which it has reported progress.
+/// Returns the topics that a job names, and those for which it has reported progress, except its buffer.
 pub(crate) fn known<'a>(spec: &'a JobSpec, status: &'a JobStatus) -> Vec<&'a str> {
     let named = selectors(spec).filter(|it| !it.contains('*'));
     let matched = status
         .partitions
         .iter()
-        .filter_map(|it| it.topic.as_deref());
+        .filter_map(|it| it.topic.as_deref())
+        .filter(|it| !it.starts_with(STATE_TOPIC_PREFIX));
     Vec::from_iter(BTreeSet::from_iter(named.chain(matched)))
 }
 
@@ -69,7 +74,8 @@ pub(crate) fn unmatched_warning(spec: &JobSpec, status: &JobStatus) -> Option<St
 }
 
 /// Returns whether `name` matches a pattern in which `*` stands for any characters.
-fn matches(pattern: &str, name: &str) -> bool {
+#[must_use]
+pub fn matches(pattern: &str, name: &str) -> bool {
     let Some((head, last)) = pattern.rsplit_once('*') else {
         return pattern == name;
     };

@@ -107,7 +107,7 @@ pub(crate) async fn prepare(
     owner: &str,
     spec: &JobSpec,
 ) -> Result<(Vec<TopicSnapshot>, Client<Tokio>), JobError> {
-    let topics = Box::pin(snapshots(caller, spec)).await?;
+    let topics = Box::pin(snapshots(caller, spec, None)).await?;
     let is_processor = spec.kind().is_processor();
     if !is_processor {
         runtime.job_type(spec.kind()).validate(spec, caller).await?;
@@ -132,7 +132,7 @@ pub(crate) async fn prepare(
         .await?;
     }
     if let Some(dead_letter_topic) = &spec.dead_letter_topic {
-        if !is_processor {
+        if !is_processor || spec.buffer_topic(id).is_some() {
             require(
                 &mut login.client,
                 dead_letter_topic,
@@ -151,15 +151,20 @@ pub(crate) async fn prepare(
     Ok((topics, login.client))
 }
 
-/// Returns the job's topics, as the caller sees them.
+/// Returns the job's topics, as the caller sees them. With the job's ID, they include its buffer.
 pub(crate) async fn snapshots(
     caller: &Caller,
     spec: &JobSpec,
+    id: Option<Uuid>,
 ) -> Result<Vec<TopicSnapshot>, JobError> {
     let (mut client, mut snapshots) = (caller.client().await?, Vec::new());
     let names = topics::resolve(&mut client, spec).await?;
     for name in names {
         snapshots.push(TopicSnapshot::load(&mut client, &name).await?);
+    }
+    if let Some(name) = id.and_then(|it| spec.buffer_topic(it)) {
+        // Not everybody who may see a pipeline may describe its buffer.
+        snapshots.extend(TopicSnapshot::load(&mut client, &name).await);
     }
     Ok(snapshots)
 }

@@ -23,7 +23,7 @@ pub struct WorkerCommand {
 pub type SettingsLoader = fn(&str) -> Result<(Config, Option<RegistryClient>), String>;
 
 /// A worker's brokers and credentials. It therefore does not implement `Debug`.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct WorkerLogin {
     /// See [`WorkerCommand::settings`].
     pub settings: String,

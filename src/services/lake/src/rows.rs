@@ -207,6 +207,15 @@ impl RowDecoder {
                 }
             }
         }
+        // Otherwise the column would turn null in every row that changes.
+        if options.rules.merges
+            && !matches!(misfit, AppendError::Rejected(_))
+            && let Some(reason) = schema.type_conflict(options.registry.as_ref(), record)?
+        {
+            return Ok(Outcome::Rejected(format!(
+                "{reason}, because its type has changed in the source; merge into a new table, and choose the type with --type"
+            )));
+        }
         if schema.arrow().column_with_name(OVERFLOW).is_none() {
             // An existing table gets the column only for a record that it can then hold.
             let extended = schema.with_overflow_column();

@@ -62,6 +62,9 @@ impl SinkWriter {
 
     async fn set_schema(&mut self, schema: SchemaRef) -> Result<()> {
         self.output.flush().await?;
+        if let (Some(merger), Some(old)) = (&self.merger, self.output.committer.schema()) {
+            lock(merger).change_schema(&old, &schema);
+        }
         self.output.committer.set_schema(schema).await?;
         self.use_table_schema()
     }
@@ -135,6 +138,10 @@ impl JobWriter for SinkWriter {
 
     fn take_rewritten_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.output.rewritten_bytes)
+    }
+
+    fn needs_time_order(&self) -> bool {
+        self.merger.is_some()
     }
 
     fn incomplete_records(&self, records: &[Record]) -> usize {

@@ -24,7 +24,7 @@ mod snapshot;
 
 pub use decoder::{DecodedValue, ValueDecoder, caller_registry};
 pub use error::SourceError;
-pub use reader::{RecordChunk, TopicReader};
+pub use reader::{RecordChunk, TopicReader, detach};
 pub use search::{ScoredRecord, TopicSearch};
 pub use snapshot::{Offsets, TopicSnapshot};
 pub use tailwater_client::Record;

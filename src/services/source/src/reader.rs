@@ -35,6 +35,22 @@ pub struct RecordChunk {
     pub next_offset: i64,
 }
 
+/// Copies a record's bytes, so that keeping it does not keep its whole fetch response.
+#[must_use]
+pub fn detach(mut record: Record) -> Record {
+    let headers = record
+        .headers
+        .iter_mut()
+        .flat_map(|header| [Some(&mut header.key), header.value.as_mut()]);
+    for bytes in headers
+        .chain([record.key.as_mut(), record.value.as_mut()])
+        .flatten()
+    {
+        *bytes = bytes.to_vec().into();
+    }
+    record
+}
+
 /// A reader of offset ranges in one topic, with isolation level `read_committed`.
 ///
 /// After an error or a cancelled call, the partitions must be assigned again.

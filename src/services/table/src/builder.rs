@@ -12,6 +12,7 @@ use tailwater_source::{DecodedValue, Record, RegistryClient, SourceError, ValueD
 
 use crate::TopicTypes;
 use crate::column::{Column, ROW_BYTES_MAX, RowContext};
+use crate::decimals::DecimalDecoder;
 use crate::error::RowResult;
 use crate::metadata::MetadataColumn;
 use crate::names::ColumnNames;
@@ -46,6 +47,7 @@ pub struct BatchBuilder {
     metadata: Vec<(usize, MetadataColumn)>,
     keys: ValueDecoder,
     values: FilteringDecoder,
+    decimals: Option<DecimalDecoder>,
     topic: String,
     is_sink: bool,
     merges: bool,
@@ -105,6 +107,7 @@ impl BatchBuilder {
                 .into(),
             keys: ValueDecoder::new(registry.clone().filter(|_| schema.decodes_keys)),
             values: FilteringDecoder::new(registry, schema.sink.as_deref()),
+            decimals: schema.decodes_decimals.then(DecimalDecoder::default),
             topic: topic.to_owned(),
             merges: schema.sink.as_ref().is_some_and(|it| it.merges),
             is_sink,
@@ -330,7 +333,12 @@ impl BatchBuilder {
         context.has_schema = format.is_some();
         context.keeps_originals = self.has_overflow && !context.has_schema;
         context.allows_quotes = format == Some(SchemaType::Protobuf);
-        let mut json = Jiter::new(&value.bytes);
+        let decoded = self
+            .decimals
+            .as_mut()
+            .filter(|_| format.is_none())
+            .and_then(|it| it.decode(&value.bytes));
+        let mut json = Jiter::new(decoded.as_deref().unwrap_or(&value.bytes));
         if !matches!(json.peek(), Ok(Peek::Object)) {
             return Err(AppendError::Rejected("the value is not a JSON object".to_owned()).into());
         }

@@ -3,7 +3,7 @@
 //! See "Data change events" in <https://debezium.io/documentation/reference/stable/connectors/postgresql.html>.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -22,6 +22,9 @@ use crate::scalar;
 const PLACEHOLDER: &str = "__debezium_unavailable_value";
 /// The header of the insert that follows the delete when a primary key changes.
 const OLD_KEY_HEADER: &str = "__debezium.oldkey";
+
+/// The header with the positions of the unchanged fields, which a capture adds if a real value looks like the placeholder.
+const UNCHANGED_HEADER: &str = "__tailwater.unchanged";
 
 /// The forms of an unchanged TOAST value: text, bytes, arrays of text, bytes, integers and UUIDs, and `hstore`.
 static PLACEHOLDERS: LazyLock<[Value; 8]> = LazyLock::new(|| {
@@ -85,16 +88,31 @@ struct Parts<'a> {
     payload: &'a [u8],
     /// The operation, if the payload is an envelope.
     operation: Option<&'a str>,
+    /// The envelope's `source`.
+    source: Option<&'a str>,
     /// The new row, if there is one.
     row: Option<&'a [u8]>,
 }
 
 impl<'a> Parts<'a> {
-    /// Returns whether a field stands for its previous value. A new row has none, so there the placeholder is real text.
-    fn is_unchanged(&self, json: &RawValue, record: &Record) -> bool {
-        is_placeholder(json)
-            && (!matches!(self.operation, Some("r" | "c"))
-                || header(record, OLD_KEY_HEADER).is_some())
+    /// Returns the positions of the row's fields that stand for their previous values. A new row has none, and MySQL logs all values,
+    /// so there the placeholder is real text.
+    fn unchanged(&self, row: &[(&RawValue, &RawValue)], record: &Record) -> BTreeSet<usize> {
+        let found = BTreeSet::from_iter((0..row.len()).filter(|it| is_placeholder(row[*it].1)));
+        let is_new =
+            matches!(self.operation, Some("r" | "c")) && header(record, OLD_KEY_HEADER).is_none();
+        let is_mysql = |source: &str| {
+            source
+                .parse::<Value>()
+                .is_ok_and(|it| matches!(it["connector"].as_str(), Some("mysql" | "mariadb")))
+        };
+        if found.is_empty() || is_new || self.source.is_some_and(is_mysql) {
+            return BTreeSet::new();
+        }
+        match header(record, UNCHANGED_HEADER).map(serde_json::from_slice::<BTreeSet<usize>>) {
+            Some(Ok(listed)) => &found & &listed,
+            _ => found,
+        }
     }
 
     fn new(mut payload: &'a [u8]) -> Self {
@@ -125,18 +143,19 @@ impl<'a> Parts<'a> {
             schema: schema.filter(|it| *it != "null"),
             payload,
             operation,
+            source: operation.and(member("source")),
             row,
         }
     }
 }
 
-fn members(json: &[u8]) -> Vec<(&RawValue, &RawValue)> {
+pub(crate) fn members(json: &[u8]) -> Vec<(&RawValue, &RawValue)> {
     serde_json::Deserializer::from_slice(json)
         .deserialize_map(RawMembers)
         .unwrap_or_default()
 }
 
-fn unquote(name: &RawValue) -> String {
+pub(crate) fn unquote(name: &RawValue) -> String {
     serde_json::from_str(name.get()).unwrap_or_default()
 }
 
@@ -194,12 +213,10 @@ impl ChangeDecoder {
             return self.key(record).map(Change::Delete);
         };
         let parts = Parts::new(&value.bytes);
-        let unchanged = match (parts.operation, parts.row) {
+        let row = match (parts.operation, parts.row) {
             (Some("t"), _) if record.key.is_none() => return Ok(Change::Truncate),
             (Some("d"), _) | (None, None) => return self.key(record).map(Change::Delete),
-            (Some("r" | "c" | "u") | None, Some(row)) => members(row)
-                .into_iter()
-                .filter(|it| parts.is_unchanged(it.1, record)),
+            (Some("r" | "c" | "u") | None, Some(row)) => members(row),
             (Some("r" | "c" | "u"), None) => {
                 return undecodable("the change event has no object in `after`");
             }
@@ -212,9 +229,24 @@ impl ChangeDecoder {
         };
         Ok(Change::Upsert {
             key: self.key(record)?,
-            unchanged: unchanged.map(|it| unquote(it.0)).collect(),
+            unchanged: parts
+                .unchanged(&row, record)
+                .into_iter()
+                .map(|it| unquote(row[it].0))
+                .collect(),
             old_key: header(record, OLD_KEY_HEADER).map(key_text),
         })
+    }
+
+    /// Returns whether a record of any topic is a [`Change::Truncate`].
+    ///
+    /// # Errors
+    /// [`SourceError::Registry`].
+    pub fn is_truncate(&mut self, record: &Record) -> Result<bool, SourceError> {
+        match record.key.is_none().then(|| self.decode(record)) {
+            None | Some(Err(SourceError::Undecodable(_))) => Ok(false),
+            Some(change) => Ok(change? == Change::Truncate),
+        }
     }
 
     fn key(&mut self, record: &Record) -> Result<String, SourceError> {
@@ -246,6 +278,54 @@ pub(crate) fn header<'a>(record: &'a Record, name: &str) -> Option<&'a [u8]> {
         .as_deref()
 }
 
+/// The top-level fields of a key, or of the new row in a value.
+#[derive(Debug, Default)]
+pub struct RowFields {
+    /// The `op` of a change event, or `d` for a tombstone.
+    pub operation: Option<String>,
+    /// The JSON of each field, with readable decimals and times, or `None` if a change event leaves it unchanged.
+    pub fields: BTreeMap<String, Option<String>>,
+    /// The JSON of the whole, if it is text but no object.
+    pub scalar: Option<String>,
+    /// Whether it has a schema or is a change event, in which a JSON column is a string.
+    pub is_typed: bool,
+}
+
+/// A reader of [`RowFields`]. It blocks while it requests a schema, and fails like [`ChangeDecoder::decode`].
+#[derive(Debug)]
+pub struct RowReader {
+    keys: (ValueDecoder, RowExtractor),
+    values: (ValueDecoder, RowExtractor),
+}
+
+impl RowReader {
+    /// Creates a reader.
+    #[must_use]
+    pub fn new(registry: Option<RegistryClient>) -> Self {
+        let part = || (ValueDecoder::new(registry.clone()), RowExtractor::default());
+        Self {
+            keys: part(),
+            values: part(),
+        }
+    }
+
+    /// Reads a record's key.
+    pub fn key(&mut self, record: &Record) -> Result<RowFields, SourceError> {
+        Ok(self
+            .keys
+            .1
+            .fields(record, self.keys.0.key(record)?.as_ref()))
+    }
+
+    /// Reads a record's value.
+    pub fn value(&mut self, record: &Record) -> Result<RowFields, SourceError> {
+        Ok(self
+            .values
+            .1
+            .fields(record, self.values.0.value(record)?.as_ref()))
+    }
+}
+
 /// A converter of values to the rows in them, which caches what the last value's schema declares.
 #[derive(Debug, Default)]
 pub(crate) struct RowExtractor {
@@ -268,10 +348,10 @@ impl RowExtractor {
         let row = parts.row?;
         self.use_schema(&value, &parts);
         let members = members(row);
-        let is_plain = members.is_empty()
-            || self.logical.is_empty()
-                && !members.iter().any(|it| parts.is_unchanged(it.1, record));
-        let convert = |(name, json): (&RawValue, &RawValue)| match parts.is_unchanged(json, record)
+        let unchanged = parts.unchanged(&members, record);
+        let is_plain = members.is_empty() || self.logical.is_empty() && unchanged.is_empty();
+        let convert = |(index, (name, json)): (usize, (&RawValue, &RawValue))| match unchanged
+            .contains(&index)
         {
             true => format!("{name}:null"),
             false => format!(
@@ -286,11 +366,51 @@ impl RowExtractor {
             true => row.to_vec(),
             false => format!(
                 "{{{}}}",
-                Vec::from_iter(members.into_iter().map(convert)).join(",")
+                Vec::from_iter(members.into_iter().enumerate().map(convert)).join(",")
             )
             .into_bytes(),
         });
         Some(value)
+    }
+
+    fn fields(&mut self, record: &Record, value: Option<&DecodedValue<'_>>) -> RowFields {
+        let Some(value) = value else {
+            return RowFields {
+                operation: Some("d".to_owned()),
+                ..RowFields::default()
+            };
+        };
+        let parts = Parts::new(&value.bytes);
+        self.use_schema(value, &parts);
+        let members = members(parts.row.unwrap_or_default());
+        let unchanged = parts.unchanged(&members, record);
+        let fields = members.iter().enumerate().map(|(index, (name, json))| {
+            let name = unquote(name);
+            let json = self
+                .logical
+                .convert(&name, json.get())
+                .unwrap_or_else(|| json.get().to_owned());
+            (name, (!unchanged.contains(&index)).then_some(json))
+        });
+        let text = parts
+            .row
+            .filter(|_| members.is_empty())
+            .and_then(|it| str::from_utf8(it).ok());
+        RowFields {
+            operation: parts
+                .operation
+                .or(parts.row.is_none().then_some("d"))
+                .map(str::to_owned),
+            fields: fields.collect(),
+            scalar: text.map(|it| {
+                if serde_json::from_str::<&RawValue>(it).is_ok() {
+                    it.to_owned()
+                } else {
+                    json!(it).to_string()
+                }
+            }),
+            is_typed: value.schema.is_some() || parts.schema.or(parts.operation).is_some(),
+        }
     }
 
     fn use_schema(&mut self, value: &DecodedValue<'_>, parts: &Parts<'_>) {

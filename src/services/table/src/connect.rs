@@ -194,6 +194,12 @@ impl LogicalTypes {
         )
     }
 
+    pub(crate) fn into_decimals(mut self) -> Self {
+        self.0
+            .retain(|_, it| matches!(it, Encoding::Decimal { .. } | Encoding::WideDecimal(_)));
+        self
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

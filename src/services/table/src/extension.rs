@@ -160,10 +160,13 @@ impl<'a> SchemaExtension<'a> {
         let with_type =
             |field: &Field, data_type| Arc::new(field.clone().with_data_type(data_type));
         let promotes = self.sink.is_some_and(|rules| {
-            rules.promotes_types
+            (rules.promotes_types || rules.merges)
                 && !rules.hints.contains_key(path)
                 && !rules.partition_values.iter().any(|it| it == path)
         });
+        // A merge rewrites the files of a format that has no promotions, and can then convert more.
+        let converts =
+            promotes && !self.is_inferred && self.sink.is_some_and(|it| !it.promotes_types);
         let data_type = match (column.data_type(), value) {
             (DataType::Struct(fields), _) => {
                 DataType::Struct(self.extend_struct(fields, value, &format!("{path}."), depth))
@@ -181,6 +184,13 @@ impl<'a> SchemaExtension<'a> {
                 ];
                 DataType::Map(with_type(entry, DataType::Struct(pair.into())), *is_sorted)
             }
+            (&DataType::Decimal128(_, places), &ValueType::Decimal { scale, .. }) if converts => {
+                DataType::Decimal128(ValueType::PRECISION_MAX, places.max(scale as i8))
+            }
+            (DataType::Int32 | DataType::Int64, &ValueType::Decimal { scale, .. }) if converts => {
+                DataType::Decimal128(ValueType::PRECISION_MAX, scale as i8)
+            }
+            (stored, ValueType::String) if converts && stored.is_numeric() => DataType::Utf8,
             // These are the promotions of Iceberg's format version 2.
             (DataType::Int32, ValueType::Int64) if promotes => DataType::Int64,
             (DataType::Float32, ValueType::Float64) if promotes => DataType::Float64,

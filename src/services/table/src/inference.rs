@@ -10,6 +10,7 @@ use tailwater_schema::{
 use tailwater_source::{Record, RegistryClient, SourceError};
 
 use crate::change::header;
+use crate::decimals::DecimalDecoder;
 use crate::extension::{COLUMNS_MAX, DEPTH_MAX, NESTED_FIELDS_MAX};
 use crate::rules::FilteringDecoder;
 use crate::{SinkRules, scalar};
@@ -110,6 +111,7 @@ impl TopicTypes {
         sample: &[Record],
     ) -> Result<Option<Vec<u8>>, SourceError> {
         let mut decoder = FilteringDecoder::new(registry.cloned(), sink);
+        let mut decimals = sink.is_none().then(DecimalDecoder::default);
         let mut inference = JsonInference {
             steps: 0,
             fields: count_fields(&self.inferred),
@@ -160,7 +162,11 @@ impl TopicTypes {
                 Some(SchemaType::Avro | SchemaType::Protobuf) => {}
                 _ if is_object(&value.bytes) => {
                     objects += 1;
-                    inference.observe(&mut Jiter::new(&value.bytes), &mut self.inferred, 0);
+                    inference.observe_value(
+                        &value.bytes,
+                        decimals.as_mut().filter(|_| format.is_none()),
+                        &mut self.inferred,
+                    );
                 }
                 _ => others += 1,
             }
@@ -273,6 +279,23 @@ struct JsonInference {
 }
 
 impl JsonInference {
+    /// Widens `known` to hold a record's value.
+    fn observe_value(
+        &mut self,
+        json: &[u8],
+        decimals: Option<&mut DecimalDecoder>,
+        known: &mut ValueType,
+    ) {
+        let (erased, declared) = decimals
+            .map(|it| (it.erase(json), std::mem::take(&mut it.value_type)))
+            .unwrap_or_default();
+        self.observe(&mut Jiter::new(erased.as_deref().unwrap_or(json)), known, 0);
+        if declared != ValueType::Null {
+            self.steps += count_fields(&declared) * count_fields(known);
+            widen(known, declared);
+        }
+    }
+
     /// Widens `known` to hold the next value. Returns `None` if the rest of the record is to be ignored.
     fn observe(&mut self, json: &mut Jiter<'_>, known: &mut ValueType, depth: usize) -> Option<()> {
         let peek = json.peek().ok()?;

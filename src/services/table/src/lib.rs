@@ -21,6 +21,7 @@ mod change;
 mod column;
 mod connect;
 mod copier;
+mod decimals;
 mod error;
 mod extension;
 mod inference;
@@ -35,7 +36,7 @@ mod struct_columns;
 mod tests;
 
 pub use builder::BatchBuilder;
-pub use change::{Change, ChangeDecoder};
+pub use change::{Change, ChangeDecoder, RowFields, RowReader};
 pub use copier::FieldCopier;
 pub use error::{AppendError, UnsupportedColumn};
 pub use inference::TopicTypes;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use arrow::datatypes::{Fields, Schema, SchemaRef};
+use arrow::datatypes::{DataType, Fields, Schema, SchemaRef};
 use tailwater_schema::ValueType;
 use tailwater_source::{Record, RegistryClient, SourceError};
 
@@ -11,7 +11,7 @@ use crate::extension::SchemaExtension;
 use crate::metadata::MetadataColumn::{
     self, Headers, Key, Offset, Overflow, Partition, RawKey, Timestamp, Tombstone, Topic, Value,
 };
-use crate::{SinkRules, TopicTypes, UnsupportedColumn};
+use crate::{AppendError, BatchBuilder, SinkRules, TopicTypes, UnsupportedColumn};
 
 /// An Arrow schema that a [`BatchBuilder`](crate::BatchBuilder) can fill.
 #[derive(Debug, Clone)]
@@ -19,6 +19,8 @@ pub struct TableSchema {
     arrow: SchemaRef,
     /// Whether keys are looked up in the registry. Otherwise a binary key could look as if it had a schema ID.
     pub decodes_keys: bool,
+    /// Whether the decimals of change events in Kafka Connect's JSON wrapper are read as numbers, and not as Base64.
+    pub decodes_decimals: bool,
     /// Whether names such as `_key` are metadata columns. In a view they are fields of the value.
     pub(crate) has_metadata: bool,
     /// `None` for a query.
@@ -68,6 +70,7 @@ impl TableSchema {
             decodes_keys: sink.map_or(types.has_key_schema, |rules| {
                 rules.decodes_keys || rules.merges
             }),
+            decodes_decimals: sink.is_none(),
             has_metadata: true,
             sink: sink.cloned(),
         }
@@ -91,6 +94,7 @@ impl TableSchema {
         Ok(Self {
             arrow,
             decodes_keys: rules.decodes_keys || rules.merges,
+            decodes_decimals: false,
             has_metadata: true,
             sink: Some(Arc::clone(rules)),
         })
@@ -108,6 +112,7 @@ impl TableSchema {
         Ok(Self {
             arrow,
             decodes_keys: false,
+            decodes_decimals: false,
             has_metadata: !is_view,
             sink: None,
         })
@@ -162,6 +167,40 @@ impl TableSchema {
             fields = SchemaExtension::apply(&fields, &types, sink, separates_cases);
         }
         Ok(self.with_fields(fields))
+    }
+
+    /// Returns why a record does not fit a sink's top-level column for which its schema declares another type, if that is so.
+    ///
+    /// # Errors
+    /// The registry is unavailable or denies access.
+    pub fn type_conflict(
+        &self,
+        registry: Option<&RegistryClient>,
+        record: &Record,
+    ) -> Result<Option<String>, SourceError> {
+        let mut types = TopicTypes::default();
+        types.observe_for(self.sink.as_deref(), registry, std::slice::from_ref(record))?;
+        types.inferred = ValueType::Null;
+        let declared = Self::with_value_columns(&types, self.sink.as_ref()).arrow;
+        let retyped = Vec::from_iter(declared.fields().iter().filter_map(|field| {
+            let (position, column) = self.arrow.column_with_name(field.name())?;
+            let stored = column.data_type();
+            // Text holds any value, and a struct may only lack fields.
+            (!stored.is_string()
+                && !matches!(stored, DataType::Struct(_))
+                && !stored.equals_datatype(field.data_type()))
+            .then_some(position)
+        }));
+        if retyped.is_empty() {
+            return Ok(None);
+        }
+        let mut trial = BatchBuilder::new(self, Some(&retyped), "", registry.cloned());
+        trial.fix_columns();
+        match trial.append(0, record) {
+            Err(AppendError::Source(error)) => Err(error),
+            Err(AppendError::Mismatch(reason)) => Ok(Some(reason)),
+            _ => Ok(None),
+        }
     }
 
     fn with_metadata_columns(&self, columns: impl IntoIterator<Item = MetadataColumn>) -> Self {

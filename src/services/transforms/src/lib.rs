@@ -19,5 +19,5 @@ mod program;
 mod wasm;
 
 pub use job_type::{CHECK_ROLE, Transforms, run_check};
-pub use processor::open;
+pub use processor::{open, open_chain};
 pub use program::load_locally;

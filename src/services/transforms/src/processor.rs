@@ -1,4 +1,4 @@
-//! A running transform. Its state topic has its module, in chunks under its digest, and a ring of log lines.
+//! A running transform, or a pipeline's steps. The state topic has each module, in chunks under its digest, and a ring of log lines.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use tailwater_jobs::{
 };
 use tailwater_source::RegistryClient;
 
-use crate::program::{self, Fault, Program};
+use crate::program::{self, Fault, Program, Results};
 
 const MODULE_KEY_PREFIX: &str = "module/";
 const CHUNK_BYTES: usize = 512 << 10;
@@ -41,27 +41,89 @@ pub(crate) fn module_records(digest: &str, module: &Bytes) -> impl Iterator<Item
 
 /// Creates the processor of a transform's worker. It loads its program once it has been restored.
 pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>, JobError> {
+    let spec = settings(&context.setup.spec);
+    Ok(open_chain(
+        context,
+        vec![spec.clone()],
+        spec.outputs.clone(),
+    ))
+}
+
+/// Creates a processor in which each of `steps` gets the results of the one before. All have `topics` as their outputs, and each
+/// call processes one record.
+#[must_use]
+pub fn open_chain(
+    context: &ProcessorContext,
+    steps: Vec<TransformSpec>,
+    topics: Vec<String>,
+) -> Box<dyn Processor> {
     let log = Log {
         next: 0,
         second: Instant::now(),
         lines: 0,
     };
-    Ok(Box::new(Transform {
-        spec: context.setup.spec.clone(),
+    Box::new(Transform {
+        input: context.setup.spec.topic.clone(),
+        steps,
+        topics,
         registry: context.registry.clone(),
         chunks: BTreeMap::new(),
-        program: None,
+        programs: Vec::new(),
         log,
-    }))
+    })
 }
 
 struct Transform {
-    spec: JobSpec,
+    input: String,
+    steps: Vec<TransformSpec>,
+    topics: Vec<String>,
     registry: Option<RegistryClient>,
-    /// The offset of each stored chunk, and its bytes if it belongs to the current module.
+    /// The offset of each stored chunk, and its bytes if it belongs to a current module.
     chunks: BTreeMap<String, (i64, Option<Bytes>)>,
-    program: Option<Box<dyn Program>>,
+    programs: Vec<Box<dyn Program>>,
     log: Log,
+}
+
+impl Transform {
+    fn apply(
+        &mut self,
+        input: &InputPartition,
+        record: &Record,
+        outputs: &Outputs,
+    ) -> Result<Vec<(usize, Record)>, Fault> {
+        let mut records = match self.programs.first_mut() {
+            Some(first) => first.apply(input, record)?.records,
+            None => vec![(0, record.clone())],
+        };
+        for program in self.programs.iter_mut().skip(1) {
+            let mut results = Results::default();
+            for (_, result) in records {
+                for (index, next) in program
+                    .apply(
+                        input,
+                        &Record {
+                            offset: record.offset,
+                            ..result
+                        },
+                    )?
+                    .records
+                {
+                    results.push(&self.topics, Some(self.topics[index].as_bytes()), next)?;
+                }
+            }
+            records = results.records;
+        }
+        records
+            .iter()
+            .try_for_each(|(index, record)| outputs.check(&self.topics[*index], record))?;
+        Ok(records)
+    }
+
+    fn write_logs(&mut self, outputs: &mut Outputs) {
+        for program in &mut self.programs {
+            self.log.write(program.take_log(), outputs);
+        }
+    }
 }
 
 struct Log {
@@ -103,10 +165,11 @@ impl Processor for Transform {
         } else if record.value.is_none() {
             self.chunks.remove(&*key);
         } else if let Some(name) = key.strip_prefix(MODULE_KEY_PREFIX) {
-            let is_current = settings(&self.spec)
-                .wasm
-                .as_ref()
-                .is_some_and(|it| name.starts_with(it));
+            let is_current = self
+                .steps
+                .iter()
+                .flat_map(|it| &it.wasm)
+                .any(|it| name.starts_with(it));
             self.chunks.insert(
                 key.into_owned(),
                 (record.offset, record.value.clone().filter(|_| is_current)),
@@ -116,17 +179,26 @@ impl Processor for Transform {
     }
 
     fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>, JobError> {
-        let (spec, chunks) = (settings(&self.spec), std::mem::take(&mut self.chunks));
-        let module = Vec::from_iter(chunks.values().filter_map(|it| it.1.as_deref())).concat();
-        if spec
-            .wasm
-            .as_ref()
-            .is_some_and(|it| *it != module_digest(&module))
-        {
-            return Err(JobError::Fatal(
-                "the state topic does not have the module; upload it again with `alter --wasm`"
-                    .to_owned(),
-            ));
+        let chunks = std::mem::take(&mut self.chunks);
+        for step in &self.steps {
+            let own = chunks
+                .iter()
+                .filter(|(key, _)| step.wasm.as_ref().is_some_and(|it| key.contains(it)));
+            let module = Vec::from_iter(own.filter_map(|(_, it)| it.1.as_deref())).concat();
+            if step
+                .wasm
+                .as_ref()
+                .is_some_and(|it| *it != module_digest(&module))
+            {
+                return Err(JobError::Fatal(
+                    "the state topic does not have the module; upload it again with `alter`"
+                        .to_owned(),
+                ));
+            }
+            self.programs.push(
+                program::load(step, &self.input, &module, self.registry.clone())
+                    .map_err(JobError::Fatal)?,
+            );
         }
         // A later module may be an upgrade in progress.
         let first = chunks
@@ -138,9 +210,10 @@ impl Processor for Transform {
             .into_iter()
             .filter(|(_, it)| Some(it.0) < first)
             .for_each(|(key, _)| outputs.push_state(key.into(), None));
-        let program = program::load(spec, &self.spec.topic, &module, self.registry.clone())
-            .map_err(JobError::Fatal)?;
-        self.program.insert(program).start().map(|()| None)
+        self.programs
+            .iter_mut()
+            .try_for_each(|it| it.start())
+            .map(|()| None)
     }
 
     fn process(
@@ -149,22 +222,12 @@ impl Processor for Transform {
         records: &[Record],
         outputs: &mut Outputs,
     ) -> Result<Processed, JobError> {
-        let (program, topics) = (
-            self.program.as_mut().expect("the job has started"),
-            &settings(&self.spec).outputs,
-        );
-        let results = program.apply(input, &records[0]).and_then(|results| {
-            results
-                .records
-                .iter()
-                .try_for_each(|(index, record)| outputs.check(&topics[*index], record))?;
-            Ok(results.records)
-        });
-        self.log.write(program.take_log(), outputs);
+        let results = self.apply(input, &records[0], outputs);
+        self.write_logs(outputs);
         match results {
             Ok(results) => results
                 .into_iter()
-                .for_each(|(index, record)| outputs.push(&topics[index], input.1, record)),
+                .for_each(|(index, record)| outputs.push(&self.topics[index], input.1, record)),
             Err(Fault::Record(reason)) => return Ok(Processed::Rejected(reason)),
             Err(Fault::Job(error)) => return Err(error),
         }
@@ -177,13 +240,7 @@ impl Processor for Transform {
         outputs: &mut Outputs,
         _: &mut JobStatus,
     ) -> Result<(), JobError> {
-        self.log.write(
-            self.program
-                .as_mut()
-                .expect("the job has started")
-                .take_log(),
-            outputs,
-        );
+        self.write_logs(outputs);
         Ok(())
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use tailwater_analytics_api::{JobSpec, JobStatus, SourceStatus};
+use tailwater_analytics_api::{CdcSpec, ErrorPolicy, JobSpec, JobStatus, SourceStatus};
 use tailwater_client::Record;
 use tailwater_jobs::{
     InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
@@ -15,22 +15,22 @@ use tailwater_jobs::{
 
 use super::catalog::{self, ColumnInfo, TableInfo};
 use super::connection::{Connection, failed, texts};
-use super::pgoutput::{self, Cell, Message, Relation};
+use super::layout::Layout;
+use super::pgoutput::{self, Cell, Message, Relation, Tuple};
 use super::snapshot::{Event, Snapshot};
-use super::state::{Stage, State, TableState};
+use super::state::{State, TableState};
 use super::stream::{Frame, Position, Stream};
 use super::table::{Origin, TableWriters};
 use super::{Database, slot};
 use crate::Result;
 use crate::envelope::Change;
 use crate::job_type::settings;
+use crate::recovery::{Divergence, Stage, StoredState, WARNINGS_MAX, gap};
 
-const POSITION_KEY: &[u8] = b"position";
-const STATE_KEY: &[u8] = b"tables";
-/// The time between commits of a position that has moved without any records.
-const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
-const WARNINGS_MAX: usize = 10;
-const CATALOG_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between checks of the catalog: at least this, and this multiple of the last one's duration up to the maximum.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL_FACTOR: u32 = 20;
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
 pub(crate) struct Capture {
     spec: JobSpec,
@@ -43,20 +43,13 @@ pub(crate) struct Capture {
     writers: TableWriters,
     tables: BTreeMap<u32, TableInfo>,
     state: State,
-    stored_state: State,
     /// `None` until the slot has been created.
     position: Option<Position>,
-    /// The position in the state topic. A failed commit ends the process, so this is committed during each poll.
-    stored: Option<Position>,
-    stored_at: Instant,
-    checked_at: Instant,
+    stored: StoredState<Option<Position>, State>,
+    check_due: Instant,
+    /// The end of the log before the last check of the catalog, or 0 before the first.
+    checked_lsn: u64,
     status: SourceStatus,
-}
-
-fn gap<T>(cause: impl std::fmt::Display) -> Result<T> {
-    Err(JobError::Fatal(format!(
-        "{cause}, so the capture cannot continue without a gap; to start again from the current rows, run `tailwater cdc snapshot` with the table if one is named here, and otherwise with --all"
-    )))
 }
 
 impl Capture {
@@ -69,15 +62,14 @@ impl Capture {
             control: database.connect()?,
             stream: None,
             snapshot: None,
-            writers: TableWriters::new(context, &database.name),
+            writers: TableWriters::new(context, &database.endpoint.database),
             database,
             tables: BTreeMap::new(),
             state: State::default(),
-            stored_state: State::default(),
             position: None,
-            stored: None,
-            stored_at: now,
-            checked_at: now,
+            stored: StoredState::new(),
+            check_due: now,
+            checked_lsn: 0,
             status: SourceStatus::default(),
         })
     }
@@ -122,6 +114,8 @@ impl Capture {
 
     /// Checks that the database has published all changes of the tables, and adds new tables to the state.
     fn check_tables(&mut self) -> Result<()> {
+        let began = Instant::now();
+        self.check_slot()?;
         let publication = catalog::publication(&self.spec);
         if catalog::has_publication_options(&mut self.control, &self.spec)? != Some(true) {
             return gap(format!(
@@ -145,6 +139,16 @@ impl Capture {
                 .tables
                 .entry(table.oid)
                 .or_insert_with(|| TableState::new(&table, request));
+            if self.checked_lsn == 0 && known.has_new_publication_owner(&table) {
+                self.writers.warning = Some(format!(
+                    "publication {publication} got a new owner while the job was stopped; if its options were also changed in that time, run `tailwater cdc snapshot {job} --all`"
+                ));
+            }
+            if let Some(layout) = &known.layout
+                && catalog::has_pages(&mut self.control, &layout.attached_in(&table.layout))?
+            {
+                known.diverge(Divergence::new("a partition was attached", false));
+            }
             known.update(&table).or_else(gap)?;
             divergences.extend(known.divergence.as_ref().map(|it| format!("in {name}, {it}, and PostgreSQL does not report how that changed existing rows; run `tailwater cdc snapshot {job} {name}`")));
             risks.extend(
@@ -161,7 +165,121 @@ impl Capture {
             .chain(risks)
             .take(WARNINGS_MAX)
             .collect();
-        self.checked_at = Instant::now();
+        self.checked_lsn = self.status.end_position.unwrap_or_default();
+        self.check_due = Instant::now()
+            + (began.elapsed() * CHECK_INTERVAL_FACTOR)
+                .clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
+        Ok(())
+    }
+
+    /// Returns the LSN up to which the topics are known to be complete, once there is no snapshot.
+    fn verified_lsn(&self) -> Option<u64> {
+        self.stored
+            .position
+            .map(|it| it.commit_lsn.min(self.checked_lsn))
+    }
+
+    fn known(&mut self, oid: u32) -> &mut TableState {
+        self.state
+            .tables
+            .get_mut(&oid)
+            .expect("the table is captured")
+    }
+
+    /// Starts a snapshot of the tables that need one, unless one is in progress.
+    fn request_snapshot(&mut self) -> Result<()> {
+        if self.snapshot.is_some() {
+            return Ok(());
+        }
+        let mut unread = VecDeque::new();
+        for (oid, known) in &mut self.state.tables {
+            if self.spec.on_error == ErrorPolicy::Skip
+                && let Some(change) = known.unlogged_change.take()
+            {
+                // The check updates the warnings.
+                (known.divergence, self.check_due) = (Some(change.cause), Instant::now());
+            }
+            if known.stage != Stage::Streaming || known.unlogged_change.is_some() {
+                unread.push_back(self.tables[oid].clone());
+            }
+        }
+        if !unread.is_empty() {
+            self.stream = None;
+            self.snapshot = Some(Snapshot::request(self.connect()?, &self.slot, unread)?);
+        }
+        Ok(())
+    }
+
+    /// Prepares a topic for the rows of a snapshot.
+    fn begin_table(&mut self, oid: u32, origin: &Origin, outputs: &mut Outputs) -> Result<()> {
+        let known = &self.state.tables[&oid];
+        let (topic, truncates) = (
+            CdcSpec::topic(&self.spec.name, &known.name),
+            known.needs_truncate(),
+        );
+        let cause = known
+            .unlogged_change
+            .as_ref()
+            .filter(|_| known.stage != Stage::Pending);
+        let cause = cause.map(|it| {
+            format!(
+                "in {}, {}, so the table is read again",
+                known.name, it.cause
+            )
+        });
+        // Otherwise all changes are still written, also if the snapshot is interrupted.
+        let is_partial =
+            truncates || known.stage == Stage::Pending || self.tables[&oid].key.is_empty();
+        if truncates {
+            match outputs.check_truncate(&topic, !self.tables[&oid].key.is_empty()) {
+                Ok(()) => self.write(oid, Change::Truncate, origin, false, outputs)?,
+                Err(_) if outputs.is_unused(&topic) => {}
+                Err(reason) => {
+                    return Err(JobError::Fatal(format!(
+                        "{}, which needs a TRUNCATE: {reason}",
+                        cause.as_deref().unwrap_or("a snapshot was requested")
+                    )));
+                }
+            }
+        }
+        self.writers.warning = self.writers.warning.take().or(cause);
+        if is_partial {
+            self.known(oid).stage = Stage::Partial;
+        }
+        Ok(())
+    }
+
+    fn write(
+        &mut self,
+        oid: u32,
+        change: Change<Tuple<'_>>,
+        origin: &Origin,
+        only_removals: bool,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        let (is_truncate, rejected) = (matches!(change, Change::Truncate), self.writers.rejected);
+        self.writers
+            .write(oid, change, origin, only_removals, outputs)?;
+        self.known(oid).is_truncated = is_truncate && self.writers.rejected == rejected;
+        Ok(())
+    }
+
+    /// Notes `change` if the log has a column or a partition that has come and gone between two checks of the catalog.
+    fn expect_in_layout(
+        &mut self,
+        oid: u32,
+        is_in: impl Fn(&Layout) -> bool,
+        change: Divergence,
+    ) -> Result<()> {
+        let is_missing = |it: &TableState| {
+            !it.layout.as_ref().is_some_and(&is_in) && it.unlogged_change.as_ref() != Some(&change)
+        };
+        if is_missing(self.known(oid)) {
+            self.check_tables()?;
+            if is_missing(self.known(oid)) {
+                self.known(oid).diverge(change);
+            }
+        }
         Ok(())
     }
 
@@ -186,45 +304,26 @@ impl Capture {
                 previous_lsn: None,
                 snapshot,
             };
-            let stage = match event {
+            match event {
                 Event::Start(columns) => {
                     self.set_columns(oid, columns)?;
-                    let replaces_rows = match self.stage(oid) {
-                        Stage::Pending => self.state.tables[&oid].request.is_some(),
-                        // Repeated rows without a key would count twice.
-                        _ => self.tables[&oid].key.is_empty(),
-                    };
-                    if replaces_rows {
-                        self.writers.write(
-                            oid,
-                            Change::Truncate,
-                            &origin("true"),
-                            false,
-                            outputs,
-                        )?;
-                    }
-                    Stage::Partial
+                    self.begin_table(oid, &origin("true"), outputs)?;
                 }
                 Event::Row(row, marker) => {
                     let cells = texts(&row)?
                         .into_iter()
                         .map(|it| it.map_or(Cell::Null, Cell::Text))
                         .collect();
-                    self.writers.write(
-                        oid,
-                        Change::Read(cells),
-                        &origin(marker),
-                        false,
-                        outputs,
-                    )?;
-                    continue;
+                    self.write(oid, Change::Read(cells), &origin(marker), false, outputs)?;
                 }
-                Event::End => Stage::Streaming,
-            };
-            self.state
-                .tables
-                .entry(oid)
-                .and_modify(|it| it.stage = stage);
+                // The next check finds the changes since the snapshot's point.
+                Event::End(layout) => {
+                    let known = self.known(oid);
+                    (known.stage, known.layout, known.unlogged_change) =
+                        (Stage::Streaming, Some(layout), None);
+                    (self.check_due, self.checked_lsn) = (Instant::now(), transaction.commit_lsn);
+                }
+            }
         }
         self.snapshot.take_if(|it| it.is_complete());
         Ok(())
@@ -247,7 +346,7 @@ impl Capture {
             Some(stream) => stream,
             None => self.open_stream()?,
         };
-        stream.confirm(self.stored.unwrap_or_default().commit_lsn)?;
+        stream.confirm(self.verified_lsn().unwrap_or_default())?;
         while !outputs.is_full()
             && let Some(frame) = stream.receive(deadline)?
         {
@@ -281,6 +380,14 @@ impl Capture {
         message: Message<'_>,
         outputs: &mut Outputs,
     ) -> Result<()> {
+        let described = std::mem::replace(
+            &mut stream.described,
+            if let Message::Relation(it) = &message {
+                Some(it.oid)
+            } else {
+                None
+            },
+        );
         match message {
             Message::Begin(transaction) => {
                 stream.transaction = Some(transaction);
@@ -304,13 +411,18 @@ impl Capture {
                             previous_lsn: stream.previous_lsn,
                             snapshot: "false",
                         };
-                        self.writers.write(
-                            oid,
-                            change,
-                            &origin,
-                            stage == Stage::Partial,
-                            outputs,
-                        )?;
+                        // The first change in a partition follows its description.
+                        if let Some(partition) =
+                            described.filter(|it| *it != oid && !matches!(change, Change::Truncate))
+                            && self.tables[&oid].is_partitioned
+                        {
+                            self.expect_in_layout(
+                                oid,
+                                |it| it.has_partition(partition),
+                                Divergence::lost_partition(),
+                            )?;
+                        }
+                        self.write(oid, change, &origin, stage == Stage::Partial, outputs)?;
                     }
                     self.advance(position);
                 }
@@ -321,6 +433,17 @@ impl Capture {
     }
 
     fn define(&mut self, mut relation: Relation) -> Result<()> {
+        let has_columns = |layout: &Layout| {
+            relation
+                .columns
+                .iter()
+                .all(|it| layout.has_column(&it.name))
+        };
+        self.expect_in_layout(
+            relation.oid,
+            has_columns,
+            Divergence::new("a column may have been renamed", false),
+        )?;
         let table = &self.tables[&relation.oid];
         // Without an identity, the database allows only inserts.
         if relation.identity.is_some_and(|it| {
@@ -342,11 +465,7 @@ impl Capture {
         let key = self
             .writers
             .define(&mut self.control, &self.tables[&oid], columns)?;
-        let known = self
-            .state
-            .tables
-            .get_mut(&oid)
-            .expect("the table is captured");
+        let known = self.known(oid);
         match key {
             Some(key) if *known.key_parsers.get_or_insert(key.clone()) == key => Ok(()),
             _ => gap(format!("the key of table {} has changed", known.name)),
@@ -356,40 +475,26 @@ impl Capture {
 
 impl Processor for Capture {
     fn restore(&mut self, record: &Record) -> Result<(), JobError> {
-        let value = record.value.as_deref().unwrap_or_default();
-        let restored = match record.key.as_deref() {
-            Some(POSITION_KEY) => serde_json::from_slice(value).map(|it| self.stored = it),
-            Some(STATE_KEY) => serde_json::from_slice(value).map(|it| self.state = it),
-            _ => Ok(()),
-        };
-        restored.map_err(|error| {
-            JobError::Fatal(format!(
-                "the job's state is damaged: {error}; delete it and create a new one"
-            ))
-        })
+        self.stored.restore(record)
     }
 
     fn start(&mut self, _: &mut Outputs) -> Result<Option<RequestHandler>> {
         let cdc = settings(&self.spec);
+        self.state.clone_from(&self.stored.tables);
         self.state.tables.retain(|_, table| {
             let is_requested = cdc.snapshots.get(&table.name) > table.request.as_ref();
             table.stage != Stage::Pending && cdc.tables.contains(&table.name) && !is_requested
         });
         // If no table continues, neither does the slot, which may have been lost.
-        self.position = self.stored.filter(|_| !self.state.tables.is_empty());
+        self.position = self
+            .stored
+            .position
+            .filter(|_| !self.state.tables.is_empty());
         slot::disconnect_workers(&mut self.control, &self.slot)?;
-        let connection = self.connect()?;
-        self.check_slot()?;
+        // Another server is the cause to report, and not its lack of the slot.
+        self.connect()?;
         self.check_tables()?;
-        let unread = VecDeque::from_iter(
-            self.tables
-                .values()
-                .filter(|it| self.stage(it.oid) != Stage::Streaming)
-                .cloned(),
-        );
-        if !unread.is_empty() {
-            self.snapshot = Some(Snapshot::request(connection, &self.slot, unread)?);
-        }
+        self.request_snapshot()?;
         Ok(None)
     }
 
@@ -398,25 +503,32 @@ impl Processor for Capture {
     }
 
     fn poll(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
-        if self.checked_at.elapsed() >= CATALOG_CHECK_INTERVAL {
-            self.check_slot()?;
-            self.check_tables()?;
-        }
         if let Some(snapshot) = self.snapshot.as_mut().filter(|it| it.point.is_none()) {
             snapshot.establish(
                 &mut self.control,
+                &self.spec,
                 self.position.is_none().then_some(&self.slot),
                 deadline,
             )?;
             self.position = self
                 .position
                 .or(snapshot.point.map(|it| Position::before(it.commit_lsn)));
-            Ok(())
+            // A change just before the point may need a TRUNCATE.
+            if snapshot.point.is_some() {
+                self.check_due = Instant::now();
+            }
         } else if self.is_at_snapshot() {
-            self.read_snapshot(outputs, deadline)
+            self.read_snapshot(outputs, deadline)?;
         } else {
-            self.read_stream(outputs, deadline)
+            self.read_stream(outputs, deadline)?;
         }
+        if Instant::now() >= self.check_due {
+            self.snapshot
+                .iter()
+                .try_for_each(|it| it.check_locks(&mut self.control))?;
+            self.check_tables()?;
+        }
+        self.request_snapshot()
     }
 
     fn flush(
@@ -425,28 +537,13 @@ impl Processor for Capture {
         outputs: &mut Outputs,
         status: &mut JobStatus,
     ) -> Result<()> {
-        if self.state != self.stored_state {
-            self.stored_state.clone_from(&self.state);
-            outputs.push_state(
-                STATE_KEY.into(),
-                Some(serde_json::to_vec(&self.state).expect("the state is valid JSON")),
-            );
-        }
         let rejected = std::mem::take(&mut self.writers.rejected);
-        if !outputs.is_empty()
-            || rejected > 0
-            || self.position != self.stored && self.stored_at.elapsed() >= IDLE_COMMIT_INTERVAL
-        {
-            outputs.push_state(
-                POSITION_KEY.into(),
-                Some(serde_json::to_vec(&self.position).expect("a position is valid JSON")),
-            );
-            (self.stored, self.stored_at) = (self.position, Instant::now());
-        }
+        self.stored
+            .update(&self.position, &self.state, rejected > 0, outputs);
         status.records_rejected += rejected;
         status.warning = self.writers.warning.take().or(status.warning.take());
         status.source = Some(SourceStatus {
-            position: self.stored.map(|it| it.commit_lsn),
+            position: self.verified_lsn(),
             snapshot: self.snapshot.as_ref().map(Snapshot::progress),
             ..self.status.clone()
         });

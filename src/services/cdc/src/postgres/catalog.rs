@@ -1,13 +1,12 @@
 //! Queries of the system catalogs.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use postgres_protocol::escape::escape_literal;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tailwater_analytics_api::{CdcSpec, JobSpec};
 use tailwater_jobs::JobError;
 
 use super::connection::Connection;
+use super::layout::{LAYOUT, Layout};
 use crate::Result;
 use crate::job_type::settings;
 
@@ -25,12 +24,8 @@ pub(super) struct TableInfo {
     pub(super) membership: Option<String>,
     /// Whether the publication has all its rows and columns, under its own name.
     pub(super) is_fully_published: bool,
-    pub(super) partition_files: BTreeSet<u32>,
-    /// The transactions that have added its partitions, and those of them that attached an existing table.
-    pub(super) partition_links: BTreeSet<u32>,
-    pub(super) attached: BTreeSet<u32>,
-    /// By their numbers, which are never reused.
-    pub(super) columns: BTreeMap<i16, ColumnVersion>,
+    pub(super) publication_owner: Option<u32>,
+    pub(super) layout: Layout,
     /// The generated columns, and the arrays that have no placeholder and would need one.
     pub(super) generated: Option<String>,
     pub(super) unprotected_arrays: Option<String>,
@@ -54,15 +49,6 @@ impl TableInfo {
             self.quoted
         )
     }
-}
-
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub(super) struct ColumnVersion {
-    pub(super) name: String,
-    pub(super) type_oid: u32,
-    /// `None` for `varchar`, whose length changes no value.
-    pub(super) type_modifier: Option<i32>,
-    pub(super) has_default: bool,
 }
 
 #[derive(Deserialize)]
@@ -102,7 +88,7 @@ pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<
     let (key, own_key, tree) = (key_of("c"), key_of("l"), partition_tree("c.oid"));
     let found: Vec<TableInfo> = connection.query(&format!(
         "SELECT c.oid::int8, nspname AS schema, c.relname AS table, c.oid::regclass::text AS quoted, c.relkind = 'p' AS is_partitioned,
-           {key} AS key, p.xmin || '/' || m.oid AS membership, parts.*, attributes.*,
+           {key} AS key, p.xmin || '/' || m.oid AS membership, pubowner::int8 AS publication_owner, {LAYOUT} AS layout, parts.*, attributes.*,
            coalesce(to_json(m)->>'prqual', to_json(m)->>'prattrs') IS NULL AND NOT EXISTS (
              SELECT FROM pg_partition_ancestors(c.oid) a, pg_publication_rel WHERE prrelid = a.relid AND prrelid <> c.oid AND prpubid = m.prpubid
            ) AS is_fully_published
@@ -110,24 +96,17 @@ pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<
          LEFT JOIN pg_publication p ON pubname = {publication}
          LEFT JOIN pg_publication_rel m ON prrelid = c.oid AND prpubid = p.oid,
          LATERAL (
-           SELECT coalesce(json_object_agg(attnum, json_build_object(
-               'name', attname, 'type_oid', atttypid::int8, 'has_default', atthasdef OR atthasmissing OR attnotnull,
-               'type_modifier', CASE WHEN atttypid <> 'varchar'::regtype THEN atttypmod END
-             )) FILTER (WHERE attgenerated = ''), '{{}}') AS columns,
-             string_agg(attname, ', ') FILTER (WHERE attgenerated <> '') AS generated,
+           SELECT string_agg(attname, ', ') FILTER (WHERE attgenerated <> '') AS generated,
              string_agg(attname, ', ') FILTER (WHERE c.relreplident <> 'f' AND
                atttypid = ANY('{{_bool,_int2,_float4,_float8,_numeric,_date,_timestamp}}'::regtype[])) AS unprotected_arrays
            FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
          ) attributes,
          LATERAL (
-           SELECT coalesce(array_agg(l.relfilenode::int8) FILTER (WHERE l.oid <> c.oid), '{{}}') AS partition_files,
-             array_remove(array_agg(i.xmin::text::int8), NULL) AS partition_links,
-             coalesce(array_agg(i.xmin::text::int8) FILTER (WHERE i.xmin <> t.xmin), '{{}}') AS attached,
-             coalesce(sum(greatest(l.reltuples, pg_stat_get_live_tuples(l.oid))) FILTER (WHERE l.relkind = 'r'), 0)::int8 AS estimated_rows,
+           SELECT array_agg(l.oid) AS tree, coalesce(sum(greatest(l.reltuples, pg_stat_get_live_tuples(l.oid))) FILTER (WHERE l.relkind = 'r'), 0)::int8 AS estimated_rows,
              coalesce(array_agg(l.oid::regclass::text) FILTER (WHERE l.relreplident <> 'f' AND
                (l.relreplident = 'n' OR {own_key} = '{{}}' OR {own_key} <> {key})), '{{}}') AS without_identity,
              coalesce(array_agg(l.oid::regclass::text) FILTER (WHERE l.relpersistence <> 'p' OR l.relkind = 'f'), '{{}}') AS unlogged
-           FROM pg_class l JOIN pg_type t ON t.oid = l.reltype LEFT JOIN pg_inherits i ON i.inhrelid = l.oid AND l.oid <> c.oid
+           FROM pg_class l
            WHERE l.oid = ANY(ARRAY({tree}))
          ) parts
          WHERE c.relkind IN ('r', 'p') AND nspname || '.' || c.relname IN ({list})"
@@ -164,4 +143,12 @@ pub(super) fn has_publication_options(
         "(SELECT pubinsert AND pubupdate AND pubdelete AND pubtruncate AND pubviaroot AND NOT puballtables FROM pg_publication WHERE pubname = {})",
         escape_literal(&publication(spec))
     ))
+}
+
+/// Returns whether any of these tables may have rows.
+pub(super) fn has_pages(connection: &mut Connection, oids: &[u32]) -> Result<bool> {
+    Ok(!oids.is_empty()
+        && connection.value(&format!(
+            "EXISTS (SELECT FROM unnest(ARRAY{oids:?}::oid[]) id WHERE pg_relation_size(id) > 0)"
+        ))?)
 }

@@ -1,9 +1,7 @@
 //! A blocking connection with the simple query protocol, which is the only one that replication allows.
 
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{TcpStream, ToSocketAddrs as _};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::io::{self, ErrorKind};
+use std::time::Instant;
 
 use bytes::BytesMut;
 use fallible_iterator::FallibleIterator as _;
@@ -11,26 +9,20 @@ use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
 use postgres_protocol::message::backend::{DataRowBody, ErrorResponseBody, Header, Message};
 use postgres_protocol::message::frontend;
-use rustls::{ClientConnection, StreamOwned};
 use serde::de::DeserializeOwned;
-use socket2::{SockRef, TcpKeepalive};
 use tailwater_jobs::JobError;
 
-use super::Database;
 use crate::Result;
+use crate::endpoint::Endpoint;
+use crate::transport::{
+    CONNECT_TIMEOUT, MESSAGE_BYTES_MAX, QUERY_TIMEOUT, RESULT_BYTES_MAX, Transport,
+};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Limits on a row or a change, and on the result of a query of the catalog.
-const MESSAGE_BYTES_MAX: usize = 256 << 20;
-const RESULT_BYTES_MAX: usize = 4 << 20;
-const READ_BYTES: usize = 64 << 10;
 /// The tag of `CopyBothResponse`, which the library does not know.
 const COPY_BOTH: u8 = b'W';
 
 /// The settings that must not depend on the database's defaults.
-const SETTINGS: [(&str, &str); 11] = [
+const SETTINGS: [(&str, &str); 12] = [
     ("client_encoding", "UTF8"),
     ("DateStyle", "ISO"),
     ("IntervalStyle", "iso_8601"),
@@ -42,19 +34,13 @@ const SETTINGS: [(&str, &str); 11] = [
     ("row_security", "off"),
     ("statement_timeout", "0"),
     ("lock_timeout", "0"),
+    ("jit", "off"),
     ("idle_in_transaction_session_timeout", "0"),
 ];
 
-trait Transport: Read + Write {}
-impl<T: Read + Write> Transport for T {}
-
-/// After an error it must not be used again.
-pub(crate) struct Connection {
-    /// The socket below `transport`, for its timeout.
-    socket: TcpStream,
-    transport: Box<dyn Transport>,
-    received: BytesMut,
-    chunk: Vec<u8>,
+/// A blocking connection to PostgreSQL. After an error, also one of a statement, it must not be used again.
+pub struct Connection {
+    transport: Transport,
 }
 
 pub(super) fn failed(error: impl std::fmt::Display) -> JobError {
@@ -78,70 +64,38 @@ fn server_error(body: &ErrorResponseBody) -> io::Error {
 }
 
 impl Connection {
-    pub(super) fn open(database: &Database, settings: &[(&str, &str)]) -> Result<Self> {
-        let opened = Self::connect(database).and_then(|mut connection| {
-            let login = [("user", &*database.user), ("database", &database.name)];
+    pub(super) fn open(endpoint: &Endpoint, settings: &[(&str, &str)]) -> Result<Self> {
+        let opened = Self::connect(endpoint).and_then(|mut connection| {
+            let login = [("user", &*endpoint.user), ("database", &endpoint.database)];
             connection.send(|out| {
                 frontend::startup_message([&login[..], &SETTINGS, settings].concat(), out)
             })?;
-            connection.authenticate(database).map(|()| connection)
+            connection.authenticate(endpoint).map(|()| connection)
         });
         opened.map_err(|error| {
             JobError::Unavailable(format!(
                 "cannot connect to PostgreSQL at {}:{}: {error}",
-                database.host, database.port
+                endpoint.host, endpoint.port
             ))
         })
     }
 
-    fn connect(database: &Database) -> io::Result<Self> {
-        let addresses = (&*database.host, database.port).to_socket_addrs()?;
-        let mut connected = Err(ErrorKind::AddrNotAvailable.into());
-        for address in addresses {
-            connected = connected
-                .or_else(|_: io::Error| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
-        }
-        let mut socket = connected?;
-        socket.set_nodelay(true)?;
-        socket.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-        socket.set_write_timeout(Some(QUERY_TIMEOUT))?;
-        SockRef::from(&socket).set_tcp_keepalive(
-            &TcpKeepalive::new()
-                .with_time(KEEPALIVE_INTERVAL)
-                .with_interval(KEEPALIVE_INTERVAL),
-        )?;
-        let mut transport: Box<dyn Transport> = Box::new(socket.try_clone()?);
-        if let Some(config) = &database.tls {
-            let (mut request, mut response) = (BytesMut::new(), [0]);
+    fn connect(endpoint: &Endpoint) -> io::Result<Self> {
+        let mut transport = Transport::connect(endpoint)?;
+        if endpoint.tls.is_some() {
+            let (mut request, deadline) = (BytesMut::new(), Instant::now() + CONNECT_TIMEOUT);
             frontend::ssl_request(&mut request);
-            socket.write_all(&request)?;
-            socket.read_exact(&mut response)?;
-            if response != *b"S" {
-                return Err(io::Error::other(
-                    "it does not offer TLS; to connect without, add ?sslmode=disable to the URL",
-                ));
-            }
-            let name = database.host.clone().try_into().map_err(io::Error::other)?;
-            let mut tls =
-                ClientConnection::new(Arc::clone(config), name).map_err(io::Error::other)?;
-            tls.complete_io(&mut socket).map_err(|error| {
-                io::Error::other(format!(
-                    "TLS failed: {error}; check the host name and --ca-secret"
-                ))
-            })?;
-            transport = Box::new(StreamOwned::new(tls, transport));
+            transport.send(&request)?;
+            while transport.received.is_empty() && transport.fill(deadline)? {}
+            let is_offered = transport.received.split() == b"S"[..];
+            transport.start_tls(endpoint, is_offered)?;
         }
-        Ok(Self {
-            socket,
-            transport,
-            received: BytesMut::new(),
-            chunk: vec![0; READ_BYTES],
-        })
+        Ok(Self { transport })
     }
 
-    fn authenticate(&mut self, database: &Database) -> io::Result<()> {
+    fn authenticate(&mut self, endpoint: &Endpoint) -> io::Result<()> {
         let password = || {
-            database
+            endpoint
                 .password
                 .as_ref()
                 .map(|it| it.0.as_bytes())
@@ -167,10 +121,10 @@ impl Connection {
                     scram = None;
                 }
                 (Message::AuthenticationMd5Password(body), None) => {
-                    let hash = md5_hash(database.user.as_bytes(), password()?, body.salt());
+                    let hash = md5_hash(endpoint.user.as_bytes(), password()?, body.salt());
                     self.send(|out| frontend::password_message(hash.as_bytes(), out))?;
                 }
-                (Message::AuthenticationCleartextPassword, None) if database.is_trusted => {
+                (Message::AuthenticationCleartextPassword, None) if endpoint.is_trusted => {
                     self.send(|out| frontend::password_message(password()?, out))?
                 }
                 (Message::AuthenticationOk | Message::BackendKeyData(_), None) => {}
@@ -190,8 +144,7 @@ impl Connection {
     ) -> io::Result<()> {
         let mut message = BytesMut::new();
         write(&mut message)?;
-        self.transport.write_all(&message)?;
-        self.transport.flush()
+        self.transport.send(&message)
     }
 
     /// Sends statements without waiting for their results.
@@ -211,40 +164,25 @@ impl Connection {
 
     fn read(&mut self, deadline: Instant, bytes_max: usize) -> io::Result<Option<Message>> {
         loop {
-            match Header::parse(&self.received)?.map(|it| (it.tag(), 1 + it.len() as usize)) {
+            match Header::parse(&self.transport.received)?
+                .map(|it| (it.tag(), 1 + it.len() as usize))
+            {
                 Some((_, bytes)) if bytes > bytes_max => {
                     return Err(io::Error::other(format!(
                         "a message has {bytes} bytes, and the limit is {bytes_max}"
                     )));
                 }
-                Some((COPY_BOTH, bytes)) if bytes <= self.received.len() => {
-                    drop(self.received.split_to(bytes))
+                Some((COPY_BOTH, bytes)) if bytes <= self.transport.received.len() => {
+                    drop(self.transport.received.split_to(bytes))
                 }
-                _ => match Message::parse(&mut self.received)? {
+                _ => match Message::parse(&mut self.transport.received)? {
                     Some(Message::ErrorResponse(body)) => return Err(server_error(&body)),
                     Some(Message::NoticeResponse(_) | Message::ParameterStatus(_)) => {}
-                    None if self.fill(deadline)? => {}
+                    None if self.transport.fill(deadline)? => {}
                     other => return Ok(other),
                 },
             }
         }
-    }
-
-    /// Waits for more bytes. Returns false if the deadline has passed.
-    fn fill(&mut self, deadline: Instant) -> io::Result<bool> {
-        let wait = deadline.saturating_duration_since(Instant::now());
-        if wait.is_zero() {
-            return Ok(false);
-        }
-        self.socket.set_read_timeout(Some(wait))?;
-        match self.transport.read(&mut self.chunk) {
-            Ok(count @ 1..) => self.received.extend_from_slice(&self.chunk[..count]),
-            Err(error)
-                if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-            Err(error) if error.kind() != ErrorKind::UnexpectedEof => return Err(error),
-            _ => return Err(io::Error::other("the server has closed the connection")),
-        }
-        Ok(true)
     }
 
     /// Returns the remaining rows of the statements that were started.
@@ -263,13 +201,14 @@ impl Connection {
         Err(failed("the result of a query is too large"))
     }
 
-    pub(super) fn execute(&mut self, sql: &str) -> Result<Vec<DataRowBody>> {
+    /// Runs statements, and returns their rows.
+    pub fn execute(&mut self, sql: &str) -> Result<Vec<DataRowBody>> {
         self.start(sql)?;
         self.finish()
     }
 
     /// Returns the rows of a query, whose columns are the fields of `T`.
-    pub(super) fn query<T: DeserializeOwned>(&mut self, sql: &str) -> Result<Vec<T>> {
+    pub fn query<T: DeserializeOwned>(&mut self, sql: &str) -> Result<Vec<T>> {
         self.value(&format!(
             "(SELECT coalesce(json_agg(r), '[]') FROM ({sql}) r)"
         ))
@@ -280,7 +219,7 @@ impl Connection {
     }
 
     /// Evaluates an expression.
-    pub(super) fn value<T: DeserializeOwned>(&mut self, sql: &str) -> Result<T> {
+    pub fn value<T: DeserializeOwned>(&mut self, sql: &str) -> Result<T> {
         let rows = self.execute(&format!("SELECT to_json({sql})"))?;
         let text = rows
             .first()

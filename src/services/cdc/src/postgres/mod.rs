@@ -1,12 +1,13 @@
 //! Capture from PostgreSQL by logical replication (docs/decisions/cdc.md).
 //!
 //! `setup` checks the database against its `catalog`. In the worker, `capture` alternates between the `stream` of a `slot` and a
-//! `snapshot`, and keeps each table's `state`. Both give rows as text, which a `table` converts by their `types`.
+//! `snapshot`, and keeps each table's `state` and `layout`. Both give rows as text, which a `table` converts by their `types`.
 
 mod capture;
 mod catalog;
 mod connection;
 mod database;
+mod layout;
 mod pgoutput;
 mod setup;
 mod slot;
@@ -18,6 +19,7 @@ mod types;
 mod values;
 
 pub(crate) use self::capture::Capture;
-pub(crate) use self::database::Database;
+pub use self::connection::Connection;
+pub use self::database::Database;
 pub(crate) use self::setup::prepare;
 pub(crate) use self::slot::{drop_slot, log_status, slot_name};

@@ -39,7 +39,10 @@ pub(crate) fn prepare(database: &Database, spec: &JobSpec) -> Result<()> {
             "the name of a capture is limited to {NAME_BYTES_MAX} characters"
         )));
     }
-    let (mut connection, user) = (database.connect()?, escape_identifier(&database.user));
+    let (mut connection, user) = (
+        database.connect()?,
+        escape_identifier(&database.endpoint.user),
+    );
     let mut fixes = server_fixes(&mut connection, spec, &user)?;
     let tables = catalog::tables(&mut connection, spec)?;
     check_columns(&mut connection, spec, &tables)?;
@@ -58,7 +61,7 @@ pub(crate) fn prepare(database: &Database, spec: &JobSpec) -> Result<()> {
     if !fixes.is_empty() {
         return Err(JobError::Invalid(format!(
             "database {} is not ready: run these statements in it as an administrator, and try again\n{}",
-            database.name,
+            database.endpoint.database,
             fixes.join("\n")
         )));
     }

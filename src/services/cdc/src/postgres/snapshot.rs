@@ -5,24 +5,28 @@ use std::time::Instant;
 
 use postgres_protocol::escape::escape_identifier;
 use postgres_protocol::message::backend::{DataRowBody, Message};
-use tailwater_analytics_api::SnapshotProgress;
+use tailwater_analytics_api::{JobSpec, SnapshotProgress};
 
 use super::catalog::{self, ColumnInfo, TableInfo};
 use super::connection::{Connection, failed};
+use super::layout::Layout;
 use super::pgoutput::Transaction;
 use super::slot::{log_status, wait_until_inactive};
 use crate::Result;
+use crate::recovery::snapshot_blocks_others;
 
 /// What happens to the table that is being read.
 pub(super) enum Event {
     Start(Vec<ColumnInfo>),
     /// A row with its value of `source.snapshot`.
     Row(DataRowBody, &'static str),
-    End,
+    /// The end, with the layout at the point.
+    End(Layout),
 }
 
 pub(super) struct Snapshot {
     connection: Connection,
+    process_id: u32,
     temporary_slot: String,
     /// The point in the log, once it is known. The snapshot has the transactions that commit before it.
     pub(super) point: Option<Transaction>,
@@ -41,13 +45,15 @@ impl Snapshot {
         slot: &str,
         tables: VecDeque<TableInfo>,
     ) -> Result<Self> {
-        let temporary_slot = format!("{slot}_{}", connection.value::<u32>("pg_backend_pid()")?);
+        let process_id = connection.value("pg_backend_pid()")?;
+        let temporary_slot = format!("{slot}_{process_id}");
         connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")?;
         connection.start(&format!(
             "CREATE_REPLICATION_SLOT {temporary_slot} TEMPORARY LOGICAL pgoutput USE_SNAPSHOT"
         ))?;
         Ok(Self {
             connection,
+            process_id,
             temporary_slot,
             point: None,
             tables,
@@ -61,6 +67,7 @@ impl Snapshot {
     pub(super) fn establish(
         &mut self,
         control: &mut Connection,
+        spec: &JobSpec,
         new_slot: Option<&str>,
         deadline: Instant,
     ) -> Result<()> {
@@ -69,6 +76,11 @@ impl Snapshot {
         }
         self.connection.finish()?;
         self.lock_tables()?;
+        for seen in catalog::tables(&mut self.connection, spec)? {
+            if let Some(table) = self.tables.iter_mut().find(|it| it.oid == seen.oid) {
+                table.layout = seen.layout;
+            }
+        }
         let temporary = &self.temporary_slot;
         let lsn = log_status(control, temporary)?
             .confirmed_lsn
@@ -129,6 +141,18 @@ impl Snapshot {
         Ok(())
     }
 
+    pub(super) fn check_locks(&self, control: &mut Connection) -> Result<()> {
+        let is_blocking = format!(
+            "EXISTS (SELECT FROM pg_locks WHERE NOT granted AND {} = ANY (pg_blocking_pids(pid)))",
+            self.process_id
+        );
+        if control.value(&is_blocking)? {
+            Err(snapshot_blocks_others())
+        } else {
+            Ok(())
+        }
+    }
+
     pub(super) fn is_complete(&self) -> bool {
         self.tables.is_empty()
     }
@@ -171,9 +195,11 @@ impl Snapshot {
                 Message::CommandComplete(_) if self.tables.len() == 1 => (self.held.take(), "last"),
                 Message::CommandComplete(_) => (self.held.take(), "last_in_data_collection"),
                 Message::ReadyForQuery(_) => {
-                    self.tables.pop_front();
                     self.table_rows = None;
-                    return Ok(Some((oid, Event::End)));
+                    return Ok(self
+                        .tables
+                        .pop_front()
+                        .map(|it| (oid, Event::End(it.layout))));
                 }
                 _ => continue,
             };

@@ -1,20 +1,13 @@
-//! What a capture remembers of each table, and the changes to a table that the log does not show.
+//! What a capture remembers of each table.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::catalog::{ColumnVersion, TableInfo};
+use super::catalog::TableInfo;
+use super::layout::Layout;
 use super::types::Parser;
-
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(super) enum Stage {
-    /// A snapshot will cover the table's changes so far.
-    Pending,
-    /// The topic has part of a snapshot. The next one will cover the changes so far, except the removal of those rows.
-    Partial,
-    Streaming,
-}
+use crate::recovery::{Divergence, Stage};
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct TableState {
@@ -24,86 +17,93 @@ pub(super) struct TableState {
     pub(super) request: Option<u64>,
     /// The representation of its key columns, once it has been read.
     pub(super) key_parsers: Option<Vec<Parser>>,
-    /// Why its topic may differ from it until the next snapshot.
+    /// The change that the next snapshot must make up for.
+    pub(super) unlogged_change: Option<Divergence>,
+    /// The last one that `--on-error skip` has left in the topic.
     pub(super) divergence: Option<String>,
-    /// See [`TableInfo`]. Dropped columns are kept.
+    /// Whether the last record of its topic is a TRUNCATE.
+    #[serde(default)]
+    pub(super) is_truncated: bool,
+    /// See [`TableInfo`].
+    pub(super) layout: Option<Layout>,
     key: Vec<String>,
     membership: Option<String>,
-    partition_files: BTreeSet<u32>,
-    columns: BTreeMap<i16, ColumnVersion>,
-    partition_links: BTreeSet<u32>,
+    publication_owner: Option<u32>,
 }
 
 impl TableState {
     pub(super) fn new(table: &TableInfo, request: Option<u64>) -> Self {
-        let TableInfo {
-            key,
-            membership,
-            partition_files,
-            columns,
-            partition_links,
-            ..
-        } = table.clone();
         Self {
             name: table.name(),
             stage: Stage::Pending,
             request,
             key_parsers: None,
+            unlogged_change: None,
             divergence: None,
-            key,
-            membership,
-            partition_files,
-            columns,
-            partition_links,
+            is_truncated: false,
+            layout: None,
+            key: table.key.clone(),
+            membership: table.membership.clone(),
+            publication_owner: table.publication_owner,
         }
+    }
+
+    pub(super) fn has_new_publication_owner(&self, table: &TableInfo) -> bool {
+        self.publication_owner.is_some() && self.publication_owner != table.publication_owner
     }
 
     /// Compares it with the catalog. The error says what keeps the capture from continuing.
     pub(super) fn update(&mut self, table: &TableInfo) -> Result<(), String> {
         let name = &self.name;
-        if table.membership.is_none()
-            || table.membership != self.membership
-            || !table.is_fully_published
-            || !table.unlogged.is_empty()
-        {
+        let [old, new] =
+            [&self.membership, &table.membership].map(|it| it.as_ref()?.split_once('/'));
+        // A new owner accounts for a new version of the publication.
+        let is_same = old.zip(new).is_some_and(|(old, new)| {
+            old.1 == new.1 && (old.0 == new.0 || self.has_new_publication_owner(table))
+        });
+        if !is_same || !table.is_fully_published || !table.unlogged.is_empty() {
             return Err(format!(
                 "the publication may have missed changes of table {name}"
             ));
         } else if table.key != self.key {
             return Err(format!("the key of table {name} has changed"));
         }
-        self.divergence = self
-            .divergence
-            .take()
-            .or_else(|| self.unreported_change(table));
-        self.partition_files.clone_from(&table.partition_files);
-        self.partition_links.clone_from(&table.partition_links);
-        self.columns.extend(table.columns.clone());
+        (self.membership, self.publication_owner) =
+            (table.membership.clone(), table.publication_owner);
+        let layout = self.layout.get_or_insert_with(|| table.layout.clone());
+        layout
+            .advance(&table.layout, &self.key)
+            .into_iter()
+            .for_each(|it| self.diverge(it));
         Ok(())
     }
 
-    fn unreported_change(&self, table: &TableInfo) -> Option<String> {
-        if !self.partition_files.is_subset(&table.partition_files) {
-            return Some("a partition was truncated, rewritten, detached or dropped".to_owned());
-        } else if !table.attached.is_subset(&self.partition_links) {
-            return Some("a partition was attached".to_owned());
+    /// Notes a change, unless an earlier one needs as much.
+    pub(super) fn diverge(&mut self, mut change: Divergence) {
+        // Repeated rows without a key would count twice.
+        change.removes_keys |= self.key.is_empty();
+        if self
+            .unlogged_change
+            .as_ref()
+            .is_none_or(|it| change.removes_keys && !it.removes_keys)
+        {
+            self.unlogged_change = Some(change);
         }
-        table.columns.iter().find_map(|(number, new)| {
-            let change = match self.columns.get(number) {
-                Some(old) if old.name != new.name => "has a new name",
-                Some(old)
-                    if (old.type_oid, old.type_modifier) != (new.type_oid, new.type_modifier) =>
-                {
-                    "has a new type"
+    }
+
+    /// Returns whether its next snapshot must start with a TRUNCATE.
+    pub(super) fn needs_truncate(&self) -> bool {
+        !self.is_truncated
+            && match self.stage {
+                Stage::Pending => self.request.is_some(),
+                _ => {
+                    self.key.is_empty()
+                        || self
+                            .unlogged_change
+                            .as_ref()
+                            .is_some_and(|it| it.removes_keys)
                 }
-                None if new.has_default => "was added with a default",
-                None if self.columns.values().any(|it| it.name == new.name) => {
-                    "was dropped and added again"
-                }
-                _ => return None,
-            };
-            Some(format!("column {} {change}", new.name))
-        })
+            }
     }
 }
 

@@ -49,6 +49,8 @@ pub(super) struct Stream {
     pub(super) transaction: Option<Transaction>,
     /// The end of the one before it on this connection.
     pub(super) previous_lsn: Option<u64>,
+    /// The table that the last message has described.
+    pub(super) described: Option<u32>,
     last_change: Position,
     heard: Instant,
     feedback_due: Instant,
@@ -69,6 +71,7 @@ impl Stream {
             connection,
             transaction: None,
             previous_lsn: None,
+            described: None,
             last_change: Position::default(),
             heard: now,
             feedback_due: now + FEEDBACK_INTERVAL,

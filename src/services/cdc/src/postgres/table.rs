@@ -2,20 +2,19 @@
 
 use std::collections::BTreeMap;
 
-use tailwater_analytics_api::{CdcSpec, ChangeEncoding, DecimalMode, ErrorPolicy, JobSpec};
-use tailwater_jobs::{JobError, Outputs, ProcessorContext};
+use tailwater_analytics_api::{CdcSpec, ChangeEncoding, DecimalMode, JobSpec};
+use tailwater_client::Header;
+use tailwater_jobs::{Outputs, ProcessorContext};
 
 use super::catalog::{ColumnInfo, TableInfo};
 use super::connection::{Connection, failed};
 use super::pgoutput::{Cell, Transaction, Tuple};
 use super::types::{self, Parser};
 use crate::Result;
-use crate::envelope::{Change, Format, Row, TableEncoder};
+use crate::envelope::{Change, Format, ROW_BYTES_MAX, Row, TableEncoder, source_schema};
 use crate::job_type::settings;
-use crate::schema::{Datum, ENUM, Schema, Type};
-
-/// No topic takes a larger row from a job, and encoding one could exceed the worker's memory.
-const ROW_BYTES_MAX: usize = 16 << 20;
+use crate::recovery::rejected;
+use crate::schema::{Datum, Schema, Type};
 
 /// The place of a change in the log.
 pub(super) struct Origin {
@@ -28,29 +27,18 @@ pub(super) struct Origin {
 impl Origin {
     fn schema() -> Schema {
         let (text, number) = (|| Type::String.required(), || Type::Int64.optional());
-        let snapshot = Type::String.named(ENUM).with(
-            "allowed",
-            "true,first,first_in_data_collection,last_in_data_collection,last,false,incremental",
-        );
-        Type::of_fields([
-            ("version", text()),
-            ("connector", text()),
-            ("name", text()),
-            ("ts_ms", Type::Int64.required()),
-            ("snapshot", snapshot.optional(true)),
-            ("db", text()),
-            ("sequence", Type::String.optional()),
-            ("ts_us", number()),
-            ("ts_ns", number()),
-            ("schema", text()),
-            ("table", text()),
-            ("txId", number()),
-            ("lsn", number()),
-            ("xmin", number()),
-            ("origin", Type::String.optional()),
-            ("origin_lsn", number()),
-        ])
-        .named("io.debezium.connector.postgresql.Source")
+        source_schema(
+            "postgresql",
+            [
+                ("schema", text()),
+                ("table", text()),
+                ("txId", number()),
+                ("lsn", number()),
+                ("xmin", number()),
+                ("origin", Type::String.optional()),
+                ("origin_lsn", number()),
+            ],
+        )
     }
 
     fn datum<'a>(&self, job: &'a str, database: &'a str, table: &'a TableInfo) -> Datum<'a> {
@@ -102,6 +90,39 @@ fn tuples<'a, 'b>(change: &'a Change<Tuple<'b>>) -> impl Iterator<Item = &'a Tup
         Change::Truncate => [None; 2],
     };
     both.into_iter().flatten()
+}
+
+/// Returns a header with the positions of an update's placeholders, if one of its real values looks like one.
+fn unchanged_header(change: &Change<Tuple<'_>>) -> Option<Header> {
+    /// The start of the placeholder as text, Base64, `bytea`, an array of integers and a UUID.
+    const FORMS: [&str; 5] = [
+        "__debezium_un",
+        "X19kZWJleml1",
+        "5f5f646562657a",
+        "95,95,100,101",
+        "b68a35a7-17ad",
+    ];
+    const TEXT_BYTES: std::ops::Range<usize> = 28..256;
+    let Change::Update(old, new) = change else {
+        return None;
+    };
+    let is_similar = |cell: &Cell<'_>| matches!(cell, Cell::Text(text) if TEXT_BYTES.contains(&text.len()) && FORMS.iter().any(|it| text.contains(it)));
+    let is_placeholder = |index: &usize| {
+        new[*index] == Cell::Unchanged
+            && !old
+                .as_ref()
+                .is_some_and(|it| matches!(it[*index], Cell::Text(_)))
+    };
+    new.iter().any(is_similar).then(|| Header {
+        key: "__tailwater.unchanged".into(),
+        value: Some(
+            format!(
+                "{:?}",
+                Vec::from_iter((0..new.len()).filter(is_placeholder))
+            )
+            .into(),
+        ),
+    })
 }
 
 impl TableWriter {
@@ -318,7 +339,13 @@ impl TableWriters {
             origin.datum(&self.spec.name, &self.database, &writer.table),
         );
         let written = writer.convert(&change).and_then(|converted| {
-            let records = encoder.records(converted, &source, only_removals);
+            if matches!(change, Change::Truncate) {
+                outputs.check_truncate(&writer.topic, !writer.key.is_empty())?;
+            }
+            let mut records = encoder.records(converted, &source, only_removals);
+            if let Some(last) = records.last_mut() {
+                last.headers.extend(unchanged_header(&change));
+            }
             records
                 .iter()
                 .try_for_each(|it| outputs.check(&writer.topic, it))?;
@@ -328,13 +355,7 @@ impl TableWriters {
             Ok(())
         });
         if let Err(reason) = written {
-            let message = format!("cannot capture {}: {reason}", writer.describe(&change));
-            if self.spec.on_error == ErrorPolicy::Stop {
-                return Err(JobError::Fatal(
-                    message
-                        + "; change that setting and resume the job, or correct the table and run `tailwater cdc snapshot`, or set --on-error skip",
-                ));
-            }
+            let message = rejected(&self.spec, &writer.describe(&change), &reason)?;
             (self.rejected, self.warning) = (self.rejected + 1, Some(message));
         }
         Ok(())

@@ -157,18 +157,7 @@ fn scalar(name: &str, modifier: i32, decimals: DecimalMode) -> (Schema, Parser) 
         ("hstore", _) => (Type::String.named(JSON), Parser::Hstore),
         ("uuid", _) => (Type::String.named("io.debezium.data.Uuid"), Parser::Text),
         ("xml", _) => (Type::String.named("io.debezium.data.Xml"), Parser::Text),
-        ("point", _) => {
-            let fields = [
-                ("x", Type::Double.required()),
-                ("y", Type::Double.required()),
-                ("wkb", Type::Bytes.optional()),
-                ("srid", Type::Int32.optional()),
-            ];
-            (
-                Type::of_fields(fields).named("io.debezium.data.geometry.Point"),
-                Parser::Point,
-            )
-        }
+        ("point", _) => (Schema::point(), Parser::Point),
         _ => (Type::String.required(), Parser::Text),
     }
 }

@@ -78,6 +78,14 @@ pub(super) async fn apply(
                 })?;
             }
         }
+        Change::Connector(change) => {
+            let change = change.clone();
+            console
+                .analytics(session, move |it| {
+                    it.change_connector(&change.name, &change.request)
+                })
+                .await?;
+        }
         Change::Job(job) => {
             let job = job.clone();
             console

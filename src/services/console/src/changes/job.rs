@@ -97,6 +97,9 @@ impl JobChange {
             (Operation::Delete, JobKind::Cdc) => {
                 "Its topics are kept. Its replication slot is dropped, so no new job can continue them."
             }
+            (Operation::Delete, JobKind::Pipeline) => {
+                "Its position, its undelivered messages and any replication slot are deleted."
+            }
             (Operation::Delete, JobKind::View) => "The view's topic and all its rows are deleted.",
             (Operation::Resume(request), _) if request.skip_deleted => {
                 "The deleted messages will be missing from the output."
@@ -152,6 +155,18 @@ fn choice<T: DeserializeOwned>(fields: &Location, name: &str) -> Result<T> {
         .map_err(|error| ConsoleError::Invalid(error.to_string()))
 }
 
+fn parse_yaml(key: &str, text: &str) -> Result<serde_json::Value> {
+    /// Aliases let the result grow much faster than the text.
+    const BYTES_MAX: usize = 1024;
+    if text.len() > BYTES_MAX {
+        return Err(ConsoleError::Invalid(format!(
+            "`{key}` is limited to {BYTES_MAX} bytes here: use `tailwater apply`"
+        )));
+    }
+    serde_yaml_ng::from_str(text)
+        .map_err(|error| ConsoleError::Invalid(format!("invalid {key}: {error}")))
+}
+
 /// Converts the form for a new job. Most of its fields have the names of settings.
 fn settings(fields: &Location) -> Result<JobSettings> {
     let mut settings = JobSettings::new();
@@ -165,6 +180,7 @@ fn settings(fields: &Location) -> Result<JobSettings> {
             (key @ ("fields" | "outputs" | "tables" | "vectors.text_fields"), text) => {
                 (key, text.split(',').map(str::trim).collect())
             }
+            (key @ ("source" | "steps" | "output"), text) => (key, parse_yaml(key, text)?),
             (key, text) => (key, json!(text)),
         };
         settings.insert(key.to_owned(), value);

@@ -4,6 +4,7 @@
 //! change, at most once, and logs it.
 
 mod apply;
+mod connector;
 mod job;
 mod parse;
 
@@ -15,6 +16,7 @@ use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, Scram, escape};
 use tailwater_service::Peer;
 
+use self::connector::ConnectorChange;
 use self::job::JobChange;
 use crate::context::{Console, Context};
 use crate::error::{ConsoleError, Result};
@@ -61,6 +63,7 @@ pub(crate) enum Change {
     CreateAcl(Acl),
     DeleteAcl(Acl),
     Job(JobChange),
+    Connector(ConnectorChange),
     SetQuota {
         entity: QuotaEntity,
         key: String,
@@ -96,6 +99,7 @@ impl Change {
     fn describe(&self) -> (&'static str, &'static str, String) {
         match self {
             Self::Job(job) => job.describe(),
+            Self::Connector(connector) => connector.describe(),
             Self::CreateTopic(topic) => ("Create", "Created", format!("topic `{}`", topic.name)),
             Self::DeleteTopic(topic) => ("Delete", "Deleted", format!("topic `{topic}`")),
             Self::AddPartitions { topic, total } => (
@@ -176,6 +180,7 @@ impl Change {
             }
             Self::DeleteAcl(_) => "This changes the access of connected clients at once.",
             Self::Job(job) => job.warning()?,
+            Self::Connector(connector) => connector.warning()?,
             _ => return None,
         })
     }
@@ -234,6 +239,7 @@ impl Change {
                 moves.collect()
             }
             Self::Job(job) => job.details(),
+            Self::Connector(connector) => connector.details.clone(),
             _ => Vec::new(),
         }
     }
@@ -260,6 +266,7 @@ impl Change {
             Self::CreateAcl(_) | Self::DeleteAcl(_) => security("acls"),
             Self::SetQuota { .. } => security("quotas"),
             Self::Job(job) => job.destination(),
+            Self::Connector(connector) => connector.destination(),
         }
     }
 }

@@ -9,7 +9,7 @@ use tailwater_client::{
 use tailwater_security::tls::Secret;
 use tailwater_security::{Acl, NamePattern, Operation, Permission, ResourceType};
 
-use super::{Change, JobChange};
+use super::{Change, ConnectorChange, JobChange};
 use crate::context::Context;
 use crate::error::{ConsoleError, Result};
 use crate::kafka::{self, Kafka};
@@ -86,6 +86,9 @@ pub(super) async fn change(cx: &mut Context, kind: &str, fields: &Location) -> R
             key: text("key")?,
             value: None,
         },
+        _ if kind.ends_with("-connector") => {
+            Change::Connector(ConnectorChange::parse(cx, kind, fields).await?)
+        }
         _ if JobChange::FORMS.contains(&kind) => Change::Job(JobChange::parse(kind, fields)?),
         _ => {
             return Err(ConsoleError::NotFound(format!(

@@ -25,7 +25,7 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
             },
             Cell::badge(&status.state.to_string(), tone(status.state)),
             Cell::text(&visible(&spec.output_summary())),
-            match &status.source {
+            match status.source.as_ref().filter(|_| status.lag() == 0) {
                 Some(source) => Cell::text(&bytes(source.lag_bytes())),
                 None => Cell::integer(status.lag()),
             },
@@ -53,12 +53,13 @@ pub(super) async fn list(cx: &mut Context, kind: JobKind) -> Result<Page> {
         JobKind::Index => ("Indexes", index_fields()),
         JobKind::Transform => ("Transforms", transform_fields()),
         JobKind::View => ("Views", view_fields()),
+        JobKind::Pipeline => ("Pipelines", pipeline_fields()),
         JobKind::Cdc => ("Change data capture", cdc_fields()),
     };
     let starts = [("earliest", "All messages"), ("latest", "New messages")];
     let fields = html! {
         (form::hidden("kind", &kind.to_string()))
-        div.fields { (form::required("Name", "name", "")) @if !matches!(kind, JobKind::View | JobKind::Cdc) { (form::required("Topic", "topic", "")) } @if kind != JobKind::Cdc { (form::select("Start with", "start", &starts, None)) } }
+        div.fields { (form::required("Name", "name", "")) @if !matches!(kind, JobKind::View | JobKind::Cdc | JobKind::Pipeline) { (form::required("Topic", "topic", "")) } @if kind != JobKind::Cdc { (form::select("Start with", "start", &starts, None)) } }
         (settings)
         (error_policy_fields(kind))
     };
@@ -129,6 +130,14 @@ fn transform_fields() -> Markup {
     }
 }
 
+fn pipeline_fields() -> Markup {
+    html! {
+        (form::required("Source, in YAML", "source", "topics: [orders]"))
+        (form::optional("Steps, in YAML", "steps", "[jq: select(.value.paid)]"))
+        (form::required("Output, in YAML", "output", "webhook: {url: https://example.com/orders}"))
+    }
+}
+
 fn cdc_fields() -> Markup {
     let encodings = [
         ("json", "JSON with schemas"),
@@ -150,7 +159,7 @@ fn bytes(count: Option<u64>) -> String {
 fn source_card(source: &SourceStatus, topics: &[String]) -> Markup {
     let body = html! { table { tbody {
         @for topic in topics { tr { td.muted { "Topic" } td { a href=(Location::topic(topic)) { (topic) } } } }
-        tr { td.muted { "Slot" } td.mono { (source.slot) } }
+        @if !source.slot.is_empty() { tr { td.muted { "Slot" } td.mono { (source.slot) } } }
         tr { td.muted { "Retained log" } td { (bytes(source.retained_bytes)) } }
         @if let Some(snapshot) = &source.snapshot { tr { td.muted { "Snapshot" } td { (visible(&snapshot.to_string())) } } }
     } } };
@@ -229,7 +238,7 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
         }
         (stats(&[
             ("State", status.state.to_string()),
-            ("Lag", status.source.as_ref().map_or_else(|| format::integer(status.lag()), |it| bytes(it.lag_bytes()))),
+            ("Lag", status.source.as_ref().filter(|_| status.lag() == 0).map_or_else(|| format::integer(status.lag()), |it| bytes(it.lag_bytes()))),
             ("Written", format::count(status.records_written as usize)),
             ("Rejected", format::count(status.records_rejected as usize)),
             ("Last commit", status.last_commit_ms.map_or_else(|| format::UNKNOWN.to_owned(), |at| format::time(at, "%b %-d, %H:%M"))),

@@ -70,7 +70,7 @@ fn link(node: &LineageNode) -> Option<Location> {
         NodeKind::Topic => Some(Location::topic(&node.name)),
         NodeKind::Group => Some(Location::group(&node.name)),
         NodeKind::Job(kind) => Some(Location::job(kind, &node.name)),
-        NodeKind::Table => None,
+        NodeKind::Table | NodeKind::External => None,
     }
 }
 

@@ -1,6 +1,7 @@
 //! The pages. Each queries the cluster as the signed-in user and returns its content.
 
 mod brokers;
+mod connectors;
 mod groups;
 mod jobs;
 mod latency;
@@ -76,10 +77,15 @@ async fn content(cx: &mut Context) -> Result<Page> {
             Box::pin(jobs::detail(cx, JobKind::Cdc)).await
         }
         "/cdc" => Box::pin(jobs::list(cx, JobKind::Cdc)).await,
+        "/pipelines" => Box::pin(jobs::list(cx, JobKind::Pipeline)).await,
+        "/pipeline" => Box::pin(jobs::detail(cx, JobKind::Pipeline)).await,
         "/transforms" => Box::pin(jobs::list(cx, JobKind::Transform)).await,
         "/transform" => Box::pin(jobs::detail(cx, JobKind::Transform)).await,
         "/views" => Box::pin(jobs::list(cx, JobKind::View)).await,
         "/view" => Box::pin(jobs::detail(cx, JobKind::View)).await,
+        "/connectors" => Box::pin(connectors::list(cx)).await,
+        "/connector" => Box::pin(connectors::detail(cx)).await,
+        "/connector-class" => Box::pin(connectors::class(cx)).await,
         "/lineage" => Box::pin(lineage::page(cx)).await,
         "/schemas" => Box::pin(schemas::list(cx)).await,
         "/schema" => Box::pin(schemas::detail(cx)).await,

@@ -11,7 +11,7 @@ use crate::location::Location;
 use crate::session::Session;
 
 /// The label, paths and icon outline of each navigation entry. The first path is the link's target.
-const SECTIONS: [(&str, &[&str], &str); 14] = [
+const SECTIONS: [(&str, &[&str], &str); 16] = [
     (
         "Overview",
         &["/"],
@@ -38,11 +38,21 @@ const SECTIONS: [(&str, &[&str], &str); 14] = [
         &["/groups", "/group"],
         "M2 11h6M8 11l5-6h3M8 11h8M8 11l5 6h3M17 4h2v2h-2zM17 10h2v2h-2zM17 16h2v2h-2z",
     ),
+    (
+        "Connectors",
+        &["/connectors", "/connector", "/connector-class"],
+        "M8 3v4M14 3v4M5 7h12v3a6 6 0 0 1-12 0zM11 16v4",
+    ),
     ("CDC", &["/cdc"], "M3 4h9v14H3zM3 9h9M12 13h7M16 10l3 3-3 3"),
     (
         "Transforms",
         &["/transforms", "/transform"],
         "M3 4h16l-6 8v5l-4 2v-7z",
+    ),
+    (
+        "Pipelines",
+        &["/pipelines", "/pipeline"],
+        "M2 8h5v6H2zM15 8h5v6h-5zM7 11h8M11 9l2 2-2 2",
     ),
     ("Views", &["/views", "/view"], "M3 4h16v14H3zM3 9h16M9 9v9"),
     (

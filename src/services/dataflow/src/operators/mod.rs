@@ -40,6 +40,7 @@ pub(crate) struct Step<'a> {
     pub(crate) watermark: i64,
     pub(crate) last_time: Option<i64>,
     pub(crate) warning: Option<&'static str>,
+    pub(crate) is_truncating: bool,
 }
 
 impl Step<'_> {
@@ -81,6 +82,11 @@ impl KeySpace {
 
     pub(crate) fn data(self, parts: &[&[u8]]) -> Vec<u8> {
         self.key(b'd', parts)
+    }
+
+    /// Returns the key for the partition in which a table has had a TRUNCATE.
+    fn truncation(self) -> Vec<u8> {
+        self.key(b'x', &[])
     }
 
     pub(crate) fn watermark(self) -> Vec<u8> {

@@ -5,7 +5,8 @@ use serde_bytes::ByteBuf;
 
 use super::{Operator, Step};
 use crate::changes::EncodedChanges;
-use crate::{Changes, Input, Result, RowCodec};
+use crate::store::{decode, prefixed};
+use crate::{Changes, DataflowError, Input, Result, RowCodec, UNORDERED_TRUNCATE};
 
 /// A scan of a topic.
 pub(crate) struct Source {
@@ -17,6 +18,32 @@ pub(crate) struct Source {
 
 /// The timestamp, the partition and the row of a key's last record in one partition. The greatest is the current one.
 type Version = (i64, i32, Option<ByteBuf>);
+
+fn unordered() -> DataflowError {
+    DataflowError::Limit(UNORDERED_TRUNCATE.to_owned())
+}
+
+/// Removes some of a table's keys.
+fn truncate(input: Input<'_>, codec: &RowCodec, step: &mut Step<'_>) -> Result<Changes> {
+    let (mut keys, mut output) = (Vec::new(), EncodedChanges::default());
+    step.store
+        .scan(prefixed(&step.keys.data(&[])), |key, value| {
+            for (_, partition, row) in decode::<Vec<Version>>(value)? {
+                if partition != input.partition.1 {
+                    return Err(unordered());
+                }
+                row.map_or(Ok(()), |row| output.push(&[&row], -1))?;
+            }
+            keys.push(key.to_vec());
+            Ok(keys.len() < input.truncated_keys)
+        })?;
+    step.is_truncating = keys.len() == input.truncated_keys;
+    keys.into_iter()
+        .try_for_each(|key| step.store.put(key, None))?;
+    step.store
+        .save(step.keys.truncation(), Some(input.partition.1))?;
+    output.consolidate().decode(codec, Vec::new(), step.schema)
+}
 
 impl Source {
     fn upsert(
@@ -35,11 +62,17 @@ impl Source {
             Some((_, _, Some(row))) => output.push(&[row], weight),
             _ => Ok(()),
         };
+        let truncated: Option<i32> = step.store.load(&step.keys.truncation())?;
         for (index, record) in input.records.iter().enumerate() {
             let Some(key) = &record.key else {
-                step.warning = Some("some records have no key, so latest() leaves them out");
+                if !input.is_truncate {
+                    step.warning = Some("some records have no key, so latest() leaves them out");
+                }
                 continue;
             };
+            if truncated.is_some_and(|it| it != partition) {
+                return Err(unordered());
+            }
             let key = step.keys.data(&[key]);
             let mut versions: Vec<Version> = step.store.load(&key)?.unwrap_or_default();
             emit(&versions, -1)?;
@@ -75,6 +108,7 @@ impl Operator for Source {
                 .map(|it| input.rows[it.name()].clone()),
         );
         match &self.latest {
+            Some(codec) if input.truncated_keys > 0 => truncate(input, codec, step),
             Some(codec) => self.upsert(input, &columns, codec, step),
             None => Changes::new(step.schema, &columns, vec![1; input.records.len()]),
         }

@@ -12,13 +12,14 @@ use tailwater_client::{Config, Record, TransactionConfig, TransactionalProducer}
 use tailwater_service::WorkerChannel;
 use tailwater_source::{Offsets, SourceError, TopicReader, TopicSnapshot};
 
+use super::buffer::{BufferUsage, FULL_WARNING};
 use super::inputs::REFRESH_INTERVAL;
 use super::protocol::{FromWorker, ToWorker};
 use super::{
     InputPartition, Inputs, Outputs, Processed, Processor, ProcessorContext, ProcessorSetup,
     RequestHandler,
 };
-use crate::dead_letters::{DeadLetterOrigin, TRANSACTION_TIMEOUT, without_content};
+use crate::dead_letters::{DeadLetterOrigin, TRANSACTION_TIMEOUT};
 use crate::job_type::connect;
 use crate::{JobError, SettingsLoader, now_ms, shorten};
 
@@ -29,6 +30,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(50);
 const BACKLOG_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// An idle job commits too, which shows until when it ran.
 const CHECKPOINT_AGE_MAX_MS: i64 = 600_000;
+const FULL_BUFFER_WAIT: Duration = Duration::from_millis(250);
 const CHECKPOINT_KEY: &str = "checkpoint";
 
 /// The last record of each transaction.
@@ -36,6 +38,8 @@ const CHECKPOINT_KEY: &str = "checkpoint";
 struct Checkpoint {
     offsets: BTreeMap<String, Offsets>,
     output_ids: BTreeMap<String, uuid::Uuid>,
+    #[serde(default)]
+    buffer: BufferUsage,
     /// Without partitions.
     status: JobStatus,
 }
@@ -131,7 +135,9 @@ async fn refresh_outputs(
     inputs: &mut Inputs,
     outputs: &mut Outputs,
 ) -> Result<(), JobError> {
-    Box::pin(outputs.refresh(&mut inputs.client, &setup.spec.written_topics())).await?;
+    let mut names = setup.spec.written_topics();
+    names.extend(setup.spec.buffer_topic(setup.id));
+    Box::pin(outputs.refresh(&mut inputs.client, &names)).await?;
     setup
         .own_topics
         .iter()
@@ -298,6 +304,22 @@ impl<'a> Driver<'a> {
             .map_or(0, |it| now_ms() - it)
     }
 
+    fn is_buffer_full(&self) -> bool {
+        self.checkpoint.buffer.is_full(&self.context.setup.spec)
+    }
+
+    async fn refresh(&mut self) -> Result<(), JobError> {
+        let setup = &self.context.setup;
+        refresh_outputs(setup, &mut self.inputs, &mut self.outputs).await?;
+        if let Some(name) = setup.spec.buffer_topic(setup.id) {
+            let topic = TopicSnapshot::load(&mut self.inputs.client, &name).await?;
+            self.checkpoint
+                .buffer
+                .update(topic.partitions[&0].clone(), &setup.spec);
+        }
+        Ok(())
+    }
+
     async fn run(mut self, control: &Control) -> Result<(), JobError> {
         if let Some(handler) = self.processor.start(&mut self.outputs)? {
             control.handler.get_or_init(|| handler);
@@ -306,10 +328,15 @@ impl<'a> Driver<'a> {
             || control.is_stopping.load(Ordering::Relaxed),
             Instant::now(),
         );
-        while !is_stopping() {
-            if refreshed.elapsed() >= REFRESH_INTERVAL {
-                refresh_outputs(&self.context.setup, &mut self.inputs, &mut self.outputs).await?;
+        'polls: while !is_stopping() {
+            if refreshed.elapsed() >= REFRESH_INTERVAL || self.is_buffer_full() {
+                Box::pin(self.refresh()).await?;
                 refreshed = Instant::now();
+            }
+            if self.is_buffer_full() {
+                tokio::time::sleep(FULL_BUFFER_WAIT).await;
+                self.commit().await?;
+                continue;
             }
             if self.context.setup.inputs.is_empty() {
                 let polled = self.processor.poll(
@@ -342,6 +369,9 @@ impl<'a> Driver<'a> {
                         || self.flushed.elapsed() >= BACKLOG_COMMIT_INTERVAL
                     {
                         self.commit().await?;
+                        if self.is_buffer_full() {
+                            continue 'polls;
+                        }
                     }
                 }
                 self.inputs.advance(&input, next_offset);
@@ -408,12 +438,7 @@ impl<'a> Driver<'a> {
                 partition: input.1,
             };
             let letter = origin.dead_letter(&records[0], &reason);
-            let letter = if self.outputs.check(topic, &letter).is_ok() {
-                letter
-            } else {
-                without_content(letter)
-            };
-            self.outputs.push_uncounted(topic, input.1, letter);
+            self.outputs.push_dead_letter(topic, input.1, letter, true);
         }
         Ok(1)
     }
@@ -424,6 +449,9 @@ impl<'a> Driver<'a> {
             &mut self.outputs,
             &mut self.checkpoint.status,
         )?;
+        if let Some(name) = self.context.setup.spec.buffer_topic(self.context.setup.id) {
+            self.checkpoint.buffer.recent_bytes += self.outputs.bytes_for(&name);
+        }
         let Checkpoint {
             output_ids, status, ..
         } = &mut self.checkpoint;
@@ -464,6 +492,10 @@ impl<'a> Driver<'a> {
                 .progress(self.context.setup.spec.has_several_topics());
             self.send(&FromWorker::Progress(Box::new(JobStatus {
                 partitions,
+                warning: self
+                    .is_buffer_full()
+                    .then(|| FULL_WARNING.to_owned())
+                    .or(self.checkpoint.status.warning.clone()),
                 ..self.checkpoint.status.clone()
             })))?;
             self.reported = self.flushed;

@@ -98,7 +98,7 @@ impl Inputs {
     }
 
     /// Returns the next records of some partitions, each with the offset after them. The caller must [`advance`](Self::advance)
-    /// past all before the next call. It waits for records only if the last call had none.
+    /// past those that it does not want again. It waits for records only if the last call had none.
     pub async fn poll(&mut self) -> Result<Vec<(InputPartition, Vec<Record>, i64)>, SourceError> {
         if Instant::now() >= self.refresh_due {
             self.refresh().await?;

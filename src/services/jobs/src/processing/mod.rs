@@ -6,6 +6,7 @@
 //! **Invariant:** output, state, dead letters, counts and offsets are committed in one transaction under one transactional ID. A
 //! worker fences that ID before it reads the state topic.
 
+mod buffer;
 mod driver;
 mod inputs;
 mod outputs;
@@ -65,6 +66,7 @@ pub struct Prepared {
 }
 
 /// The settings and clients of a worker.
+#[derive(Clone)]
 pub struct ProcessorContext {
     /// The job.
     pub setup: ProcessorSetup,
@@ -74,6 +76,16 @@ pub struct ProcessorContext {
     pub registry: Option<RegistryClient>,
     /// The connection to the service, which the driver reads.
     pub channel: Arc<WorkerChannel>,
+}
+
+impl ProcessorContext {
+    /// Returns the context for a processor with other settings that runs within this one.
+    #[must_use]
+    pub fn with_spec(&self, spec: JobSpec) -> Self {
+        let mut context = self.clone();
+        context.setup.spec = spec;
+        context
+    }
 }
 
 /// The outcome of [`Processor::process`].

@@ -7,7 +7,9 @@ use tailwater_analytics_api::STATE_TOPIC_PREFIX;
 use tailwater_client::{Client, Error, Record, Tokio, TransactionalProducer, partition_of_key};
 use uuid::Uuid;
 
+use super::buffer::RETENTION;
 use super::provision::find;
+use crate::dead_letters::without_content;
 use crate::{JobError, now_ms};
 
 /// The size of the buffered records at which they are committed.
@@ -18,13 +20,36 @@ const DEFAULT_BATCH_BYTES: usize = 1_048_588;
 const BATCH_OVERHEAD_BYTES: usize = 100;
 const HEADER_OVERHEAD_BYTES: usize = 10;
 
+#[derive(Default)]
 struct OutputTopic {
     id: Uuid,
     partitions: i32,
+    is_unused: bool,
     bytes_max: usize,
     cleanup_policy: String,
+    /// Whether it has the settings of a buffer.
+    keeps_records: bool,
     /// How far a timestamp may be before and after the present.
     timestamp_limits_ms: [i64; 2],
+}
+
+/// Checks that a topic can hold a TRUNCATE, which has no key and is in one partition.
+pub(super) fn check_truncate(
+    name: &str,
+    is_spread: bool,
+    cleanup_policy: &str,
+) -> Result<(), String> {
+    if is_spread {
+        Err(format!(
+            "topic {name} has several partitions, among which a TRUNCATE has no order (delete the topic and its lake tables, and then take a new snapshot)"
+        ))
+    } else if cleanup_policy.contains("compact") {
+        Err(format!(
+            "topic {name} is compacted, and a TRUNCATE has no key (set cleanup.policy=delete)"
+        ))
+    } else {
+        Ok(())
+    }
 }
 
 /// The topics that a processor writes to, and its uncommitted records.
@@ -64,6 +89,55 @@ impl Outputs {
         }
     }
 
+    /// Creates the outputs of a processor that runs within another one. Its topics need not exist.
+    #[must_use]
+    pub fn detached(names: Vec<String>) -> Self {
+        let topic = || OutputTopic {
+            partitions: 1,
+            bytes_max: BUFFER_BYTES,
+            timestamp_limits_ms: [i64::MAX; 2],
+            ..OutputTopic::default()
+        };
+        let topics = names
+            .into_iter()
+            .chain([String::new()])
+            .map(|it| (it.into(), topic()))
+            .collect();
+        Self {
+            topics,
+            ..Self::new(String::new())
+        }
+    }
+
+    /// Gives detached topics the partitions of the topic of `outer` in which their records end up.
+    pub fn mirror(&mut self, outer: &Self, name: &str) {
+        let real = &outer.topics[name];
+        for topic in self.topics.values_mut() {
+            (topic.partitions, topic.is_unused) = (real.partitions, real.is_unused);
+        }
+    }
+
+    /// Moves the state of detached outputs to `outer`, and returns their results with their topics.
+    pub fn take_results(&mut self, outer: &mut Self) -> Vec<(Arc<str>, Record)> {
+        self.bytes = 0;
+        for (.., record) in self.records.extract_if(.., |it| it.0 == self.state_topic) {
+            outer.push_uncounted(&Arc::clone(&outer.state_topic), 0, record);
+        }
+        self.records
+            .drain(..)
+            .map(|(topic, _, record)| (topic, record))
+            .collect()
+    }
+
+    /// Returns the size of the uncommitted records for a topic.
+    pub(super) fn bytes_for(&self, name: &str) -> u64 {
+        self.records
+            .iter()
+            .filter(|it| *it.0 == *name)
+            .map(|it| Self::size_bytes(&it.2) as u64)
+            .sum()
+    }
+
     /// Requests the current partitions and limits of the state topic and of `names`.
     pub(super) async fn refresh(
         &mut self,
@@ -97,10 +171,12 @@ impl Outputs {
             let output = OutputTopic {
                 id: topic.id,
                 partitions: topic.partitions.len() as i32,
+                is_unused: topic.partitions.values().all(|it| it.end == 0),
                 bytes_max: text("max.message.bytes")
                     .parse()
                     .unwrap_or(DEFAULT_BATCH_BYTES)
                     .min(BUFFER_BYTES),
+                keeps_records: RETENTION.iter().all(|it| text(it.0) == it.1),
                 cleanup_policy: text("cleanup.policy").to_owned(),
                 timestamp_limits_ms: [
                     "message.timestamp.before.max.ms",
@@ -130,6 +206,13 @@ impl Outputs {
         } else if *name == *self.state_topic && topic.cleanup_policy != "compact" {
             Err(JobError::Fatal(format!(
                 "topic {name} would lose the job's state: set cleanup.policy=compact"
+            )))
+        } else if *name != *self.state_topic
+            && name.starts_with(&*self.state_topic)
+            && !topic.keeps_records
+        {
+            Err(JobError::Fatal(format!(
+                "topic {name} would lose undelivered records: set cleanup.policy=delete, retention.ms=-1 and retention.bytes=-1"
             )))
         } else {
             Ok(())
@@ -172,13 +255,52 @@ impl Outputs {
         }
     }
 
+    /// Checks that a capture's TRUNCATE would remove all earlier rows of a topic. Rows without keys are all in one partition.
+    ///
+    /// # Errors
+    /// The reason why it would not, and the remedy.
+    pub fn check_truncate(&self, name: &str, has_keys: bool) -> Result<(), String> {
+        let topic = &self.topics[name];
+        check_truncate(
+            name,
+            has_keys && topic.partitions > 1,
+            &topic.cleanup_policy,
+        )
+    }
+
+    /// Returns whether a topic has never had a record.
+    #[must_use]
+    pub fn is_unused(&self, name: &str) -> bool {
+        self.topics[name].is_unused
+    }
+
     /// Adds a result for one of the job's topics. Its key decides its partition, or else that of its input.
     pub fn push(&mut self, name: &str, input_partition: i32, record: Record) {
         self.written += 1;
         self.push_uncounted(name, input_partition, record);
     }
 
-    pub(super) fn push_uncounted(&mut self, name: &str, input_partition: i32, record: Record) {
+    /// Adds a dead letter, which is marked as omitted unless it `has_content` that fits the topic.
+    pub fn push_dead_letter(
+        &mut self,
+        name: &str,
+        input_partition: i32,
+        letter: Record,
+        has_content: bool,
+    ) {
+        let is_whole = has_content && self.check(name, &letter).is_ok();
+        self.push_uncounted(
+            name,
+            input_partition,
+            if is_whole {
+                letter
+            } else {
+                without_content(letter)
+            },
+        );
+    }
+
+    fn push_uncounted(&mut self, name: &str, input_partition: i32, record: Record) {
         let (name, topic) = self
             .topics
             .get_key_value(name)
@@ -189,7 +311,13 @@ impl Outputs {
             None => input_partition % topic.partitions,
         };
         self.bytes += Self::size_bytes(&record);
-        self.records.push((Arc::clone(name), partition, record));
+        let name = Arc::clone(name);
+        if topic.is_unused {
+            self.topics
+                .entry(Arc::clone(&name))
+                .and_modify(|it| it.is_unused = false);
+        }
+        self.records.push((name, partition, record));
     }
 
     /// Sets or deletes a key of the state topic.

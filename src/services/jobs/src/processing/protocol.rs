@@ -20,7 +20,7 @@ pub struct ProcessorLimits {
 }
 
 /// Everything that a worker needs.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct ProcessorSetup {
     pub(super) login: WorkerLogin,
     /// The job's ID.
@@ -40,7 +40,7 @@ pub struct ProcessorSetup {
     pub limits: ProcessorLimits,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct InputSetup {
     pub(super) id: Uuid,
     pub(super) start: Offsets,

@@ -3,17 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tailwater_analytics_api::{CdcSpec, JobKind, JobOutput, JobSpec, STATE_TOPIC_PREFIX};
+use tailwater_analytics_api::{
+    CdcSpec, JobKind, JobOutput, JobSpec, PipelineOutput, STATE_TOPIC_PREFIX,
+};
 use tailwater_client::{
-    Client, Config, ErrorCode, Producer, ProducerConfig, Record, Tokio, TransactionConfig,
-    TransactionalProducer,
+    Client, Config, ErrorCode, NewTopic, Producer, ProducerConfig, Record, Tokio,
+    TransactionConfig, TransactionalProducer,
 };
 use tailwater_security::Operation::{Delete, Describe, DescribeConfigs, Read, Write};
 use tailwater_service::{ServiceError, create_state_topic};
 use tailwater_source::{SourceError, TopicSnapshot};
 use uuid::Uuid;
 
-use super::ProcessorLimits;
+use super::{ProcessorLimits, buffer};
 use crate::dead_letters::TRANSACTION_TIMEOUT;
 use crate::job_type::connect;
 use crate::login::OwnerLogin;
@@ -106,7 +108,7 @@ pub(crate) async fn find(
     }
 }
 
-/// Creates those of a transform's or a capture's outputs, and of a view's topic for late records, that do not exist.
+/// Creates those of a job's outputs, and of a view's topic for late records, that do not exist.
 pub(crate) async fn create_outputs(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
@@ -128,6 +130,16 @@ pub(crate) async fn create_outputs(
                 .await?;
             }
         }
+    } else if let Some(PipelineOutput::Topic(name)) = spec.pipeline().map(|it| &it.output) {
+        if find(client, name).await?.is_none() {
+            Box::pin(create_topic_for(
+                client,
+                name,
+                inputs.first().map_or(1, |it| it.partitions.len()),
+                inputs,
+            ))
+            .await?;
+        }
     } else if spec.kind() == JobKind::Cdc {
         for name in &spec.written_topics() {
             if find(client, name).await?.is_none() {
@@ -138,7 +150,8 @@ pub(crate) async fn create_outputs(
     Ok(())
 }
 
-/// Checks that the topics which a capture gains have no records. Only a requested snapshot deletes earlier rows.
+/// Checks that the topics which a capture gains have no records. Only a requested snapshot deletes earlier rows, if
+/// their topic can hold a TRUNCATE.
 pub(crate) async fn check_unused(
     client: &mut Client<Tokio>,
     spec: &JobSpec,
@@ -149,12 +162,26 @@ pub(crate) async fn check_unused(
         (&spec.output, old.map(|it| &it.output))
     {
         let is_requested = |table: &&String| new.snapshots.get(*table) > old.snapshots.get(*table);
-        known.extend(
-            new.tables
-                .iter()
-                .filter(is_requested)
-                .map(|it| CdcSpec::topic(&spec.name, it)),
-        );
+        for table in Vec::from_iter(new.tables.iter().filter(is_requested)) {
+            let name = CdcSpec::topic(&spec.name, table);
+            require(client, &name, &[DescribeConfigs]).await?;
+            if let Some(topic) = find(client, &name).await?
+                && topic.partitions.values().any(|it| it.end > 0)
+            {
+                let policy = client
+                    .topic_config_values(&[&name], "cleanup.policy")
+                    .await?
+                    .remove(name.as_str())
+                    .unwrap_or_default();
+                super::outputs::check_truncate(&name, topic.partitions.len() > 1, &policy)
+                    .map_err(|reason| {
+                        JobError::Invalid(format!(
+                            "a new snapshot of {table} cannot replace its rows: {reason}"
+                        ))
+                    })?;
+            }
+            known.push(name);
+        }
     }
     let remedy = if old.is_some() {
         "add the table with `tailwater cdc snapshot`, which replaces them"
@@ -201,6 +228,36 @@ async fn create_own_topic(
     Box::pin(create_state_topic(client, name, configs))
         .await
         .map_err(ServiceError::from)?;
+    created_id(client, name).await
+}
+
+/// Creates a pipeline's buffer with as many replicas as its state topic. Returns its ID.
+async fn create_buffer(
+    client: &mut Client<Tokio>,
+    name: &str,
+    state: &str,
+) -> Result<Uuid, JobError> {
+    let state = Box::pin(client.describe(Some(&[state])))
+        .await?
+        .topics
+        .remove(state);
+    let topic = NewTopic {
+        name: name.to_owned(),
+        partitions: Some(1),
+        replicas: state.and_then(|it| it.partitions.first()?.replicas.len().try_into().ok()),
+        configs: buffer::RETENTION
+            .iter()
+            .chain(&STATE_CONFIGS[..2])
+            .map(|it| (it.0.to_owned(), it.1.to_owned()))
+            .collect(),
+    };
+    Box::pin(client.create_topic(&topic, false))
+        .await
+        .map_err(ServiceError::from)?;
+    created_id(client, name).await
+}
+
+async fn created_id(client: &mut Client<Tokio>, name: &str) -> Result<Uuid, JobError> {
     for _ in 0..PROPAGATION_POLLS_MAX {
         match find(client, name).await? {
             Some(topic) => return Ok(topic.id),
@@ -229,6 +286,10 @@ pub(crate) async fn create_own_topics(
         spec.state_topic(id),
         create_own_topic(client, &spec.state_topic(id), &STATE_CONFIGS).await?,
     );
+    if let Some(name) = spec.buffer_topic(id) {
+        let topic_id = create_buffer(client, &name, &spec.state_topic(id)).await?;
+        topics.insert(name, topic_id);
+    }
     Ok(topics)
 }
 

@@ -190,6 +190,17 @@ impl Supervisor<'_> {
         let error = new.error.take_if(|_| spec.on_error == ErrorPolicy::Stop);
         new.warning = new.error.take().or(new.warning);
         let mut status = lock(&self.runner.status);
+        // The rest belongs to the session that reads the buffer.
+        if let buffer @ Some(_) = spec.buffer_topic(self.runner.job.id) {
+            new.partitions
+                .extend(status.partitions.extract_if(.., |it| it.topic == buffer));
+            new = JobStatus {
+                before_buffer: Some((new.records_rejected, new.warning)),
+                source: new.source,
+                partitions: new.partitions,
+                ..status.clone()
+            };
+        }
         *status = JobStatus {
             state: status.state,
             error: status.error.take(),

@@ -6,6 +6,7 @@ mod rewrite;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use arrow::datatypes::{DataType, Fields, Schema};
 use tailwater_jobs::{JobError, Rejection};
 use tailwater_service::{is_memory_short, lock};
 use tailwater_source::{Offsets, Record, RecordChunk, SourceError};
@@ -55,6 +56,12 @@ impl Merger {
             changes: Vec::new(),
             rows: BTreeMap::new(),
         }
+    }
+
+    /// Notes a new schema. Without type promotions, a table's files must have exactly its types.
+    pub(crate) fn change_schema(&mut self, old: &Schema, new: &Schema) {
+        self.pending.rewrites_all |=
+            !self.options.rules.promotes_types && has_new_type(old.fields(), new.fields());
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -166,6 +173,20 @@ impl Merger {
     }
 }
 
+/// Returns whether a column has another type in `new`, which may have more columns at its end.
+fn has_new_type(old: &Fields, new: &Fields) -> bool {
+    old.iter()
+        .zip(new)
+        .any(|(old, new)| match (old.data_type(), new.data_type()) {
+            (DataType::Struct(old), DataType::Struct(new)) => has_new_type(old, new),
+            (DataType::List(old), DataType::List(new))
+            | (DataType::Map(old, _), DataType::Map(new, _)) => {
+                has_new_type(&[Arc::clone(old)].into(), &[Arc::clone(new)].into())
+            }
+            (old, new) => old != new,
+        })
+}
+
 /// Commits the pending changes, and returns a warning about them.
 pub(crate) async fn commit(
     merger: &Mutex<Merger>,
@@ -178,14 +199,14 @@ pub(crate) async fn commit(
         return Ok(None);
     };
     let is_truncated = pending.is_truncated;
-    if pending.versions.is_empty() && !is_truncated {
+    if pending.versions.is_empty() && !is_truncated && !pending.rewrites_all {
         return output
             .commit(Operation::Append, Vec::new(), offsets)
             .await
             .map(|()| None);
     }
     let (location, mut files) = output.committer.files().await?;
-    files.retain(|file| is_truncated || pending.overlaps(file));
+    files.retain(|file| is_truncated || pending.rewrites_all || pending.overlaps(file));
     // The small files come last, so that their rows share a file with the new ones.
     files.sort_by_key(|file| file.size_bytes < SMALL_FILE_BYTES);
     let rewrite = Arc::new(Mutex::new(

@@ -61,6 +61,8 @@ pub(super) struct PendingChanges {
     pub versions: BTreeMap<Arc<str>, RowVersion>,
     /// Whether all stored rows are deleted.
     pub is_truncated: bool,
+    /// Whether all files are rewritten, because a column has a wider type.
+    pub rewrites_all: bool,
     /// An estimate of the memory in use.
     pub size_bytes: usize,
 }
@@ -143,6 +145,13 @@ impl PendingChanges {
                 .map(|it| it.len() + key.len() + NODE_BYTES);
             self.size_bytes += key.len() + 2 * size_of::<RowVersion>() + fields.sum::<usize>();
             self.versions.insert(key.into(), version);
+        } else if let Some(newer) = self.versions.get_mut(key) {
+            // This change may have replaced the stored values.
+            newer
+                .unchanged
+                .values_mut()
+                .filter(|it| matches!(it, ValueSource::Stored(_)))
+                .for_each(|it| *it = ValueSource::Missing);
         }
     }
 

@@ -73,7 +73,8 @@ impl Rewrite {
 
     /// Returns whether any of the stored keys has a change.
     pub(super) fn affects(&self, stored: &RecordBatch) -> Result<bool> {
-        Ok(keys(stored)?.any(|key| self.pending.versions.contains_key(key)))
+        Ok(keys(stored)?
+            .any(|key| self.pending.rewrites_all || self.pending.versions.contains_key(key)))
     }
 
     /// Returns the stored rows that remain, and the new rows that take values from the others.

@@ -10,9 +10,10 @@ use datafusion::common::Result;
 use datafusion::execution::memory_pool::MemoryReservation;
 use tailwater_analytics_api::SearchRequest;
 use tailwater_client::Header;
+use tailwater_dataflow::UNORDERED_TRUNCATE;
 use tailwater_service::lock;
-use tailwater_source::{Record, ScoredRecord, TopicReader};
-use tailwater_table::{AppendError, BatchBuilder, TableSchema, TopicTypes};
+use tailwater_source::{Record, ScoredRecord, TopicReader, detach};
+use tailwater_table::{AppendError, BatchBuilder, ChangeDecoder, TableSchema, TopicTypes};
 use tokio::sync::mpsc::Sender;
 
 use super::pushdown::OffsetRanges;
@@ -84,12 +85,22 @@ async fn read_latest(
     let (memory, mut bytes) = (table.query.reservation("latest"), 0);
     let entry_bytes = |record: &Record| memory_bytes(record) + KEY_OVERHEAD_BYTES;
     let mut latest = HashMap::<Bytes, (i32, Record)>::new();
+    let mut changes = ChangeDecoder::new(&table.topic.name, table.query.registry.clone(), false);
+    let mut truncated = Vec::new();
     for (partition, range) in ranges {
-        let mut in_partition = HashMap::new();
+        let mut in_partition = HashMap::<Bytes, Record>::new();
         fetcher.assign(partition, range);
         while let Some(records) = fetcher.next().await? {
             for record in records.into_iter().map(detach) {
                 let Some(key) = record.key.clone() else {
+                    if changes.is_truncate(&record)? {
+                        bytes -= std::mem::take(&mut in_partition)
+                            .values()
+                            .map(entry_bytes)
+                            .sum::<usize>();
+                        truncated.push(partition);
+                        truncated.dedup();
+                    }
                     continue;
                 };
                 bytes += entry_bytes(&record);
@@ -108,6 +119,15 @@ async fn read_latest(
                 latest.insert(key, (partition, record));
             }
         }
+    }
+    if truncated
+        .iter()
+        .any(|partition| latest.values().any(|it| it.0 != *partition))
+    {
+        return Err(ErrorKind::InvalidRecord.error(format!(
+            "cannot read latest('{}'): {UNORDERED_TRUNCATE}",
+            table.topic.name
+        )));
     }
     let mut current: Vec<_> = latest
         .into_values()
@@ -140,21 +160,6 @@ async fn read_matches(
         }
     }
     Ok(())
-}
-
-/// Copies a record's bytes, so that keeping it does not keep its whole fetch response.
-fn detach(mut record: Record) -> Record {
-    let headers = record
-        .headers
-        .iter_mut()
-        .flat_map(|header| [Some(&mut header.key), header.value.as_mut()]);
-    for bytes in headers
-        .chain([record.key.as_mut(), record.value.as_mut()])
-        .flatten()
-    {
-        *bytes = Bytes::copy_from_slice(bytes);
-    }
-    record
 }
 
 fn payload_bytes(record: &Record) -> usize {

@@ -16,7 +16,7 @@ use tailwater_dataflow::{
     WatermarkPolicy,
 };
 use tailwater_jobs::{InputPartition, Inputs, Processed};
-use tailwater_table::{AppendError, BatchBuilder};
+use tailwater_table::{AppendError, BatchBuilder, ChangeDecoder};
 
 use super::{FOREIGN_RECORD, ViewPlan, is_written_by};
 use crate::catalog::TopicCatalog;
@@ -47,6 +47,9 @@ pub(super) struct ContinuousQuery {
     builders: Vec<(BatchBuilder, bool)>,
     /// The records of the next step. It shrinks after a failure, until the record at fault is alone.
     step_records: usize,
+    changes: ChangeDecoder,
+    /// The last TRUNCATE that has removed all keys, with its offset. The record itself is then processed like any other.
+    truncated: Option<(PartitionId, i64)>,
 }
 
 fn source(scan: &TableScan) -> Option<SourceTable> {
@@ -145,6 +148,8 @@ impl ContinuousQuery {
             schema: Arc::clone(logical.schema().inner()),
             builders,
             step_records: 1,
+            changes: ChangeDecoder::new("", query.registry.clone(), false),
+            truncated: None,
         })
     }
 
@@ -169,7 +174,17 @@ impl ContinuousQuery {
     ) -> QueryResult<Processed> {
         let partition = self.partition(input);
         let (builder, is_view) = &mut self.builders[partition.0];
+        let is_table = !*is_view && self.dataflow.tables.contains(&*input.0);
         for record in records.iter().take(self.step_records) {
+            if is_table
+                && self.truncated != Some((partition, record.offset))
+                && self.changes.is_truncate(record)?
+            {
+                if builder.is_empty() {
+                    return self.truncate(store, input, record.offset, emit);
+                }
+                break;
+            }
             let appended = match *is_view && !is_written_by(&input.0, record) {
                 true => Err(AppendError::Rejected(FOREIGN_RECORD.to_owned())),
                 false => builder.append(input.1, record),
@@ -195,6 +210,8 @@ impl ContinuousQuery {
                 partition,
                 records: &records[..count],
                 rows: &rows,
+                truncated_keys: 0,
+                is_truncate: self.truncated == Some((partition, records[0].offset)),
             }),
             emit,
         );
@@ -216,6 +233,26 @@ impl ContinuousQuery {
             Err(DataflowError::Late) => Processed::Late,
             Err(error) => Processed::Rejected(QueryError::from(error).message),
         })
+    }
+
+    /// Applies a part of a TRUNCATE, so that a table of any size is emptied over several commits.
+    fn truncate(
+        &mut self,
+        store: &mut StateStore,
+        input: &InputPartition,
+        offset: i64,
+        emit: impl FnOnce(&mut StateStore, Changes) -> tailwater_dataflow::Result<()>,
+    ) -> QueryResult<Processed> {
+        let (partition, truncated_keys) = (self.partition(input), self.step_records);
+        let rows = &self.builders[partition.0].0.finish();
+        match self.dataflow.step(store, Some(Input { partition, records: &[], rows, truncated_keys, is_truncate: false }), emit) {
+        Ok(()) if self.dataflow.is_truncating => self.step_records = STEP_RECORDS_MAX.min(2 * truncated_keys),
+        Ok(()) => self.truncated = Some((partition, offset)),
+        Err(error @ DataflowError::Storage(_)) => return Err(error.into()),
+        Err(_) if truncated_keys > 1 => self.step_records = truncated_keys.div_ceil(4),
+        Err(error) => return Err(ErrorKind::InvalidValue.error(format!("cannot apply the TRUNCATE in {}-{} at offset {offset}, which must not be skipped: {}", input.0, input.1, QueryError::from(error)))),
+    }
+        Ok(Processed::Records(0))
     }
 
     /// Advances the watermarks, and pauses the partitions that are ahead. Returns the number of idle ones.

@@ -29,6 +29,9 @@ pub(crate) struct StoredTable {
     pub(crate) is_append_only: bool,
     pub(super) has_key_schema: bool,
     pub(super) has_value_schema: bool,
+    /// Views of earlier versions have the decimals of change events in Base64.
+    #[serde(default)]
+    decodes_decimals: bool,
 }
 
 fn encode(schema: &Schema) -> String {
@@ -40,6 +43,7 @@ impl StoredTable {
         table.stored.as_deref().cloned().unwrap_or_else(|| Self {
             schema: encode(table.columns.arrow()),
             has_key_schema: table.columns.decodes_keys,
+            decodes_decimals: table.columns.decodes_decimals,
             has_value_schema: table.types.declared != ValueType::Null,
             ..Self::default()
         })
@@ -88,6 +92,20 @@ impl StoredTable {
         })
     }
 
+    /// Returns whether the topic looks like one of change events, which Flink would read differently: without applying a TRUNCATE to
+    /// a table, and without decoding decimals.
+    pub(super) fn has_change_events(&self, is_table: bool) -> QueryResult<bool> {
+        let is_envelope = |fields: &datafusion::arrow::datatypes::Fields| {
+            ["op", "source", "after"]
+                .iter()
+                .all(|it| fields.find(it).is_some())
+        };
+        let columns = self.columns()?;
+        let fields = columns.arrow().fields();
+        let is_wrapped = matches!(fields.find("payload").map(|it| it.1.data_type()), Some(DataType::Struct(it)) if is_envelope(it));
+        Ok(!self.is_view && (is_wrapped || is_table && is_envelope(fields)))
+    }
+
     pub(crate) fn columns(&self) -> QueryResult<TableSchema> {
         let bytes = BASE64_STANDARD.decode(&self.schema).unwrap_or_default();
         let schema =
@@ -95,6 +113,7 @@ impl StoredTable {
         let mut columns = TableSchema::stored(Arc::new(schema), self.is_view)
             .map_err(|error| ErrorKind::Internal.error(error))?;
         columns.decodes_keys = self.has_key_schema;
+        columns.decodes_decimals = self.decodes_decimals;
         Ok(columns)
     }
 }

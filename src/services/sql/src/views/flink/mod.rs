@@ -174,6 +174,8 @@ impl Source<'_> {
             return untranslatable(format_args!(
                 "topic {topic}, which has a schema in the registry,"
             ));
+        } else if stored.has_change_events(is_upsert)? {
+            return untranslatable(format_args!("topic {topic}, which has change events,"));
         } else if is_upsert && spec.start == StartPosition::Latest {
             return untranslatable("a table that starts at the latest offset");
         }

@@ -1,9 +1,7 @@
-//! `produce --template`: generates values from a template with placeholders.
+//! Values from a template with placeholders, for `produce --template` and the generator of pipelines.
 
-use bytes::Bytes;
 use jiff::Timestamp;
-use tailwater_terminal::Usage;
-use uuid::Uuid;
+use tailwater_security::random_bytes;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
@@ -23,34 +21,43 @@ enum Part {
 
 /// A parsed template.
 #[derive(Debug, Clone)]
-pub(crate) struct ValueTemplate {
+pub struct ValueTemplate {
     parts: Vec<Part>,
-    made: u64,
 }
 
 impl ValueTemplate {
-    pub(crate) fn parse(text: &str) -> Result<Self, Usage> {
+    /// Parses text with placeholders such as `{{i}}`.
+    ///
+    /// # Errors
+    /// A placeholder is invalid. The error is a message for the user.
+    pub fn parse(text: &str) -> Result<Self, String> {
         let mut parts = Vec::new();
         let mut rest = text;
         while let Some((literal, after)) = rest.split_once("{{") {
             parts.push(Part::Literal(literal.to_owned()));
             let (inside, behind) = after
                 .split_once("}}")
-                .ok_or_else(|| Usage(format!("`{{{{{after}` does not end with `}}}}`")))?;
+                .ok_or_else(|| format!("`{{{{{after}` does not end with `}}}}`"))?;
             parts.push(part(inside.trim())?);
             rest = behind;
         }
         parts.push(Part::Literal(rest.to_owned()));
-        Ok(Self { parts, made: 0 })
+        Ok(Self { parts })
     }
 
-    pub(crate) fn next(&mut self) -> Bytes {
+    /// Returns the value with this sequence number.
+    #[must_use]
+    pub fn render(&self, number: u64) -> String {
         let mut text = String::new();
         for part in &self.parts {
             match part {
                 Part::Literal(literal) => text.push_str(literal),
-                Part::Number => text.push_str(&self.made.to_string()),
-                Part::Uuid => text.push_str(&random_uuid().to_string()),
+                Part::Number => text.push_str(&number.to_string()),
+                Part::Uuid => text.push_str(
+                    &uuid::Builder::from_random_bytes(random_bytes())
+                        .into_uuid()
+                        .to_string(),
+                ),
                 Part::Timestamp => text.push_str(&Timestamp::now().as_millisecond().to_string()),
                 Part::Time => text.push_str(&format!("{:.3}", Timestamp::now())),
                 Part::Random(least, most) => {
@@ -64,33 +71,16 @@ impl ValueTemplate {
                 }
             }
         }
-        self.made += 1;
-        Bytes::from(text)
+
+        text
     }
 }
 
-fn random_bytes() -> [u8; 16] {
-    let mut bytes = [0; 16];
-    let filled = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
-    assert_eq!(
-        filled,
-        Ok(bytes.len()),
-        "getrandom always fills a 16-byte buffer"
-    );
-    bytes
-}
-
-pub(super) fn random_uuid() -> Uuid {
-    uuid::Builder::from_random_bytes(random_bytes()).into_uuid()
-}
-
 fn random() -> u64 {
-    random_bytes()
-        .first_chunk()
-        .map_or(0, |bytes| u64::from_ne_bytes(*bytes))
+    u64::from_ne_bytes(random_bytes())
 }
 
-fn part(text: &str) -> Result<Part, Usage> {
+fn part(text: &str) -> Result<Part, String> {
     let words: Vec<&str> = text.split(':').collect();
     Ok(match words.as_slice() {
         ["i"] => Part::Number,
@@ -100,9 +90,9 @@ fn part(text: &str) -> Result<Part, Usage> {
         ["random", least, most] => match (least.parse(), most.parse()) {
             (Ok(least), Ok(most)) if least <= most => Part::Random(least, most),
             _ => {
-                return Err(Usage(format!(
+                return Err(format!(
                     "invalid placeholder `{text}`: expected random:MIN:MAX with MIN <= MAX"
-                )));
+                ));
             }
         },
         ["choice", of @ ..] if !of.is_empty() => {
@@ -110,9 +100,9 @@ fn part(text: &str) -> Result<Part, Usage> {
         }
         _ => {
             let known = "i, uuid, timestamp, time, random:1:9 and choice:a:b";
-            return Err(Usage(format!(
+            return Err(format!(
                 "unknown placeholder `{{{{{text}}}}}`: supported are {known}"
-            )));
+            ));
         }
     })
 }
@@ -124,10 +114,10 @@ mod tests {
     #[test]
     fn template_placeholders_are_expanded() {
         let text = r#"{"id":"{{uuid}}","n":{{i}},"at":{{timestamp}},"x":{{random:1:9}},"c":"{{choice:a:b}}"}"#;
-        let mut template = ValueTemplate::parse(text).unwrap();
+        let template = ValueTemplate::parse(text).unwrap();
         let mut ids = Vec::new();
         for n in 0..100 {
-            let value: serde_json::Value = serde_json::from_slice(&template.next()).unwrap();
+            let value: serde_json::Value = serde_json::from_str(&template.render(n)).unwrap();
             assert_eq!(value["n"], n);
             assert!((1..=9).contains(&value["x"].as_i64().unwrap()));
             assert!(["a", "b"].contains(&value["c"].as_str().unwrap()));

@@ -1,0 +1,317 @@
+//! `connectors`: a client of Kafka Connect's REST API, for built-in and forwarded connectors alike.
+
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use tailwater_analytics_api::{
+    AnalyticsClient, CONNECTOR_CLASS, Connector, ConnectorConfig, ConnectorRequest, ConnectorScope,
+    TargetState, connector_config,
+};
+use tailwater_settings::client::Target;
+use tailwater_settings::properties;
+use tailwater_terminal::table::{Column, Row};
+use tailwater_terminal::{TerminalSafe, Usage, notice, one_line};
+
+use super::AnalyticsArgs;
+use crate::output::Output;
+
+/// Arguments of `connectors`.
+#[derive(Debug, Args)]
+pub(crate) struct Connectors {
+    #[command(subcommand)]
+    action: Action,
+    #[command(flatten, next_help_heading = "Connection and output")]
+    service: AnalyticsArgs,
+    #[command(flatten)]
+    output: Output,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// List the available classes, or the properties of one
+    #[command(alias = "plugins")]
+    Classes {
+        /// Class whose properties to list
+        #[arg(conflicts_with = "built_in")]
+        class: Option<String>,
+        #[command(flatten)]
+        scope: Scope,
+    },
+    /// Create a connector
+    Create {
+        /// Connector name
+        name: String,
+        /// Properties, which override those in the file
+        #[arg(value_name = "KEY=VALUE")]
+        properties: Vec<String>,
+        /// Connector class, such as tailwater.PostgresSource
+        #[arg(long)]
+        class: Option<String>,
+        /// File with the properties, as Kafka Connect's JSON or as Java properties
+        #[arg(short, long, value_name = "FILE")]
+        file: Option<PathBuf>,
+    },
+    /// List the connectors. One with a failed task is shown as failed
+    List(Scope),
+    /// Show a connector's properties, its tasks and their errors
+    #[command(alias = "describe")]
+    Status(Named),
+    /// Change the given properties. An empty value removes a property
+    Alter {
+        /// Connector name
+        name: String,
+        /// Properties
+        #[arg(value_name = "KEY=VALUE", required = true)]
+        properties: Vec<String>,
+    },
+    /// Suspend a connector's tasks
+    Pause(Named),
+    /// Shut down a connector's tasks
+    Stop(Named),
+    /// Continue a paused or stopped connector
+    Resume(Named),
+    /// Restart a connector and its tasks
+    Restart {
+        /// Connector name
+        name: String,
+        /// Restart only what has failed
+        #[arg(long)]
+        only_failed: bool,
+    },
+    /// Delete a connector. A built-in one loses its position in its source
+    Delete(Named),
+}
+
+#[derive(Debug, Args)]
+struct Named {
+    /// Connector name
+    name: String,
+}
+
+#[derive(Debug, Args)]
+struct Scope {
+    /// List only the built-in ones, without contacting the Kafka Connect cluster
+    #[arg(long)]
+    built_in: bool,
+}
+
+impl Scope {
+    fn get(&self) -> ConnectorScope {
+        if self.built_in {
+            ConnectorScope::BuiltIn
+        } else {
+            ConnectorScope::All
+        }
+    }
+}
+
+const COLUMNS: [Column; 8] = [
+    Column("name", "connector name"),
+    Column("type", "source or sink"),
+    Column("class", "connector class"),
+    Column(
+        "state",
+        "running, no-tasks, unassigned, restarting, paused, stopped, or failed if any task has",
+    ),
+    Column("tasks", "number of tasks"),
+    Column("error", "root cause of a failure, or a warning"),
+    Column("config", "object with the properties, without secrets"),
+    Column(
+        "instances",
+        "array with the id, state, worker_id and trace of the connector and of each task",
+    ),
+];
+const TABLE_COLUMNS: usize = 6;
+const CLASS_COLUMNS: [Column; 3] = [
+    Column("class", "value for connector.class"),
+    Column("type", "source or sink"),
+    Column("version", "version of the class"),
+];
+const PROPERTY_COLUMNS: [Column; 4] = [
+    Column("name", "property name"),
+    Column("required", "whether it must be set"),
+    Column("default", "value if it is not set"),
+    Column("description", "what it means"),
+];
+
+fn row(name: &str, Connector { info, status }: &Connector) -> Row {
+    vec![
+        json!(name),
+        json!(info.direction),
+        json!(info.class()),
+        json!(status.summary()),
+        json!(status.tasks.len()),
+        json!(status.error()),
+        json!(info.config),
+        json!(Vec::from_iter(status.instances())),
+    ]
+}
+
+impl Connectors {
+    pub(crate) fn run(&self) -> anyhow::Result<()> {
+        use ConnectorRequest as R;
+        let (name, done, request) = match &self.action {
+            Action::Classes { class, scope } => return self.classes(class.as_deref(), scope.get()),
+            Action::List(scope) => return self.list(scope.get()),
+            Action::Status(Named { name }) => return self.status(name),
+            Action::Create {
+                name,
+                properties,
+                class,
+                file,
+            } => {
+                let mut config = file
+                    .as_deref()
+                    .map(read_config)
+                    .transpose()?
+                    .unwrap_or_default();
+                config.extend(class.clone().map(|it| (CONNECTOR_CLASS.to_owned(), it)));
+                config.extend(parse_pairs(properties)?);
+                (name, "created", R::Create(config))
+            }
+            Action::Alter { name, properties } => {
+                let changes = parse_pairs(properties)?
+                    .into_iter()
+                    .map(|(key, value)| (key, (!value.is_empty()).then_some(value)));
+                (name, "altered", R::Patch(changes.collect()))
+            }
+            Action::Pause(Named { name }) => (name, "paused", R::SetState(TargetState::Paused)),
+            Action::Stop(Named { name }) => (name, "stopped", R::SetState(TargetState::Stopped)),
+            Action::Resume(Named { name }) => (name, "resumed", R::SetState(TargetState::Running)),
+            &Action::Restart {
+                ref name,
+                only_failed,
+            } => (name, "restarted", R::Restart { only_failed }),
+            Action::Delete(Named { name }) => (name, "deleted", R::Delete),
+        };
+        self.output.change(name, || {
+            self.service
+                .client(&self.target)?
+                .change_connector(name, &request)
+                .map_err(|error| match self.output.is_non_default() {
+                    true => error.into(),
+                    false => super::cdc::print_statements(error.into()),
+                })?;
+            notice!("{done} connector {name}");
+            Ok(true)
+        })
+    }
+
+    fn print(
+        &self,
+        columns: &[Column],
+        rows: impl FnOnce(AnalyticsClient) -> anyhow::Result<Vec<Row>>,
+    ) -> anyhow::Result<()> {
+        let mut rows = if self.output.is_help() {
+            Vec::new()
+        } else {
+            rows(self.service.client(&self.target)?)?
+        };
+        rows.iter_mut().for_each(|it| it.truncate(columns.len()));
+        self.output.print(columns, rows)
+    }
+
+    fn classes(&self, class: Option<&str>, scope: ConnectorScope) -> anyhow::Result<()> {
+        match class {
+            None => self.print(&CLASS_COLUMNS, |client| {
+                let all = client.connector_plugins(scope)?.into_iter();
+                Ok(all
+                    .map(|it| vec![json!(it.class), json!(it.direction), json!(it.version)])
+                    .collect())
+            }),
+            Some(class) => self.print(&PROPERTY_COLUMNS, |client| {
+                let all = client.connector_properties(class)?.into_iter();
+                Ok(all
+                    .map(|it| {
+                        vec![
+                            json!(it.name),
+                            json!(it.required),
+                            json!(it.default_value),
+                            json!(it.documentation),
+                        ]
+                    })
+                    .collect())
+            }),
+        }
+    }
+
+    fn list(&self, scope: ConnectorScope) -> anyhow::Result<()> {
+        let count = if self.output.is_non_default() {
+            COLUMNS.len()
+        } else {
+            TABLE_COLUMNS
+        };
+        self.print(&COLUMNS[..count], |client| {
+            Ok(client
+                .connectors(scope)?
+                .iter()
+                .map(|(name, it)| row(name, it))
+                .collect())
+        })
+    }
+
+    fn status(&self, name: &str) -> anyhow::Result<()> {
+        if self.output.is_non_default() {
+            return self.print(&COLUMNS, |client| {
+                Ok(vec![row(name, &client.connector(name)?)])
+            });
+        }
+        let Connector { info, status } = self.service.client(&self.target)?.connector(name)?;
+        let mut out = TerminalSafe::stdout(std::io::stdout().lock());
+        writeln!(out, "state: {}\n", status.summary())?;
+        for (key, value) in &info.config {
+            writeln!(out, "{}", one_line(&format!("{key}={value}")))?;
+        }
+        writeln!(out)?;
+        for one in status.instances() {
+            writeln!(
+                out,
+                "{}: {} {}",
+                one.label(),
+                one.state.to_lowercase(),
+                one.worker_id
+            )?;
+            for line in one.trace.iter().flat_map(|it| it.lines()) {
+                writeln!(out, "  {line}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn parse_pairs(pairs: &[String]) -> Result<ConnectorConfig, Usage> {
+    let pairs = pairs
+        .iter()
+        .enumerate()
+        .map(|(index, pair)| match pair.split_once('=') {
+            Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
+            None => Err(Usage(format!(
+                "property number {} is not KEY=VALUE",
+                index + 1
+            ))),
+        });
+    pairs.collect()
+}
+
+/// Reads the body of a request that creates a connector, only its `config`, or a standalone worker's properties file.
+fn read_config(path: &Path) -> Result<ConnectorConfig, Usage> {
+    let read = || {
+        let text = std::fs::read_to_string(path).map_err(|it| it.to_string())?;
+        if !text.trim_start().starts_with('{') {
+            return Ok(properties::parse(&text)?
+                .into_iter()
+                .map(|it| (it.key, it.value))
+                .collect());
+        }
+        let json: Value = serde_json::from_str(&text).map_err(|it| it.to_string())?;
+        match json.get("initial_state") {
+            Some(_) => Err("only the REST API supports initial_state".to_owned()),
+            None => connector_config(json.get("config").unwrap_or(&json)),
+        }
+    };
+    read().map_err(|error| Usage(format!("cannot read {}: {error}", path.display())))
+}

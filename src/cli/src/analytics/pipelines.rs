@@ -1,0 +1,70 @@
+//! The flags of pipelines, whose values are the YAML of `apply`.
+
+use clap::{Args, Subcommand};
+use serde::Serialize;
+use serde_json::Value;
+use tailwater_analytics_api::{Job, JobKind};
+
+use super::cdc::CdcAction;
+use super::job_options::{CommonOptions, JobOptions};
+use super::{CdcOptions, Jobs};
+
+fn parse_yaml(text: &str) -> Result<Value, serde_yaml_ng::Error> {
+    serde_yaml_ng::from_str(text)
+}
+
+#[derive(Debug, Args, Serialize)]
+pub(crate) struct StartOptions {
+    /// Start topics with the oldest record, or with the next new one
+    #[arg(long, default_value = "earliest", value_parser = ["earliest", "latest"])]
+    start: String,
+}
+
+#[derive(Debug, Args, Serialize)]
+pub(crate) struct PipelineOptions {
+    /// One of topics, database, file, http and generator, such as `topics: [orders]`
+    #[arg(long, value_name = "YAML", value_parser = parse_yaml)]
+    source: Option<Value>,
+    /// All steps, such as `[jq: del(.value.card), wasm: mask.wasm]`
+    #[arg(long, value_name = "YAML", value_parser = parse_yaml)]
+    steps: Option<Value>,
+    /// One of topic, kafka, lake, postgres and webhook, such as `topic: paid`
+    #[arg(long, value_name = "YAML", value_parser = parse_yaml)]
+    output: Option<Value>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    common: CommonOptions,
+}
+
+impl JobOptions for PipelineOptions {
+    const KIND: JobKind = JobKind::Pipeline;
+    type Immutable = StartOptions;
+    type Action = PipelineAction;
+
+    fn explain(old: &Job, new: Option<&Job>) {
+        CdcOptions::explain(old, new);
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum PipelineAction {
+    /// Print what the WebAssembly steps have written to standard output and standard error
+    Logs {
+        /// Job name
+        name: String,
+        /// Keep waiting for more
+        #[arg(short, long)]
+        follow: bool,
+    },
+    #[command(flatten)]
+    Capture(CdcAction),
+}
+
+impl PipelineAction {
+    pub(crate) fn run(&self, command: &Jobs<PipelineOptions>) -> anyhow::Result<()> {
+        match self {
+            Self::Logs { name, follow } => super::transforms::print_log(command, name, *follow),
+            Self::Capture(action) => action.run(command),
+        }
+    }
+}

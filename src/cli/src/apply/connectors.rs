@@ -1,0 +1,163 @@
+//! The section `connectors`. It alone manages the jobs of built-in connectors.
+
+use tailwater_analytics_api::{
+    AnalyticsClient, AnalyticsError, ConnectorConfig, ConnectorRequest, JobSpec,
+};
+use tailwater_terminal::notice;
+
+use super::change::{Action, Change};
+use super::file::{ConnectorEntries, Scalar};
+use super::plan::Plan;
+use super::spec::{Problem, to_path};
+
+/// One request about a connector.
+#[derive(Debug)]
+pub(super) struct ConnectorChange {
+    client: AnalyticsClient,
+    pub(super) name: String,
+    request: ConnectorRequest,
+    /// The new job of a built-in connector, whose topics decide the order of changes.
+    pub(super) job: Option<JobSpec>,
+}
+
+impl ConnectorChange {
+    pub(super) fn verb(&self) -> &'static str {
+        match self.request {
+            ConnectorRequest::Create(_) => "create",
+            ConnectorRequest::Delete => "delete",
+            _ => "update",
+        }
+    }
+
+    pub(super) fn send(&self) -> Result<(), AnalyticsError> {
+        self.client.change_connector(&self.name, &self.request)
+    }
+}
+
+/// Adds the changes that make the connectors match `entries`, after those of the jobs have been added.
+pub(super) fn plan(
+    client: &AnalyticsClient,
+    entries: &ConnectorEntries,
+    prunes: bool,
+    plan: &mut Plan,
+) -> Result<(), AnalyticsError> {
+    let change = |name: &str, request, job, details| {
+        let change = ConnectorChange {
+            client: client.clone(),
+            name: name.to_owned(),
+            request,
+            job,
+        };
+        Change::new(
+            Action::Connector(Box::new(change)),
+            details,
+            to_path(&["connectors", name]),
+        )
+    };
+    for (name, values) in entries {
+        let problem = |message| {
+            Problem::new(
+                &["connectors", name],
+                format!("connector {name}: {message}"),
+            )
+        };
+        let config: ConnectorConfig = values
+            .iter()
+            .map(|(key, value)| (key.clone(), value.0.clone()))
+            .collect();
+        let diff = match client.diff_connector(name, &config) {
+            Err(AnalyticsError::Rejected {
+                status: 400 | 409,
+                message,
+                ..
+            }) => {
+                plan.problems.push(problem(message));
+                continue;
+            }
+            diff => diff?,
+        };
+        if let Some(job) = &diff.job {
+            if plan
+                .changes
+                .iter()
+                .filter_map(Change::job)
+                .any(|it| it.kind() == job.kind() && it.name == job.name)
+            {
+                plan.problems.push(problem(format!(
+                    "another entry also defines {} {}",
+                    job.kind(),
+                    job.name
+                )));
+            }
+            let written = job.written_topics();
+            plan.changes.retain(
+                |it| !matches!(&it.action, Action::DeleteTopic(topic) if written.contains(topic)),
+            );
+        }
+        let details = Vec::from_iter(diff.changes.into_iter().map(|(key, (old, new))| {
+            format!(
+                "{key}: {}{}",
+                old.map(|it| it + " -> ").unwrap_or_default(),
+                new.as_deref().unwrap_or("(unset)")
+            )
+        }));
+        if !details.is_empty() {
+            let request = if diff.exists {
+                ConnectorRequest::Put(config)
+            } else {
+                ConnectorRequest::Create(config)
+            };
+            plan.changes.push(change(name, request, diff.job, details));
+        }
+    }
+    if prunes {
+        let unlisted = client
+            .connector_names()?
+            .into_iter()
+            .filter(|it| !entries.contains_key(it));
+        plan.changes.splice(
+            ..0,
+            unlisted.map(|it| change(&it, ConnectorRequest::Delete, None, Vec::new())),
+        );
+    }
+    Ok(())
+}
+
+/// Returns the section, if there are connectors. A service that the user has not named is skipped if it fails.
+pub(super) fn export(
+    client: Option<&AnalyticsClient>,
+    is_named: bool,
+) -> Result<Option<ConnectorEntries>, AnalyticsError> {
+    let Some(client) = client else {
+        return Ok(None);
+    };
+    let names = match client.connector_names() {
+        // The service is too old for connectors, or runs no jobs.
+        Err(AnalyticsError::Rejected {
+            status: 404 | 501, ..
+        }) => return Ok(None),
+        Err(AnalyticsError::Unreachable(_)) if !is_named => return Ok(None),
+        Err(error)
+            if !is_named || matches!(error, AnalyticsError::Rejected { status: 403, .. }) =>
+        {
+            notice!("warning: connectors are not exported: {error}");
+            return Ok(None);
+        }
+        names => names?,
+    };
+    let mut entries = ConnectorEntries::new();
+    for name in names {
+        let properties = client
+            .connector_info(&name)?
+            .config
+            .into_iter()
+            .filter(|it| it.0 != "name");
+        entries.insert(
+            name,
+            properties
+                .map(|(key, value)| (key, Scalar(value)))
+                .collect(),
+        );
+    }
+    Ok((!entries.is_empty()).then_some(entries))
+}

@@ -1,0 +1,276 @@
+//! The settings of a pipeline (docs/pipelines.md).
+
+use std::mem::discriminant;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{CdcSpec, SinkMode, SinkSpec};
+
+/// A source, steps and an output. The service sets the job's `topic` from the source.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PipelineSpec {
+    /// The origin of the records.
+    pub source: PipelineSource,
+    /// Up to 8 programs, each of which gets the results of the one before.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub steps: Vec<PipelineStep>,
+    /// The destination of the results.
+    pub output: PipelineOutput,
+    /// The size of the undelivered results at which the source waits for an external output. The default is 1 GiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub buffer_bytes: Option<u64>,
+}
+
+impl PipelineSpec {
+    /// Returns whether it names a host or a path.
+    pub(crate) fn is_privileged(&self) -> bool {
+        !matches!(
+            (&self.source, &self.output),
+            (
+                PipelineSource::Topics(_) | PipelineSource::Generator(_),
+                PipelineOutput::Topic(_)
+            )
+        )
+    }
+
+    /// The stored positions refer to these settings.
+    pub(crate) fn immutable_difference(&self, new: &Self) -> Option<&'static str> {
+        let source = match (&self.source, &new.source) {
+            (PipelineSource::Database(old), PipelineSource::Database(new)) => old
+                .immutable_difference(new)
+                .or((self.output.is_keyed() && old.tables != new.tables).then_some("tables")),
+            (PipelineSource::Http(_), PipelineSource::Http(_))
+            | (PipelineSource::Generator(_), PipelineSource::Generator(_)) => None,
+            (old, new) => (old != new).then_some("source"),
+        };
+        source.or(match (&self.output, &new.output) {
+            (PipelineOutput::Lake(old), PipelineOutput::Lake(new)) => old.immutable_difference(new),
+            (PipelineOutput::Postgres(old), PipelineOutput::Postgres(new)) => {
+                (old.table != new.table).then_some("table")
+            }
+            (old, new) => (discriminant(old) != discriminant(new)).then_some("output"),
+        })
+    }
+}
+
+fn without_query(url: &str) -> &str {
+    url.split('?').next().unwrap_or_default()
+}
+
+/// The origin of a pipeline's records.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PipelineSource {
+    /// Topics of this cluster, by name.
+    Topics(Vec<String>),
+    /// The rows and changes of PostgreSQL, MySQL or MariaDB tables.
+    Database(Box<CdcSpec>),
+    /// The lines of files.
+    File(FileSource),
+    /// The responses of a URL.
+    Http(HttpSource),
+    /// Generated records.
+    Generator(GeneratorSource),
+}
+
+impl PipelineSource {
+    /// Returns the topics that it reads, separated by commas.
+    #[must_use]
+    pub fn topics(&self) -> String {
+        match self {
+            Self::Topics(names) => names.join(","),
+            _ => String::new(),
+        }
+    }
+
+    /// Returns a short description, such as `file /var/log/app.log`.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        match self {
+            Self::Topics(_) => self.topics(),
+            Self::Database(cdc) => format!("{} {}", without_query(cdc.url()), cdc.tables.join(",")),
+            Self::File(file) => format!("file {}", file.path),
+            Self::Http(http) => without_query(&http.url).to_owned(),
+            Self::Generator(_) => "generator".to_owned(),
+        }
+    }
+}
+
+/// Files on the service's host. Each line is the value of a record.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FileSource {
+    /// An absolute path. In its last component, `*` matches any characters.
+    pub path: String,
+}
+
+/// A URL that is polled with `GET`. Each response is the value of a record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HttpSource {
+    /// The URL, in whose query `{cursor}` stands for the last cursor.
+    pub url: String,
+    /// The time between requests. The default is a minute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval_ms: Option<u64>,
+    /// The JSON pointer (RFC 6901) to the next cursor in a response, such as `/next`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+    /// The secret with request headers, in lines such as `Authorization: Bearer TOKEN`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub headers_secret: Option<String>,
+    /// The secret with the CAs of the server's certificate, in PEM. The default is the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_secret: Option<String>,
+    /// The time limit of a request. The default is 30 seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u64>,
+}
+
+/// Records from the templates of `tailwater produce`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GeneratorSource {
+    /// The template of values.
+    pub value: String,
+    /// The template of keys.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// Records per second. The default is 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate: Option<u32>,
+    /// The number of records in all. By default there is no end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub count: Option<u64>,
+}
+
+/// A program, as in a [`TransformSpec`](crate::TransformSpec). It has either `jq` or `wasm`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PipelineStep {
+    /// A jq expression from a record to any number of records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub jq: Option<String>,
+    /// The digest of a WebAssembly module.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wasm: Option<String>,
+    /// The module in Base64. Only a request that sets or changes `wasm` has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub module: Option<String>,
+    /// Environment variables, each as `NAME=VALUE`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub env: Vec<String>,
+}
+
+/// The destination of a pipeline's results.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PipelineOutput {
+    /// A topic of this cluster.
+    Topic(String),
+    /// A topic of another cluster.
+    Kafka(KafkaOutput),
+    /// A lake table.
+    Lake(Box<SinkSpec>),
+    /// A PostgreSQL table.
+    Postgres(PostgresOutput),
+    /// A URL.
+    Webhook(WebhookOutput),
+}
+
+impl PipelineOutput {
+    /// Returns whether a record replaces the row with its key.
+    #[must_use]
+    pub fn is_keyed(&self) -> bool {
+        match self {
+            Self::Lake(sink) => sink.mode == SinkMode::Merge,
+            Self::Postgres(table) => table.mode == PostgresMode::Upsert,
+            _ => false,
+        }
+    }
+
+    /// Returns a short description, such as `iceberg shop.orders`.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        match self {
+            Self::Topic(name) => name.clone(),
+            Self::Kafka(remote) => format!("{} at {}", remote.topic, remote.bootstrap),
+            Self::Lake(sink) => sink.destination(),
+            Self::Postgres(table) => format!("{} {}", without_query(&table.url), table.table),
+            Self::Webhook(hook) => format!(
+                "webhook {}",
+                without_query(
+                    hook.url
+                        .as_deref()
+                        .or(hook.url_secret.as_deref())
+                        .unwrap_or_default()
+                )
+            ),
+        }
+    }
+}
+
+/// An existing topic of any Kafka cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KafkaOutput {
+    /// Brokers as `HOST:PORT`, separated by commas.
+    pub bootstrap: String,
+    /// The topic.
+    pub topic: String,
+    /// The secret with the client properties for TLS and SASL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub config_secret: Option<String>,
+}
+
+/// An existing PostgreSQL table. The fields of a value go to the columns with their names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PostgresOutput {
+    /// `postgres://USER@HOST[:PORT]/DATABASE[?sslmode=MODE]`.
+    pub url: String,
+    /// The table, as `SCHEMA.TABLE` without quotes.
+    pub table: String,
+    /// How records change the table.
+    #[serde(default)]
+    pub mode: PostgresMode,
+    /// The secret with the user's password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_secret: Option<String>,
+    /// The secret with the CAs of the server's certificate, in PEM. The default is the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_secret: Option<String>,
+}
+
+/// The way in which records change a PostgreSQL table.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PostgresMode {
+    /// Each record adds a row.
+    #[default]
+    Insert,
+    /// Each record inserts, updates or deletes a row by the table's primary key.
+    Upsert,
+}
+
+/// A URL that gets the value of each record with `POST`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WebhookOutput {
+    /// The URL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
+    /// Instead, the secret with a URL that contains a credential.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub url_secret: Option<String>,
+    /// The secret with request headers, in lines such as `Authorization: Bearer TOKEN`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub headers_secret: Option<String>,
+    /// The secret with the CAs of the server's certificate, in PEM. The default is the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_secret: Option<String>,
+    /// The time limit of a request. The default is 30 seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u64>,
+}

@@ -1,0 +1,101 @@
+//! The address, credentials and TLS settings of a database.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use percent_encoding::percent_decode_str;
+use rustls::ClientConfig;
+use tailwater_analytics_api::CdcSpec;
+use tailwater_jobs::{JobError, Secrets};
+use tailwater_security::tls::{ClientTls, Keystore, Secret};
+use url::Url;
+
+use crate::Result;
+
+/// The form of the URLs of one kind of database.
+pub(crate) struct UrlSyntax {
+    pub(crate) schemes: [&'static str; 2],
+    pub(crate) default_port: u16,
+    pub(crate) has_database: bool,
+}
+
+pub(crate) struct Endpoint {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) database: String,
+    pub(crate) user: String,
+    pub(crate) password: Option<Secret>,
+    pub(crate) tls: Option<Arc<ClientConfig>>,
+    /// Whether the server is on this host or proves its identity, so that it may be sent the password itself.
+    pub(crate) is_trusted: bool,
+}
+
+/// No message quotes the URL, which may have a password by mistake.
+fn invalid<T>(reason: &str) -> Result<T> {
+    Err(JobError::Invalid(format!("invalid database URL: {reason}")))
+}
+
+impl Endpoint {
+    pub(crate) fn new(syntax: &UrlSyntax, spec: &CdcSpec, secrets: &Secrets) -> Result<Self> {
+        let is_complete = |url: &Url| {
+            syntax.schemes.contains(&url.scheme())
+                && !url.username().is_empty()
+                && (url.path().len() > 1) == syntax.has_database
+                && url.fragment().is_none()
+        };
+        let Some(url) = Url::parse(spec.url()).ok().filter(is_complete) else {
+            let path = if syntax.has_database { "/DATABASE" } else { "" };
+            return invalid(&format!(
+                "expected {}://USER@HOST[:PORT]{path}",
+                syntax.schemes[0]
+            ));
+        };
+        if url.password().is_some() {
+            return invalid(
+                "it must not have a password; put that in a file in --analytics-secrets-dir, and name it with --password-secret",
+            );
+        } else if url.query_pairs().any(|it| it.0 != "sslmode") {
+            return invalid("its only parameter is sslmode");
+        }
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
+        let read = |name: &Option<String>| name.as_deref().map(|it| secrets.read(it)).transpose();
+        let trust = read(&spec.ca_secret)?.map(Keystore::Text);
+        let default = if is_local && trust.is_none() {
+            "disable"
+        } else {
+            "verify-full"
+        };
+        let mode = url.query_pairs().last().map_or(default.into(), |it| it.1);
+        let tls = match &*mode {
+            "disable" if trust.is_some() => {
+                return invalid("sslmode=disable conflicts with --ca-secret");
+            }
+            "disable" => None,
+            "verify-ca" if trust.is_none() => {
+                return invalid("sslmode=verify-ca needs --ca-secret");
+            }
+            // As in libpq, `require` verifies the chain if it is given a CA.
+            "require" | "verify-ca" | "verify-full" => Some(ClientTls {
+                skips_verification: mode == "require" && trust.is_none(),
+                skips_hostname_check: mode != "verify-full",
+                trust,
+                ..ClientTls::default()
+            }),
+            _ => return invalid("sslmode must be disable, require, verify-ca or verify-full"),
+        };
+        let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
+        Ok(Self {
+            host: host.to_owned(),
+            port: url.port().unwrap_or(syntax.default_port),
+            database: decoded(url.path().trim_start_matches('/')),
+            user: decoded(url.username()),
+            password: read(&spec.password_secret)?,
+            is_trusted: is_local || tls.as_ref().is_some_and(|it| !it.skips_verification),
+            tls: tls
+                .map(|it| it.load())
+                .transpose()
+                .map_err(JobError::Invalid)?,
+        })
+    }
+}

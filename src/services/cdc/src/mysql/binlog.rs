@@ -1,0 +1,193 @@
+//! The events of the binary log, checked and decompressed.
+
+use std::io::{self, BufRead, BufReader, Cursor, Read as _};
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use mysql_common::binlog::consts::{BinlogVersion, EventType, TransactionPayloadCompressionType};
+use mysql_common::binlog::events::{
+    BinlogEventHeader, FormatDescriptionEvent, RotateEvent, TransactionPayloadEvent,
+};
+use mysql_common::binlog::{BinlogCtx, BinlogEvent};
+use mysql_common::io::ParseBuf;
+use mysql_common::packets::{ComBinlogDump, ComBinlogDumpGtid};
+
+use super::connection::{Connection, is_eof, malformed, serialized};
+use super::position::{Coordinates, Position};
+use crate::transport::MESSAGE_BYTES_MAX;
+
+/// The server sends a heartbeat each second.
+const SILENCE_MAX: Duration = Duration::from_secs(120);
+const FIRST_OFFSET: u32 = 4;
+const CHECKSUM_BYTES: usize = 4;
+/// The user variables with which a replica states its abilities, by their old and new names.
+const REPLICA_SETTINGS: &str = "SET @master_binlog_checksum = 'CRC32', @source_binlog_checksum = 'CRC32', \
+    @master_heartbeat_period = 1000000000, @source_heartbeat_period = 1000000000, @mariadb_slave_capability = 4";
+
+static FORMAT: LazyLock<FormatDescriptionEvent<'static>> =
+    LazyLock::new(|| FormatDescriptionEvent::new(BinlogVersion::Version4));
+
+pub(super) struct Event {
+    pub(super) header: BinlogEventHeader,
+    /// Without the checksum.
+    pub(super) body: Bytes,
+}
+
+impl Event {
+    pub(super) fn parse<'a, T: BinlogEvent<'a>>(&'a self) -> io::Result<T> {
+        ParseBuf(&self.body).parse(BinlogCtx::new(
+            BinlogEventHeader::LEN + self.body.len(),
+            &FORMAT,
+            self.header.event_type_raw(),
+        ))
+    }
+}
+
+fn read_exactly(source: impl io::Read, length: usize) -> io::Result<Bytes> {
+    let mut bytes = Vec::new();
+    if length > MESSAGE_BYTES_MAX {
+        return Err(io::Error::other(format!(
+            "an event has {length} bytes, and the limit is {MESSAGE_BYTES_MAX}"
+        )));
+    }
+    source.take(length as u64).read_to_end(&mut bytes)?;
+    if bytes.len() == length {
+        Ok(bytes.into())
+    } else {
+        Err(malformed())
+    }
+}
+
+/// Decompresses the rows or the statement in an event of MariaDB: the size of a length, that length, and a zlib stream.
+pub(super) fn inflate(bytes: &[u8]) -> io::Result<Bytes> {
+    let (first, rest) = bytes.split_first().ok_or_else(malformed)?;
+    let (length, stream) = rest
+        .split_at_checked(usize::from(first & 7))
+        .ok_or_else(malformed)?;
+    read_exactly(
+        flate2::bufread::ZlibDecoder::new(stream),
+        length.iter().fold(0, |sum, it| sum << 8 | usize::from(*it)),
+    )
+}
+
+pub(super) struct Binlog {
+    connection: Connection,
+    has_checksums: bool,
+    /// The rest of one of MySQL's compressed transactions.
+    payload: Box<dyn BufRead>,
+    heard: Instant,
+    /// The end of the last event.
+    pub(super) coordinates: Coordinates,
+    /// See [`Position::file_created`]. It is `None` between two files.
+    pub(super) file_created: Option<u32>,
+}
+
+impl Binlog {
+    /// Requests the events after a position, and possibly earlier ones. The server disconnects others with this replica ID.
+    pub(super) fn open(
+        mut connection: Connection,
+        replica_id: u32,
+        position: &Position,
+    ) -> io::Result<Self> {
+        connection.try_query::<0>(REPLICA_SETTINGS)?;
+        let Coordinates { file, offset, .. } = &position.coordinates;
+        connection.command(&match &position.gtids {
+            Some(gtids) => serialized(
+                &ComBinlogDumpGtid::new(replica_id)
+                    .with_pos(FIRST_OFFSET.into())
+                    .with_sids(gtids.sids()?),
+            ),
+            None => serialized(
+                &ComBinlogDump::new(replica_id)
+                    .with_filename(file.as_bytes())
+                    .with_pos((*offset).try_into().unwrap_or(FIRST_OFFSET)),
+            ),
+        })?;
+        Ok(Self {
+            connection,
+            has_checksums: true,
+            payload: Box::new(io::empty()),
+            heard: Instant::now(),
+            coordinates: Coordinates::default(),
+            file_created: None,
+        })
+    }
+
+    /// Returns the next event, or `None` at the deadline.
+    pub(super) fn next(&mut self, deadline: Instant) -> io::Result<Option<Event>> {
+        if !self.payload.fill_buf()?.is_empty() {
+            let header: BinlogEventHeader =
+                ParseBuf(&read_exactly(&mut self.payload, BinlogEventHeader::LEN)?).parse(())?;
+            let length = (header.event_size() as usize)
+                .checked_sub(BinlogEventHeader::LEN)
+                .ok_or_else(malformed)?;
+            self.heard = deadline;
+            return Ok(Some(Event {
+                header,
+                body: read_exactly(&mut self.payload, length)?,
+            }));
+        }
+        let event = match self.connection.receive(deadline)? {
+            Some(packet) if packet.is_empty() || is_eof(&packet) => {
+                return Err(io::Error::other("the server has ended the replication"));
+            }
+            Some(packet) => self.verify(Bytes::from(packet).slice(1..))?,
+            None if self.heard.elapsed() > SILENCE_MAX => {
+                return Err(io::Error::other("the server does not respond"));
+            }
+            None => return Ok(None),
+        };
+        self.heard = deadline;
+        let (end, offset) = (event.header.log_pos(), &mut self.coordinates.offset);
+        match event.header.event_type() {
+            Ok(EventType::ROTATE_EVENT) => {
+                let rotate: RotateEvent<'_> = event.parse()?;
+                (self.coordinates, self.file_created) =
+                    (Coordinates::new(&rotate.name(), rotate.position())?, None);
+            }
+            // It covers the transactions that the server has skipped.
+            Ok(EventType::HEARTBEAT_EVENT) if event.body == self.coordinates.file => {
+                *offset = (*offset).max(end.into())
+            }
+            Ok(EventType::HEARTBEAT_EVENT) => {}
+            // An event that is not at this place in the file has no offset. That of the others wraps in a file over 4 GiB.
+            _ if end != 0 => *offset += u64::from(end.wrapping_sub(*offset as u32)),
+            _ => {}
+        }
+        if event.header.event_type() == Ok(EventType::TRANSACTION_PAYLOAD_EVENT) {
+            let payload: TransactionPayloadEvent<'_> = event.parse()?;
+            let bytes = Cursor::new(event.body.slice_ref(payload.payload_raw()));
+            self.payload = match payload.algorithm() {
+                TransactionPayloadCompressionType::NONE => Box::new(bytes),
+                TransactionPayloadCompressionType::ZSTD => {
+                    Box::new(BufReader::new(zstd::Decoder::with_buffer(bytes)?))
+                }
+            };
+        }
+        Ok(Some(event))
+    }
+
+    fn verify(&mut self, mut bytes: Bytes) -> io::Result<Event> {
+        let header: BinlogEventHeader = ParseBuf(&bytes).parse(())?;
+        let content = bytes.len() - CHECKSUM_BYTES;
+        if header.event_type() == Ok(EventType::FORMAT_DESCRIPTION_EVENT) {
+            // The algorithm precedes its checksum.
+            (self.has_checksums, self.file_created) =
+                (bytes[content - 1] == 1, Some(header.timestamp()));
+        } else if self.has_checksums {
+            let (checksum, mut crc) = (bytes.split_off(content), flate2::Crc::new());
+            crc.update(&bytes);
+            if checksum != crc.sum().to_le_bytes()[..] || content < BinlogEventHeader::LEN {
+                return Err(io::Error::other(format!(
+                    "the event at offset {} of {} is corrupt",
+                    self.coordinates.offset, self.coordinates.file
+                )));
+            }
+        }
+        Ok(Event {
+            header,
+            body: bytes.slice(BinlogEventHeader::LEN..),
+        })
+    }
+}

@@ -1,0 +1,394 @@
+//! The processor, which alternates between the stream and a snapshot.
+//!
+//! **Invariants:** the position and the tables' states are committed with the records that they cover. A snapshot is written when
+//! the stream has reached its point, so each topic is in log order.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use tailwater_analytics_api::{ErrorPolicy, JobStatus, SourceStatus};
+use tailwater_client::Record;
+use tailwater_jobs::{
+    InputPartition, Inputs, Outputs, Processed, Processor, ProcessorContext, RequestHandler,
+};
+
+use super::binlog::Binlog;
+use super::connection::{Connection, cells, failed};
+use super::position::{Coordinates, Position};
+use super::snapshot::{Event, Snapshot};
+use super::stream::{Message, Rows, Stream, Transaction};
+use super::table::Origin;
+use super::table_map::TableMap;
+use super::tables::{TableState, Tables};
+use super::types::Cell;
+use super::{server, setup};
+use crate::Result;
+use crate::endpoint::Endpoint;
+use crate::envelope::Change;
+use crate::job_type::settings;
+use crate::recovery::{Stage, StoredState, WARNINGS_MAX, gap};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const PREPARED_MAX: usize = 1000;
+
+pub(crate) struct Capture {
+    endpoint: Endpoint,
+    replica_id: u32,
+    tables: Tables,
+    stream: Option<Stream>,
+    /// The described tables of the open transaction by their IDs, and the event that is being read.
+    described: BTreeMap<u64, (String, Rc<TableMap>)>,
+    rows: Option<Rows>,
+    snapshot: Option<Snapshot>,
+    position: Position,
+    stored: StoredState<Position, BTreeMap<String, TableState>>,
+    files: Vec<Coordinates>,
+    check_due: Instant,
+}
+
+impl Capture {
+    pub(crate) fn new(context: &ProcessorContext) -> Result<Self> {
+        let endpoint = server::endpoint(settings(&context.setup.spec), &context.setup.secrets)?;
+        Ok(Self {
+            tables: Tables::new(context, Connection::open(&endpoint)?)?,
+            endpoint,
+            // The IDs that people assign are smaller.
+            replica_id: context.setup.id.as_u128() as u32 | 1 << 31,
+            stream: None,
+            described: BTreeMap::new(),
+            rows: None,
+            snapshot: None,
+            position: Position::default(),
+            stored: StoredState::new(),
+            files: Vec::new(),
+            check_due: Instant::now(),
+        })
+    }
+
+    /// Starts a snapshot of the tables that need one, unless one is in progress.
+    fn request_snapshot(&mut self) -> Result<()> {
+        let unread = self.tables.unread();
+        if self.snapshot.is_none() && !unread.is_empty() {
+            let snapshot = Snapshot::open(&self.endpoint, &unread, self.tables.allows_cascades)?;
+            if self.position.server.is_empty() {
+                self.position = snapshot.point.clone();
+            }
+            // MariaDB sends a transaction before snapshots see it. The next poll tries again.
+            let is_behind = (&snapshot.point.coordinates, 0)
+                < (&self.position.coordinates, self.position.changes.len());
+            self.snapshot = (!is_behind).then_some(snapshot);
+        }
+        Ok(())
+    }
+
+    fn is_at_snapshot(&self) -> bool {
+        self.position.file_created.is_some()
+            && self
+                .snapshot
+                .as_ref()
+                .is_some_and(|it| self.position.coordinates >= it.point.coordinates)
+    }
+
+    fn read_snapshot(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
+        let Some(snapshot) = &mut self.snapshot else {
+            return Ok(());
+        };
+        if snapshot.point.server != self.position.server {
+            return Err(failed("connections reach different servers"));
+        } else if let Some((xid, _)) = self
+            .position
+            .prepared
+            .iter()
+            .find(|(_, names)| snapshot.tables.iter().any(|it| names.contains(&it.name)))
+        {
+            return Err(failed(format!(
+                "a snapshot must wait for the prepared XA transaction {xid}"
+            )));
+        }
+        (self.stream, self.rows) = (None, None);
+        let (transaction, point) = (
+            Transaction::at(snapshot.micros),
+            snapshot.point.coordinates.clone(),
+        );
+        let origin = |snapshot| Origin {
+            transaction: &transaction,
+            file: &point.file,
+            offset: point.offset,
+            row: 0,
+            snapshot,
+        };
+        while !outputs.is_full()
+            && let Some((name, event)) = snapshot.next(deadline)?
+        {
+            match event {
+                Event::Start(definition) => {
+                    self.tables
+                        .begin_snapshot(&name, &definition, &origin("true"), outputs)?
+                }
+                Event::Row(row, marker) => self.tables.write(
+                    &name,
+                    &Change::Read(cells(&row).map_err(failed)?),
+                    &origin(marker),
+                    outputs,
+                )?,
+                Event::End => self.tables.set_stage(&name, Stage::Streaming),
+            }
+        }
+        self.snapshot.take_if(|it| it.tables.is_empty());
+        Ok(())
+    }
+
+    fn open_stream(&mut self) -> Result<Stream> {
+        let mut connection = Connection::open(&self.endpoint)?;
+        server::locate(&mut connection, &mut self.position)?;
+        Binlog::open(connection, self.replica_id, &self.position)
+            .map(Stream::new)
+            .map_err(failed)
+    }
+
+    fn read_stream(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
+        let mut stream = self.stream.take().map_or_else(|| self.open_stream(), Ok)?;
+        while !outputs.is_full() && !self.is_at_snapshot() && Instant::now() < deadline {
+            if let Some(mut rows) = self.rows.take()
+                && let Some((name, map)) = self.described.get(&rows.table_id).cloned()
+            {
+                let index = rows.index;
+                if let Some(change) = rows.next(&map).or_else(|error| {
+                    gap(format!(
+                        "the log lacks the full rows of table {name} ({error})"
+                    ))
+                })? {
+                    self.write(&mut stream, name, &change, index, outputs)?;
+                    self.rows = Some(rows);
+                }
+            } else if let Some(message) = stream.next(deadline).map_err(failed)? {
+                self.apply(&mut stream, message, outputs)?;
+            }
+        }
+        self.stream = Some(stream);
+        Ok(())
+    }
+
+    /// Writes a change of the open transaction, unless an earlier attempt has.
+    fn write(
+        &mut self,
+        stream: &mut Stream,
+        name: String,
+        change: &Change<Vec<Cell<'_>>>,
+        row: u32,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        let count = *stream
+            .transaction
+            .changes
+            .entry(name.clone())
+            .and_modify(|it| *it += 1)
+            .or_insert(1);
+        if Some(&count) > self.position.changes.get(&name) {
+            let origin = Origin {
+                transaction: &stream.transaction,
+                file: &stream.binlog.coordinates.file,
+                offset: stream.event_offset,
+                row,
+                snapshot: "false",
+            };
+            self.tables.write(&name, change, &origin, outputs)?;
+            self.position.changes.insert(name, count);
+        }
+        Ok(())
+    }
+
+    fn apply(
+        &mut self,
+        stream: &mut Stream,
+        message: Message,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        let (position, transaction) = (&mut self.position, &mut stream.transaction);
+        match message {
+            Message::Idle => self.advance(&stream.binlog)?,
+            _ if position.gtids.is_none() && stream.binlog.coordinates <= position.coordinates => {}
+            Message::Begin
+                if !position.changes.is_empty() && position.next_gtid != transaction.gtid =>
+            {
+                return gap(
+                    "the server does not continue with the transaction that was partly captured",
+                );
+            }
+            Message::Begin => position.next_gtid.clone_from(&transaction.gtid),
+            Message::TableMap(event) => {
+                let (id, name) = self.tables.identify(&event)?;
+                self.described
+                    .retain(|other, it| *other != id && Some(&it.0) != name.as_ref());
+                if let Some(name) = name {
+                    transaction.changes.entry(name.clone()).or_default();
+                    if self.tables.states[&name].stage != Stage::Pending {
+                        let map = self.tables.map(&name, &event)?;
+                        self.described.insert(id, (name, map));
+                    }
+                }
+            }
+            Message::Rows(rows) => self.rows = Some(rows),
+            Message::Statement(statement) => {
+                if let Some(name) = self.tables.apply(&statement)? {
+                    self.write(stream, name, &Change::Truncate, 0, outputs)?;
+                }
+            }
+            Message::Rollback => transaction.changes.keys().for_each(|it| {
+                self.tables
+                    .diverge(it, "logged changes were rolled back", true)
+            }),
+            Message::Prepare(_) if position.prepared.len() >= PREPARED_MAX => {
+                return gap(format!("over {PREPARED_MAX} XA transactions are prepared"));
+            }
+            Message::Prepare(xid) => drop(
+                position
+                    .prepared
+                    .insert(xid, transaction.changes.keys().cloned().collect()),
+            ),
+            Message::Complete { xid, is_committed } => self.complete(&xid, is_committed),
+            Message::End => {
+                match (&mut position.gtids, &transaction.gtid) {
+                    (Some(set), Some(gtid)) => set.add(gtid).map_err(failed)?,
+                    _ => position.gtids = None,
+                }
+                position.changes.clear();
+                self.described.clear();
+                self.advance(&stream.binlog)?;
+            }
+            Message::Unknown(kind) => {
+                return gap(format!(
+                    "{} has an event of type {kind}, which may stand for changes",
+                    stream.binlog.coordinates.file
+                ));
+            }
+            Message::Other => {}
+        }
+        Ok(())
+    }
+
+    /// Applies the outcome of an XA transaction.
+    fn complete(&mut self, xid: &str, is_committed: bool) {
+        let (names, cause) = match self.position.prepared.remove(xid) {
+            Some(names) if !is_committed => (names, "a prepared XA transaction was rolled back"),
+            // On MySQL, the snapshot's lock has waited for it.
+            None if is_committed && self.tables.control.is_mariadb => (
+                self.tables.states.keys().cloned().collect(),
+                "an XA transaction from before the snapshot was committed",
+            ),
+            _ => return,
+        };
+        names
+            .iter()
+            .for_each(|it| self.tables.diverge(it, cause, true));
+    }
+
+    /// Moves the position to a point between transactions.
+    fn advance(&mut self, binlog: &Binlog) -> Result<()> {
+        let (position, Some(created)) = (&mut self.position, binlog.file_created) else {
+            return Ok(());
+        };
+        if binlog.coordinates.file == position.coordinates.file
+            && *position.file_created.get_or_insert(created) != created
+        {
+            return gap("the binary log has been reset, or is that of another server");
+        } else if binlog.coordinates > position.coordinates {
+            (position.coordinates, position.file_created) =
+                (binlog.coordinates.clone(), Some(created));
+        }
+        Ok(())
+    }
+}
+
+impl Processor for Capture {
+    fn restore(&mut self, record: &Record) -> Result<()> {
+        self.stored.restore(record)
+    }
+
+    fn start(&mut self, _: &mut Outputs) -> Result<Option<RequestHandler>> {
+        let (cdc, states) = (settings(&self.tables.spec), &mut self.tables.states);
+        setup::require(&setup::log_fixes(&mut self.tables.control, cdc)?)?;
+        states.clone_from(&self.stored.tables);
+        states.retain(|name, it| {
+            it.stage != Stage::Pending
+                && cdc.tables.contains(name)
+                && cdc.snapshots.get(name) <= it.request.as_ref()
+        });
+        // If no table continues, neither does the position, which may have been purged.
+        if !states.is_empty() {
+            self.position.clone_from(&self.stored.position);
+            server::locate(&mut self.tables.control, &mut self.position)?;
+        }
+        for name in &cdc.tables {
+            if !states.contains_key(name) {
+                states.insert(
+                    name.clone(),
+                    TableState::new(cdc.snapshots.get(name).copied()),
+                );
+                self.position
+                    .prepared
+                    .values_mut()
+                    .for_each(|it| it.extend([name.clone()]));
+            }
+        }
+        self.request_snapshot().map(|()| None)
+    }
+
+    fn process(&mut self, _: &InputPartition, _: &[Record], _: &mut Outputs) -> Result<Processed> {
+        unreachable!("a capture reads no topic")
+    }
+
+    fn poll(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
+        match self.is_at_snapshot() {
+            true => self.read_snapshot(outputs, deadline)?,
+            false => self.read_stream(outputs, deadline)?,
+        }
+        if Instant::now() >= self.check_due {
+            self.snapshot
+                .iter()
+                .try_for_each(|it| it.check_locks(&mut self.tables.control))?;
+            (self.files, self.check_due) = (
+                server::files(&mut self.tables.control)?,
+                Instant::now() + CHECK_INTERVAL,
+            );
+        }
+        self.request_snapshot()
+    }
+
+    fn flush(
+        &mut self,
+        _: &mut Inputs,
+        outputs: &mut Outputs,
+        status: &mut JobStatus,
+    ) -> Result<()> {
+        let (rejected, unread) = (
+            std::mem::take(&mut self.tables.rejected),
+            self.tables.unread(),
+        );
+        self.stored
+            .update(&self.position, &self.tables.states, rejected > 0, outputs);
+        status.records_rejected += rejected;
+        status.warning = self.tables.warning.take().or(status.warning.take());
+        let Tables { spec, states, .. } = &self.tables;
+        let warnings = states
+            .iter()
+            .filter(|_| spec.on_error == ErrorPolicy::Skip)
+            .filter_map(|(name, it)| {
+                Some(format!(
+                    "in {name}, {}; run `tailwater cdc snapshot {} {name}`",
+                    it.divergence.as_ref()?.cause,
+                    spec.name
+                ))
+            });
+        let waiting = (!unread.is_empty()).then(Default::default);
+        let source = status.source.insert(SourceStatus {
+            position: Some(self.stored.position.coordinates.packed()),
+            snapshot: self.snapshot.as_ref().map(Snapshot::progress).or(waiting),
+            warnings: warnings.take(WARNINGS_MAX).collect(),
+            ..SourceStatus::default()
+        });
+        server::measure(&self.files, source);
+        Ok(())
+    }
+}

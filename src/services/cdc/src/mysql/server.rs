@@ -1,0 +1,196 @@
+//! A server's settings and log files.
+
+use std::collections::BTreeMap;
+
+use tailwater_analytics_api::{CdcSpec, SourceStatus};
+use tailwater_jobs::Secrets;
+
+use super::connection::{Connection, failed, literal};
+use super::position::{Coordinates, GtidSet, Position};
+use crate::Result;
+use crate::endpoint::{Endpoint, UrlSyntax};
+use crate::recovery::gap;
+
+const URL: UrlSyntax = UrlSyntax {
+    schemes: ["mysql", "mariadb"],
+    default_port: 3306,
+    has_database: false,
+};
+const DAY_SECONDS: u64 = 86_400;
+
+pub(crate) fn endpoint(spec: &CdcSpec, secrets: &Secrets) -> Result<Endpoint> {
+    Endpoint::new(&URL, spec, secrets)
+}
+
+/// The global variables. One that the server lacks is empty.
+pub(super) struct Variables(BTreeMap<String, String>);
+
+impl Variables {
+    pub(super) fn load(connection: &mut Connection) -> Result<Self> {
+        let rows = connection.query("SHOW GLOBAL VARIABLES")?;
+        Ok(Self(
+            rows.into_iter()
+                .map(|[name, value]| (name, value))
+                .collect(),
+        ))
+    }
+
+    pub(super) fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    fn identity(&self) -> String {
+        format!("{}/{}", self.get("server_id"), self.get("server_uuid"))
+    }
+
+    /// Returns the statements that make the server log all changes in full.
+    pub(super) fn fixes(&self, connection: &mut Connection) -> Result<Vec<String>> {
+        let mut fixes = Vec::new();
+        // MariaDB's default is not to log what it replicates, which matters only on a replica.
+        let may_replicate = !connection.is_mariadb
+            || self.get("wsrep_on") == "ON"
+            || connection.query_one::<2>("SHOW GLOBAL STATUS LIKE 'Slaves_running'")?[1] != "0";
+        let options = ["log_bin", "log_replica_updates", "log_slave_updates"];
+        if let Some(option) = options
+            .iter()
+            .take(if may_replicate { options.len() } else { 1 })
+            .find(|it| self.get(it) == "OFF")
+        {
+            fixes.push(format!(
+                "-- add {option} to the server's option file, and restart it"
+            ));
+        }
+        for (name, value) in [
+            ("binlog_format", "ROW"),
+            ("binlog_row_image", "FULL"),
+            ("binlog_row_metadata", "FULL"),
+            ("binlog_row_value_options", ""),
+        ] {
+            if ![value, ""].contains(&self.get(name)) {
+                fixes.push(match connection.is_mariadb {
+                    true => format!("SET GLOBAL {name} = '{value}'; -- also in the option file; then reconnect the applications"),
+                    false if name == "binlog_row_metadata" => format!("SET PERSIST {name} = '{value}';"),
+                    false => format!("SET PERSIST {name} = '{value}'; -- then reconnect the applications"),
+                });
+            }
+        }
+        Ok(fixes)
+    }
+}
+
+/// Returns the log's file, offset, included and excluded databases, and GTIDs.
+pub(super) fn binlog_status(connection: &mut Connection) -> Result<[String; 5]> {
+    let is_renamed = !connection.is_mariadb && connection.version >= (8, 2, 0);
+    connection.query_one(if is_renamed {
+        "SHOW BINARY LOG STATUS"
+    } else {
+        "SHOW MASTER STATUS"
+    })
+}
+
+/// Returns the point of MariaDB's open snapshot, or the end of MySQL's log.
+pub(super) fn current_position(connection: &mut Connection) -> Result<Position> {
+    let variables = Variables::load(connection)?;
+    let [mut file, mut offset, _, _, executed] = binlog_status(connection)?;
+    if connection.is_mariadb {
+        [_, file] = connection.query_one("SHOW STATUS LIKE 'binlog_snapshot_file'")?;
+        [_, offset] = connection.query_one("SHOW STATUS LIKE 'binlog_snapshot_position'")?;
+    }
+    let mut gtids = (variables.get("gtid_mode") == "ON").then(GtidSet::default);
+    gtids
+        .iter_mut()
+        .try_for_each(|it| it.add(&executed))
+        .map_err(failed)?;
+    Ok(Position {
+        server: variables.identity(),
+        coordinates: Coordinates::parse(&file, &offset).map_err(failed)?,
+        gtids,
+        ..Position::default()
+    })
+}
+
+/// Returns the end of each log file.
+pub(super) fn files(connection: &mut Connection) -> Result<Vec<Coordinates>> {
+    connection
+        .query("SHOW BINARY LOGS")?
+        .iter()
+        .map(|[name, size]| Coordinates::parse(name, size).map_err(failed))
+        .collect()
+}
+
+/// Checks that the server has all changes up to a position, and still logs those after it. Adapts it to another server.
+pub(super) fn locate(connection: &mut Connection, position: &mut Position) -> Result<()> {
+    let (variables, files) = (Variables::load(connection)?, files(connection)?);
+    let (is_same, at) = (
+        position.server == variables.identity(),
+        &position.coordinates,
+    );
+    if let Some(gtids) = position
+        .gtids
+        .as_ref()
+        .filter(|_| variables.get("gtid_mode") == "ON")
+    {
+        let set = literal(&gtids.parts().join(","));
+        let [lost, purged] = connection.query_one(&format!("SELECT GTID_SUBTRACT({set}, @@global.gtid_executed), GTID_SUBTRACT(@@global.gtid_purged, {set})"))?;
+        if !lost.is_empty() || !is_same && gtids.parts().is_empty() {
+            return gap(format!(
+                "the server lacks transactions that were already captured ({lost:.200})"
+            ));
+        } else if !purged.is_empty() {
+            return gap(format!("the binary log has been purged ({purged:.200})"));
+        } else if !is_same {
+            (position.server, position.coordinates, position.file_created) =
+                (variables.identity(), Coordinates::default(), None);
+        } else if files.last() < Some(at) {
+            return gap("the binary log has been reset");
+        }
+        return Ok(());
+    }
+    match files.iter().find(|it| it.file == at.file) {
+        _ if !is_same => gap("the database is another server"),
+        None => gap(format!("binary log {} has been purged", at.file)),
+        Some(end) if end < at => gap("the server lacks transactions that were already captured"),
+        Some(_) => {
+            position.gtids = None;
+            Ok(())
+        }
+    }
+}
+
+/// Sets the sizes in a status that has a position.
+pub(super) fn measure(files: &[Coordinates], status: &mut SourceStatus) {
+    let sum = |sizes: &mut dyn Iterator<Item = u64>| sizes.fold(0, u64::saturating_add);
+    status.end_position = files.last().map(Coordinates::packed);
+    status.retained_bytes = Some(sum(&mut files.iter().map(|it| it.offset)));
+    status.unread_bytes = status.position.map(|at| {
+        sum(&mut files
+            .iter()
+            .map(|it| it.packed().saturating_sub(at).min(it.offset)))
+    });
+}
+
+/// Completes a stored status with the current sizes and risks.
+pub(crate) fn log_status(endpoint: &Endpoint, status: &mut SourceStatus) -> Result<()> {
+    let connection = &mut Connection::open(endpoint)?;
+    let (variables, files) = (Variables::load(connection)?, files(connection)?);
+    measure(&files, status);
+    if files
+        .first()
+        .zip(status.position)
+        .is_some_and(|(first, at)| (1..first.number.into()).contains(&(at >> 32)))
+    {
+        status
+            .warnings
+            .push("the server has purged the binary log at the job's position".to_owned());
+    }
+    if let Ok(seconds @ 1..DAY_SECONDS) = variables.get("binlog_expire_logs_seconds").parse() {
+        status.warnings.push(format!("binlog_expire_logs_seconds is {seconds}, so the job needs a new snapshot if it stops for longer"));
+    }
+    if variables.get("sync_binlog") != "1" {
+        status.warnings.push(
+            "sync_binlog is not 1, so the job needs a new snapshot if the server loses power"
+                .to_owned(),
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,182 @@
+//! Reading tables as of one point in the log.
+
+use std::time::Instant;
+
+use tailwater_analytics_api::SnapshotProgress;
+use tailwater_jobs::JobError;
+
+use super::catalog::{TableInfo, quoted};
+use super::connection::{Connection, error_code, failed, identifier, is_eof};
+use super::position::Position;
+use super::types::Definition;
+use super::{server, setup};
+use crate::Result;
+use crate::endpoint::Endpoint;
+use crate::recovery::snapshot_blocks_others;
+
+const LOCK_WAIT_TIMEOUT: u16 = 1205;
+
+/// What happens to the table that is being read.
+pub(super) enum Event {
+    Start(Definition),
+    /// A row with its value of `source.snapshot`.
+    Row(Vec<u8>, &'static str),
+    End,
+}
+
+pub(super) struct Snapshot {
+    connection: Connection,
+    pub(super) point: Position,
+    pub(super) micros: i64,
+    /// A query that needs the same locks.
+    probe: String,
+    /// The tables that are left. The current one is the last.
+    pub(super) tables: Vec<TableInfo>,
+    /// The rows so far of the current table, if it has been started.
+    table_rows: Option<u64>,
+    /// A row is held back until it is known whether it is the last.
+    held: Option<Vec<u8>>,
+    is_table_read: bool,
+    rows: u64,
+}
+
+/// Keeps the tables from being written until the connection is dropped, or has been idle for ten seconds.
+fn lock(endpoint: &Endpoint, names: &[String]) -> Result<Connection> {
+    let (mut connection, locks) = (
+        Connection::open(endpoint)?,
+        Vec::from_iter(names.iter().map(|it| quoted(it) + " READ")),
+    );
+    connection.execute("SET wait_timeout = 10")?;
+    connection.execute(&format!("LOCK TABLES {}", locks.join(", "))).map_err(|error| JobError::Unavailable(format!("a snapshot needs a moment in which no transaction is writing to its tables: {error}")))?;
+    Ok(connection)
+}
+
+impl Snapshot {
+    pub(super) fn open(
+        endpoint: &Endpoint,
+        names: &[String],
+        allows_cascades: bool,
+    ) -> Result<Self> {
+        let mut connection = Connection::open(endpoint)?;
+        names.iter().try_for_each(|it| {
+            setup::checked_table(&mut connection, it, allows_cascades).map(drop)
+        })?;
+        connection.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")?;
+        // MariaDB reports the point of a snapshot by itself.
+        let locked = (!connection.is_mariadb)
+            .then(|| lock(endpoint, names))
+            .transpose()?;
+        connection.execute("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")?;
+        let (point, mut order) = (server::current_position(&mut connection)?, Vec::new());
+        // This keeps them from being altered. Empty tables are read first, so that the last table has the last row.
+        for name in names.iter().rev() {
+            order.push((
+                connection
+                    .query::<0>(&format!("SELECT 1 FROM {} LIMIT 1", quoted(name)))?
+                    .is_empty(),
+                name,
+            ));
+        }
+        // It fails if the lock has not lasted.
+        locked
+            .map(|mut it| it.execute("UNLOCK TABLES"))
+            .transpose()?;
+        order.sort_by_key(|it| it.0);
+        let tables = order
+            .iter()
+            .map(|it| setup::checked_table(&mut connection, it.1, allows_cascades))
+            .collect::<Result<_>>()?;
+        // Text is then decoded in the same way as that in the log.
+        connection.execute("SET character_set_results = binary")?;
+        let micros = tailwater_service::now_ms().cast_signed() * 1000;
+        let probe = Vec::from_iter(
+            names
+                .iter()
+                .map(|it| format!("SELECT 1 FROM {} WHERE FALSE", quoted(it))),
+        )
+        .join(" UNION ALL ");
+        Ok(Self {
+            connection,
+            probe,
+            point,
+            micros,
+            tables,
+            table_rows: None,
+            held: None,
+            is_table_read: false,
+            rows: 0,
+        })
+    }
+
+    /// Fails if a new query of its tables would wait. Seeing the waiting session itself would need more privileges.
+    pub(super) fn check_locks(&self, control: &mut Connection) -> Result<()> {
+        match control.try_query::<0>(&self.probe) {
+            Err(error) if error_code(&error) == Some(LOCK_WAIT_TIMEOUT) => {
+                Err(snapshot_blocks_others())
+            }
+            other => other.map(drop).map_err(failed),
+        }
+    }
+
+    pub(super) fn progress(&self) -> SnapshotProgress {
+        let finished = self.rows - self.table_rows.unwrap_or(0);
+        let estimate = self
+            .tables
+            .iter()
+            .map(|it| it.estimated_rows)
+            .fold(finished, u64::saturating_add);
+        SnapshotProgress {
+            table: self.tables.last().map(|it| it.name.clone()),
+            rows: self.rows,
+            estimated_rows: estimate.max(self.rows),
+        }
+    }
+
+    /// Returns the next event with its table's name, or `None` at the deadline or the end.
+    pub(super) fn next(&mut self, deadline: Instant) -> Result<Option<(String, Event)>> {
+        let Some(TableInfo {
+            name, definition, ..
+        }) = self.tables.last()
+        else {
+            return Ok(None);
+        };
+        let Some(table_rows) = &mut self.table_rows else {
+            let columns = Vec::from_iter(
+                definition
+                    .columns
+                    .iter()
+                    .map(|it| it.kind.selection(&identifier(&it.name))),
+            );
+            self.connection
+                .start(&format!(
+                    "SELECT {} FROM {}",
+                    columns.join(", "),
+                    quoted(name)
+                ))
+                .map_err(failed)?;
+            (self.table_rows, self.is_table_read) = (Some(0), false);
+            return Ok(Some((name.clone(), Event::Start(definition.clone()))));
+        };
+        while !self.is_table_read {
+            let Some(packet) = self.connection.receive(deadline).map_err(failed)? else {
+                return Ok(None);
+            };
+            self.is_table_read = is_eof(&packet);
+            if let Some(row) =
+                std::mem::replace(&mut self.held, (!self.is_table_read).then_some(packet))
+            {
+                let marker = match self.is_table_read {
+                    true if self.tables.len() == 1 => "last",
+                    true => "last_in_data_collection",
+                    false if self.rows == 0 => "first",
+                    false if *table_rows == 0 => "first_in_data_collection",
+                    false => "true",
+                };
+                (self.rows, *table_rows) = (self.rows + 1, *table_rows + 1);
+                return Ok(Some((name.clone(), Event::Row(row, marker))));
+            }
+        }
+        self.table_rows = None;
+        Ok(self.tables.pop().map(|it| (it.name, Event::End)))
+    }
+}

@@ -1,0 +1,336 @@
+//! The transactions in the binary log.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Instant;
+
+use bytes::Bytes;
+use mysql_common::binlog::consts::{EventFlags, EventType, StatusVarKey};
+use mysql_common::binlog::events::{AnonymousGtidEvent, GtidEvent, QueryEvent, StatusVarVal};
+use mysql_common::constants::SqlMode;
+use mysql_common::io::ParseBuf;
+use uuid::Uuid;
+
+use super::binlog::{Binlog, Event, inflate};
+use super::connection::malformed;
+use super::statements::Statement;
+use super::table_map::{TableMap, is_set};
+use super::types::Cell;
+use crate::envelope::Change;
+
+/// MariaDB's own types of events.
+const ANNOTATE_ROWS: u8 = 160;
+const BINLOG_CHECKPOINT: u8 = 161;
+const GTID: u8 = 162;
+const GTID_LIST: u8 = 163;
+const START_ENCRYPTION: u8 = 164;
+const QUERY_COMPRESSED: u8 = 165;
+const WRITE_ROWS_COMPRESSED: u8 = 166;
+const UPDATE_ROWS_COMPRESSED: u8 = 167;
+const DELETE_ROWS_COMPRESSED: u8 = 168;
+/// The flag of its GTID event for a single statement.
+const STANDALONE: u8 = 1;
+
+#[derive(Default)]
+pub(super) struct Transaction {
+    pub(super) gtid: Option<String>,
+    pub(super) commit_micros: i64,
+    pub(super) server_id: u32,
+    pub(super) thread: Option<u32>,
+    /// The changes so far of each captured table.
+    pub(super) changes: BTreeMap<String, u64>,
+    /// Whether it has an explicit end. Otherwise it is one statement.
+    is_explicit: bool,
+    xid: Option<String>,
+}
+
+impl Transaction {
+    /// Returns what stands for the transaction of a snapshot's rows.
+    pub(super) fn at(commit_micros: i64) -> Self {
+        Self {
+            commit_micros,
+            ..Self::default()
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Operation {
+    Insert,
+    Update,
+    Delete,
+}
+
+/// The unread rows of an event.
+pub(super) struct Rows {
+    pub(super) table_id: u64,
+    /// The number of the next row.
+    pub(super) index: u32,
+    operation: Operation,
+    /// The number of columns, if the images have all of them in full.
+    width: Option<usize>,
+    is_compressed: bool,
+    data: Bytes,
+}
+
+impl Rows {
+    fn new(event: &Event, operation: Operation) -> Option<Self> {
+        let (mut body, kind) = (ParseBuf(&event.body), event.header.event_type_raw());
+        // Two bytes of flags follow the ID.
+        let (table_id, is_compressed) = (
+            body.checked_eat_u64_le()? % (1 << 48),
+            kind >= WRITE_ROWS_COMPRESSED,
+        );
+        if !is_compressed && kind >= EventType::WRITE_ROWS_EVENT as u8 {
+            let extra = body.checked_eat_u16_le()?.checked_sub(2)?;
+            body.checked_eat(extra.into())?;
+        }
+        let (width, mut is_full) = (
+            body.checked_eat_lenenc_int()? as usize,
+            kind != EventType::PARTIAL_UPDATE_ROWS_EVENT as u8,
+        );
+        for _ in 0..=u8::from(operation == Operation::Update) {
+            let present = body.checked_eat(width.div_ceil(8))?;
+            is_full &= (0..width).all(|it| is_set(present, it));
+        }
+        Some(Self {
+            table_id,
+            index: 0,
+            operation,
+            width: is_full.then_some(width),
+            is_compressed,
+            data: event.body.slice_ref(body.0),
+        })
+    }
+
+    pub(super) fn next(
+        &mut self,
+        map: &TableMap,
+    ) -> io::Result<Option<Change<Vec<Cell<'static>>>>> {
+        if self.width != Some(map.width()) {
+            return Err(io::Error::other(
+                "a session has changed binlog_row_image or binlog_row_value_options",
+            ));
+        } else if std::mem::take(&mut self.is_compressed) {
+            self.data = inflate(&self.data)?;
+        }
+        let data = &mut ParseBuf(&self.data);
+        let change = match self.operation {
+            _ if data.is_empty() => return Ok(None),
+            Operation::Insert => Change::Insert(map.row(data)?),
+            Operation::Update => Change::Update(Some(map.row(data)?), map.row(data)?),
+            Operation::Delete => Change::Delete(map.row(data)?),
+        };
+        (self.data, self.index) = (self.data.slice_ref(data.0), self.index + 1);
+        Ok(Some(change))
+    }
+}
+
+pub(super) enum Message {
+    Begin,
+    TableMap(Event),
+    Rows(Rows),
+    Statement(Statement),
+    /// Some logged rows of this transaction have been undone.
+    Rollback,
+    /// The end of the first phase of an XA transaction, and the second phase.
+    Prepare(String),
+    Complete {
+        xid: String,
+        is_committed: bool,
+    },
+    /// The end of a transaction.
+    End,
+    /// An event between transactions.
+    Idle,
+    /// An event that may stand for any change.
+    Unknown(u8),
+    Other,
+}
+
+pub(super) struct Stream {
+    pub(super) binlog: Binlog,
+    /// The open transaction, or the one that has just ended.
+    pub(super) transaction: Transaction,
+    /// The start of the last event.
+    pub(super) event_offset: u64,
+    is_open: bool,
+    is_ending: bool,
+}
+
+impl Stream {
+    pub(super) fn new(binlog: Binlog) -> Self {
+        Self {
+            binlog,
+            transaction: Transaction::default(),
+            event_offset: 0,
+            is_open: false,
+            is_ending: false,
+        }
+    }
+
+    /// Returns the next message, or `None` at the deadline.
+    pub(super) fn next(&mut self, deadline: Instant) -> io::Result<Option<Message>> {
+        if std::mem::take(&mut self.is_ending) {
+            self.is_open = false;
+            return Ok(Some(Message::End));
+        }
+        self.event_offset = self.binlog.coordinates.offset;
+        self.binlog
+            .next(deadline)?
+            .map(|it| self.interpret(it))
+            .transpose()
+    }
+
+    fn interpret(&mut self, event: Event) -> io::Result<Message> {
+        use EventType as Type;
+        let rows = |operation| {
+            Rows::new(&event, operation)
+                .map(Message::Rows)
+                .ok_or_else(malformed)
+        };
+        let ignored = if self.is_open {
+            Message::Other
+        } else {
+            Message::Idle
+        };
+        match event.header.event_type().map_err(u8::from) {
+            Ok(Type::GTID_EVENT | Type::GTID_TAGGED_LOG_EVENT | Type::ANONYMOUS_GTID_EVENT)
+            | Err(GTID) => {
+                (self.transaction, self.is_open) = (begin(&event)?, true);
+                Ok(Message::Begin)
+            }
+            Ok(Type::QUERY_EVENT) | Err(QUERY_COMPRESSED) => self.query(&event),
+            Ok(Type::TABLE_MAP_EVENT) => Ok(Message::TableMap(event)),
+            Ok(Type::WRITE_ROWS_EVENT | Type::WRITE_ROWS_EVENT_V1) | Err(WRITE_ROWS_COMPRESSED) => {
+                rows(Operation::Insert)
+            }
+            Ok(
+                Type::UPDATE_ROWS_EVENT
+                | Type::UPDATE_ROWS_EVENT_V1
+                | Type::PARTIAL_UPDATE_ROWS_EVENT,
+            )
+            | Err(UPDATE_ROWS_COMPRESSED) => rows(Operation::Update),
+            Ok(Type::DELETE_ROWS_EVENT | Type::DELETE_ROWS_EVENT_V1)
+            | Err(DELETE_ROWS_COMPRESSED) => rows(Operation::Delete),
+            Ok(kind @ (Type::XID_EVENT | Type::XA_PREPARE_LOG_EVENT)) => {
+                self.is_ending = true;
+                let has_two_phases =
+                    kind == Type::XA_PREPARE_LOG_EVENT && event.body.first() == Some(&0);
+                Ok(self
+                    .transaction
+                    .xid
+                    .take()
+                    .filter(|_| has_two_phases)
+                    .map_or(Message::Other, Message::Prepare))
+            }
+            // A file ends inside a transaction if the server has crashed.
+            Ok(Type::ROTATE_EVENT) if self.is_open => {
+                (self.is_ending, self.transaction.gtid) = (true, None);
+                Ok(Message::Rollback)
+            }
+            Ok(
+                Type::ROTATE_EVENT
+                | Type::FORMAT_DESCRIPTION_EVENT
+                | Type::STOP_EVENT
+                | Type::HEARTBEAT_EVENT
+                | Type::PREVIOUS_GTIDS_EVENT
+                | Type::ROWS_QUERY_EVENT
+                | Type::TRANSACTION_PAYLOAD_EVENT
+                | Type::VIEW_CHANGE_EVENT
+                | Type::INTVAR_EVENT
+                | Type::RAND_EVENT
+                | Type::USER_VAR_EVENT,
+            )
+            | Err(ANNOTATE_ROWS | BINLOG_CHECKPOINT | GTID_LIST | START_ENCRYPTION) => Ok(ignored),
+            _ if event
+                .header
+                .flags()
+                .contains(EventFlags::LOG_EVENT_IGNORABLE_F) =>
+            {
+                Ok(ignored)
+            }
+            _ => Ok(Message::Unknown(event.header.event_type_raw())),
+        }
+    }
+
+    fn query(&mut self, event: &Event) -> io::Result<Message> {
+        let (query, transaction) = (event.parse::<QueryEvent<'_>>()?, &mut self.transaction);
+        let text = match event.header.event_type_raw() {
+            QUERY_COMPRESSED => String::from_utf8_lossy(&inflate(query.query_raw())?).into_owned(),
+            _ => query.query().into_owned(),
+        };
+        let (verb, xid) = text
+            .strip_prefix("XA ")
+            .and_then(|it| it.split_once(' '))
+            .unwrap_or_default();
+        transaction.thread = Some(query.thread_id());
+        transaction.is_explicit |= text == "BEGIN" || verb == "START";
+        self.is_ending = !transaction.is_explicit || text == "COMMIT" || text == "ROLLBACK";
+        Ok(match (&*text, verb) {
+            ("BEGIN" | "COMMIT", _) => Message::Other,
+            (_, "START" | "END") => {
+                transaction.xid = Some(xid.to_owned());
+                Message::Other
+            }
+            (_, "COMMIT" | "ROLLBACK") => Message::Complete {
+                xid: xid.to_owned(),
+                is_committed: verb == "COMMIT",
+            },
+            _ if text.starts_with("ROLLBACK") => Message::Rollback,
+            _ => {
+                let mode = query
+                    .status_vars()
+                    .get_status_var(StatusVarKey::SqlMode)
+                    .and_then(|it| match it.get_value() {
+                        Ok(StatusVarVal::SqlMode(mode)) => Some(mode.get()),
+                        _ => None,
+                    });
+                Message::Statement(Statement::new(
+                    &text,
+                    &query.schema(),
+                    mode.unwrap_or(SqlMode::empty()),
+                ))
+            }
+        })
+    }
+}
+
+fn begin(event: &Event) -> io::Result<Transaction> {
+    let server_id = event.header.server_id();
+    let (gtid, commit_micros, is_explicit) = match event.header.event_type() {
+        Ok(EventType::ANONYMOUS_GTID_EVENT) => (
+            None,
+            event
+                .parse::<AnonymousGtidEvent>()?
+                .0
+                .original_commit_timestamp(),
+            false,
+        ),
+        Ok(_) => {
+            let id: GtidEvent = event.parse()?;
+            let tag = id.tag().map(|it| format!(":{it}")).unwrap_or_default();
+            (
+                Some(format!("{}{tag}:{}", Uuid::from_bytes(id.sid()), id.gno())),
+                id.original_commit_timestamp(),
+                false,
+            )
+        }
+        Err(_) => {
+            let mut body = ParseBuf(event.body.get(..13).ok_or_else(malformed)?);
+            let (sequence, domain, flags) = (body.eat_u64_le(), body.eat_u32_le(), body.eat_u8());
+            (
+                Some(format!("{domain}-{server_id}-{sequence}")),
+                u64::from(event.header.timestamp()) * 1_000_000,
+                flags & STANDALONE == 0,
+            )
+        }
+    };
+    Ok(Transaction {
+        gtid,
+        commit_micros: commit_micros.cast_signed(),
+        server_id,
+        is_explicit,
+        ..Transaction::default()
+    })
+}

@@ -1,0 +1,301 @@
+//! A job's tables: what it remembers of them, and how snapshots, logged rows and statements reach their topics.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use mysql_common::binlog::events::TableMapEvent;
+use serde::{Deserialize, Serialize};
+use tailwater_analytics_api::{ErrorPolicy, JobSpec};
+use tailwater_jobs::{JobError, Outputs, ProcessorContext};
+
+use super::catalog::{self, Collations};
+use super::connection::{Connection, failed};
+use super::server::Variables;
+use super::statements::{Effect, Statement, Target};
+use super::table::{KeyColumn, Origin, TableWriter};
+use super::table_map::TableMap;
+use super::types::{Cell, Definition, Family, Kind};
+use super::{binlog, setup};
+use crate::Result;
+use crate::envelope::{Change, Format};
+use crate::job_type::settings;
+use crate::recovery::{Divergence, Stage, gap, rejected};
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct TableState {
+    pub(super) stage: Stage,
+    /// The request that has caused its snapshot.
+    pub(super) request: Option<u64>,
+    /// The change that the next snapshot must make up for.
+    pub(super) divergence: Option<Divergence>,
+    key: Option<Vec<KeyColumn>>,
+    /// See [`Target::columns`].
+    columns: BTreeMap<String, Family>,
+}
+
+impl TableState {
+    pub(super) fn new(request: Option<u64>) -> Self {
+        Self {
+            stage: Stage::Pending,
+            request,
+            divergence: None,
+            key: None,
+            columns: BTreeMap::new(),
+        }
+    }
+}
+
+/// All maps have `DATABASE.TABLE` as their key.
+pub(super) struct Tables {
+    pub(super) spec: JobSpec,
+    /// The connection for queries of the catalog.
+    pub(super) control: Connection,
+    pub(super) states: BTreeMap<String, TableState>,
+    pub(super) allows_cascades: bool,
+    ignores_case: bool,
+    connector: &'static str,
+    collations: Collations,
+    format: Format,
+    writers: BTreeMap<String, TableWriter>,
+    /// The last description in the log, with its bytes.
+    maps: BTreeMap<String, (Bytes, Rc<TableMap>)>,
+    /// The skipped changes and the last warning since the status was updated.
+    pub(super) rejected: u64,
+    pub(super) warning: Option<String>,
+}
+
+impl Tables {
+    pub(super) fn new(context: &ProcessorContext, mut control: Connection) -> Result<Self> {
+        let (spec, variables) = (context.setup.spec.clone(), Variables::load(&mut control)?);
+        let connector = if control.is_mariadb {
+            "mariadb"
+        } else {
+            "mysql"
+        };
+        Ok(Self {
+            states: BTreeMap::new(),
+            allows_cascades: setup::allows_cascades(&variables, settings(&spec)),
+            ignores_case: variables.get("lower_case_table_names") != "0",
+            connector,
+            collations: catalog::collations(&mut control)?,
+            format: Format {
+                encoding: settings(&spec).encoding,
+                registry: context.registry.clone(),
+                source: Origin::schema(connector),
+            },
+            writers: BTreeMap::new(),
+            maps: BTreeMap::new(),
+            rejected: 0,
+            warning: None,
+            spec,
+            control,
+        })
+    }
+
+    fn state(&mut self, name: &str) -> &mut TableState {
+        self.states.get_mut(name).expect("the table is captured")
+    }
+
+    /// Returns the tables that need a snapshot. With `--on-error skip`, a divergence is only a warning.
+    pub(super) fn unread(&self) -> Vec<String> {
+        let is_unread = |it: &TableState| {
+            it.stage != Stage::Streaming
+                || it.divergence.is_some() && self.spec.on_error != ErrorPolicy::Skip
+        };
+        self.states
+            .iter()
+            .filter(|it| is_unread(it.1))
+            .map(|it| it.0.clone())
+            .collect()
+    }
+
+    pub(super) fn diverge(&mut self, name: &str, cause: &str, removes_keys: bool) {
+        if let Some(state) = self
+            .states
+            .get_mut(name)
+            .filter(|it| it.stage != Stage::Pending)
+            && (removes_keys || state.divergence.is_none())
+        {
+            state.divergence = Some(Divergence::new(cause, removes_keys));
+        }
+    }
+
+    /// Sets the columns of a table's following changes.
+    fn define(&mut self, name: &str, definition: &Definition) -> Result<()> {
+        self.maps.remove(name);
+        if self
+            .writers
+            .get(name)
+            .is_some_and(|it| it.definition == *definition)
+        {
+            return Ok(());
+        }
+        let writer = TableWriter::new(&self.spec, name, definition.clone(), &self.format)?;
+        let state = self.state(name);
+        if *state.key.get_or_insert_with(|| writer.key.clone()) != writer.key {
+            return gap(format!("the key of table {name} has changed"));
+        }
+        state.columns.extend(
+            definition
+                .columns
+                .iter()
+                .map(|it| (it.name.to_lowercase(), it.kind.family())),
+        );
+        self.writers.insert(name.to_owned(), writer);
+        Ok(())
+    }
+
+    /// Returns the ID that an event assigns, and the table's name if it is captured.
+    pub(super) fn identify(&self, event: &binlog::Event) -> Result<(u64, Option<String>)> {
+        let map: TableMapEvent<'_> = event.parse().map_err(failed)?;
+        let name = format!("{}.{}", map.database_name(), map.table_name());
+        Ok((
+            map.table_id(),
+            Some(name)
+                .filter(|it| self.states.contains_key(it) && !map.database_name().contains('.')),
+        ))
+    }
+
+    /// Applies a table's description in the log.
+    pub(super) fn map(&mut self, name: &str, event: &binlog::Event) -> Result<Rc<TableMap>> {
+        if let Some((_, map)) = self.maps.get(name).filter(|it| it.0 == event.body) {
+            return Ok(Rc::clone(map));
+        }
+        let (current, known) = (
+            catalog::plugin_types(&mut self.control, name)?,
+            &self.states[name].columns,
+        );
+        let declared = |column: &str| match known.get(&column.to_lowercase()) {
+            Some(Family::Uuid) => Some(Kind::Uuid),
+            Some(Family::Inet) => Some(Kind::Inet),
+            Some(_) => None,
+            None => current.get(column).cloned(),
+        };
+        let map = event
+            .parse()
+            .and_then(|it| TableMap::new(&it, &self.collations, self.control.is_mariadb, declared));
+        let map =
+            Rc::new(map.or_else(|error| {
+                gap(format!("the log does not describe table {name} ({error})"))
+            })?);
+        self.define(name, &map.definition)?;
+        self.maps
+            .insert(name.to_owned(), (event.body.clone(), Rc::clone(&map)));
+        Ok(map)
+    }
+
+    /// Notes what a statement does to the tables, and returns the one that it truncates.
+    pub(super) fn apply(&mut self, statement: &Statement) -> Result<Option<String>> {
+        let is_unlogged = statement.is_unlogged_change();
+        let effects = Vec::from_iter(
+            self.states
+                .iter()
+                .filter(|it| it.1.stage != Stage::Pending)
+                .map(|(name, state)| {
+                    let key = Vec::from_iter(state.key.iter().flatten().map(|it| it.0.clone()));
+                    (
+                        name.clone(),
+                        statement.effect(&Target {
+                            name,
+                            columns: &state.columns,
+                            key: &key,
+                            ignores_case: self.ignores_case,
+                            allows_cascades: self.allows_cascades,
+                        }),
+                    )
+                }),
+        );
+        let cause = match is_unlogged {
+            true => format!(
+                "a session whose binlog_format is not ROW has run {}, which may have changed any table",
+                statement.verb()
+            ),
+            false => format!("{} TABLE may have changed rows", statement.verb()),
+        };
+        for (name, effect) in effects {
+            match effect {
+                // Reading all tables after each such statement would never end.
+                _ if is_unlogged && self.spec.on_error != ErrorPolicy::Skip => return gap(cause),
+                Effect::None if !is_unlogged => {}
+                Effect::Truncate => return Ok(Some(name)),
+                Effect::Remove => return gap(format!("table {name} has been dropped or renamed")),
+                _ => self.diverge(&name, &cause, effect != Effect::ChangeValues),
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) fn write(
+        &mut self,
+        name: &str,
+        change: &Change<Vec<Cell<'_>>>,
+        origin: &Origin<'_>,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        // No description precedes a TRUNCATE.
+        if !self.writers.contains_key(name) {
+            let table = catalog::table(&mut self.control, name)?;
+            self.define(name, &table.definition)?;
+        }
+        let (writer, source) = (
+            &self.writers[name],
+            origin.datum(self.connector, &self.spec.name, name),
+        );
+        let only_removals =
+            self.states[name].stage == Stage::Partial && !matches!(change, Change::Read(_));
+        if let Err(reason) = writer.write(change, &source, only_removals, outputs) {
+            self.warning = Some(rejected(&self.spec, &writer.describe(change), &reason)?);
+            self.rejected += 1;
+        }
+        Ok(())
+    }
+
+    /// Prepares a topic for the rows of a snapshot.
+    pub(super) fn begin_snapshot(
+        &mut self,
+        name: &str,
+        definition: &Definition,
+        origin: &Origin<'_>,
+        outputs: &mut Outputs,
+    ) -> Result<()> {
+        self.define(name, definition)?;
+        let (
+            TableState {
+                stage,
+                request,
+                divergence,
+                ..
+            },
+            topic,
+        ) = (self.states[name].clone(), &self.writers[name].topic);
+        let truncates = match stage {
+            Stage::Pending => request.is_some(),
+            // Repeated rows without a key would count twice.
+            _ => definition.key.is_empty() || divergence.as_ref().is_some_and(|it| it.removes_keys),
+        };
+        let cause =
+            divergence.map(|it| format!("in {name}, {}, so the table is read again", it.cause));
+        match outputs.check_truncate(topic, !definition.key.is_empty()) {
+            Ok(()) if truncates => self.write(name, &Change::Truncate, origin, outputs)?,
+            Err(reason) if truncates && !outputs.is_unused(topic) => {
+                return Err(JobError::Fatal(format!(
+                    "{}, which needs a TRUNCATE: {reason}",
+                    cause.as_deref().unwrap_or("a snapshot was requested")
+                )));
+            }
+            _ => {}
+        }
+        self.warning = cause.or(self.warning.take());
+        // Otherwise all changes are still written, also if the snapshot is interrupted.
+        if truncates || stage == Stage::Pending {
+            self.set_stage(name, Stage::Partial);
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_stage(&mut self, name: &str, stage: Stage) {
+        let state = self.state(name);
+        (state.stage, state.divergence) = (stage, None);
+    }
+}

@@ -1,0 +1,138 @@
+//! The changes of a table's rows that are not in the log, as two versions of its catalog entries reveal them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::recovery::Divergence;
+
+/// How a table is stored. A file's number changes when it is truncated or rewritten, and is at first its table's OID.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Layout {
+    file: u32,
+    /// By their numbers, which are never reused.
+    columns: BTreeMap<i16, ColumnVersion>,
+    /// Those of all levels, by OID.
+    partitions: BTreeMap<u32, Partition>,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct ColumnVersion {
+    name: String,
+    type_oid: u32,
+    /// `None` for `varchar`, whose length changes no value.
+    type_modifier: Option<i32>,
+    /// The last transaction that has altered it.
+    xmin: u32,
+    /// Whether the rows from before it was added have a default.
+    is_filled: bool,
+    /// The hashes of an enum's labels.
+    labels: BTreeSet<i32>,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Partition {
+    file: u32,
+    /// The transaction that has made it a partition.
+    link: u32,
+    /// Whether it may have been a table of its own before.
+    attached: bool,
+}
+
+impl Divergence {
+    pub(super) fn lost_partition() -> Self {
+        Self::new(
+            "a partition was truncated, rewritten, detached or dropped",
+            true,
+        )
+    }
+}
+
+/// An expression for the layout of `c`, a row of `pg_class`, where `tree` is an array of its OID and its partitions'.
+///
+/// ATTACH PARTITION updates the entries of all columns with the command that links the table. Only CREATE TABLE leaves earlier ones.
+pub(super) const LAYOUT: &str = "json_strip_nulls(json_build_object(
+    'file', c.relfilenode::int8,
+    'columns', (
+        SELECT coalesce(json_object_agg(attnum, json_build_object(
+            'name', attname, 'type_oid', atttypid::int8, 'xmin', a.xmin::text::int8,
+            'type_modifier', CASE WHEN atttypid <> 'varchar'::regtype THEN atttypmod END,
+            'is_filled', attname = ANY(ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = ANY(tree) AND atthasmissing)),
+            'labels', ARRAY(SELECT hashtext(e.oid || ' ' || enumlabel) FROM pg_type t, pg_enum e WHERE t.oid = atttypid AND enumtypid IN (t.oid, typelem, typbasetype))
+        )), '{}')
+        FROM pg_attribute a WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+    ),
+    'partitions', (
+        SELECT coalesce(json_object_agg(l.oid, json_build_object(
+            'file', coalesce(nullif(l.relfilenode, 0), l.oid)::int8, 'link', i.xmin::text::int8,
+            'attached', NOT EXISTS (
+                SELECT FROM pg_attribute a WHERE attrelid = l.oid AND attnum > 0 AND NOT attisdropped AND a.xmin = i.xmin AND a.cmin::text::int8 < i.cmin::text::int8
+            )
+        )), '{}')
+        FROM pg_class l JOIN pg_inherits i ON inhrelid = l.oid WHERE l.oid = ANY(tree) AND l.oid <> c.oid
+    )
+))";
+
+impl Layout {
+    pub(super) fn has_column(&self, name: &str) -> bool {
+        self.columns.values().any(|it| it.name == name)
+    }
+
+    pub(super) fn has_partition(&self, oid: u32) -> bool {
+        self.partitions.contains_key(&oid)
+    }
+
+    /// Returns the partitions that `new` has gained, if they may have brought rows with them.
+    pub(super) fn attached_in(&self, new: &Self) -> Vec<u32> {
+        let added = new
+            .partitions
+            .iter()
+            .filter(|it| !self.has_partition(*it.0));
+        match added.clone().any(|it| it.1.attached) {
+            true => added.map(|it| *it.0).collect(),
+            false => Vec::new(),
+        }
+    }
+
+    /// Becomes `new`, but keeps dropped columns. Returns what may have changed existing rows in between.
+    pub(super) fn advance(&mut self, new: &Self, key: &[String]) -> Vec<Divergence> {
+        let is_intact = |(oid, now): (&u32, &Partition)| {
+            self.partitions.get(oid).map_or(now.file == *oid, |old| {
+                (old.file, old.link) == (now.file, now.link)
+            })
+        };
+        let mut found = Vec::new();
+        if !self.partitions.keys().all(|it| new.has_partition(*it))
+            || !new.partitions.iter().all(is_intact)
+        {
+            found.push(Divergence::lost_partition());
+        }
+        for (number, column) in &new.columns {
+            let change = match self.columns.get(number) {
+                Some(old) if old.name != column.name => "has a new name",
+                Some(old)
+                    if (old.type_oid, old.type_modifier)
+                        != (column.type_oid, column.type_modifier) =>
+                {
+                    "has a new type"
+                }
+                Some(old) if !old.labels.is_subset(&column.labels) => "has a renamed enum label",
+                None if column.is_filled => "was added with a default",
+                None if self.has_column(&column.name) => "was dropped and added again",
+                // VACUUM FULL, CLUSTER and TRUNCATE alter no column.
+                old if self.file != new.file && old.is_none_or(|it| it.xmin != column.xmin) => {
+                    "may have been rewritten"
+                }
+                _ => continue,
+            };
+            found.push(Divergence::new(
+                format!("column {} {change}", column.name),
+                key.contains(&column.name),
+            ));
+        }
+        self.file = new.file;
+        self.partitions.clone_from(&new.partitions);
+        self.columns.extend(new.columns.clone());
+        found
+    }
+}

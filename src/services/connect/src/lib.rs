@@ -1,0 +1,22 @@
+//! Kafka Connect's REST API (docs/connectors.md, docs/decisions/connectors.md).
+//!
+//! `routes` authorizes a request and finds its connector. One of the built-in `classes` is a job (`built_in`). Any other is
+//! `forwarded` to a stock Connect `cluster`, whose responses pass through `masking`. This crate stores nothing itself.
+//!
+//! ```
+//! let router: axum::Router = tailwater_connect::router(tailwater_jobs::JobDirectory::default(), None);
+//! ```
+
+mod built_in;
+mod classes;
+mod cluster;
+mod forwarded;
+mod masking;
+mod messages;
+mod routes;
+
+pub use cluster::ConnectCluster;
+pub use routes::router;
+
+/// The version of the built-in classes.
+const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -1,0 +1,185 @@
+//! The requests, responses and errors that built-in and forwarded connectors share.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::http::{Method, StatusCode};
+use axum::response::{IntoResponse, Response};
+use serde_json::Value;
+use tailwater_analytics_api::{CONNECTOR_CLASS, ConnectorConfig, TargetState, connector_config};
+use tailwater_jobs::JobError;
+use tailwater_service::{ServiceError, error_response};
+
+pub(crate) type Result<T> = std::result::Result<T, ConnectError>;
+
+/// A failed request. As in Kafka Connect, its `error_code` is the HTTP status.
+#[derive(Debug, thiserror::Error)]
+#[error("{1}")]
+pub(crate) struct ConnectError(pub(crate) StatusCode, pub(crate) String);
+
+impl ConnectError {
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self(StatusCode::BAD_REQUEST, message.into())
+    }
+
+    pub(crate) fn not_found(name: &str) -> Self {
+        Self(StatusCode::NOT_FOUND, format!("Connector {name} not found"))
+    }
+
+    pub(crate) fn exists(name: &str) -> Self {
+        Self(
+            StatusCode::CONFLICT,
+            format!("Connector {name} already exists"),
+        )
+    }
+
+    /// Lists properties with what is wrong with each.
+    pub(crate) fn properties<'a>(errors: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+        let errors = Vec::from_iter(errors.map(|(key, error)| format!("{key}: {error}")));
+        Self::invalid(format!(
+            "Connector configuration is invalid: {}",
+            errors.join("; ")
+        ))
+    }
+}
+
+impl From<JobError> for ConnectError {
+    fn from(error: JobError) -> Self {
+        let message = error.to_string();
+        match error {
+            // Clients take 404 for a missing connector, and this is a missing topic.
+            JobError::NotFound(_) => Self::invalid(message),
+            error => Self(error.into_response().status(), message),
+        }
+    }
+}
+
+impl From<ServiceError> for ConnectError {
+    fn from(error: ServiceError) -> Self {
+        Self(error.status(), error.to_string())
+    }
+}
+
+impl IntoResponse for ConnectError {
+    fn into_response(self) -> Response {
+        error_response(self.0, self.0.as_u16().into(), &self.1)
+    }
+}
+
+/// A successful response. A null stands for no body.
+pub(crate) struct Reply(pub(crate) StatusCode, pub(crate) Value);
+
+impl Reply {
+    pub(crate) fn ok(body: impl Into<Value>) -> Self {
+        Self(StatusCode::OK, body.into())
+    }
+}
+
+impl IntoResponse for Reply {
+    fn into_response(self) -> Response {
+        match self.1 {
+            Value::Null => self.0.into_response(),
+            body => (self.0, Json(body)).into_response(),
+        }
+    }
+}
+
+/// The use of a whole configuration.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Submission {
+    Create(TargetState),
+    Put,
+    Diff,
+}
+
+/// Any other request about one connector. Nothing else is forwarded, which excludes the workers' internal endpoints.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Endpoint {
+    Info,
+    Config,
+    Patch,
+    Delete,
+    Status,
+    Tasks,
+    TaskStatus(u32),
+    RestartTask(u32),
+    Restart,
+    SetState(TargetState),
+    Topics,
+    ResetTopics,
+    Offsets,
+    AlterOffsets,
+}
+
+impl Endpoint {
+    /// Parses the path after `/connectors/NAME/`.
+    pub(crate) fn parse(method: &Method, rest: &str) -> Option<Self> {
+        Some(
+            match (method.as_str(), Vec::from_iter(rest.split('/')).as_slice()) {
+                ("GET", [""]) => Self::Info,
+                ("DELETE", [""]) => Self::Delete,
+                ("GET", ["config"]) => Self::Config,
+                ("PATCH", ["config"]) => Self::Patch,
+                ("GET", ["status"]) => Self::Status,
+                ("GET", ["tasks"]) => Self::Tasks,
+                ("GET", ["tasks", id, "status"]) => Self::TaskStatus(id.parse().ok()?),
+                ("POST", ["tasks", id, "restart"]) => Self::RestartTask(id.parse().ok()?),
+                ("POST", ["restart"]) => Self::Restart,
+                ("PUT", ["resume"]) => Self::SetState(TargetState::Running),
+                ("PUT", ["pause"]) => Self::SetState(TargetState::Paused),
+                ("PUT", ["stop"]) => Self::SetState(TargetState::Stopped),
+                ("GET", ["topics"]) => Self::Topics,
+                ("PUT", ["topics", "reset"]) => Self::ResetTopics,
+                ("GET", ["offsets"]) => Self::Offsets,
+                ("PATCH" | "DELETE", ["offsets"]) => Self::AlterOffsets,
+                _ => return None,
+            },
+        )
+    }
+}
+
+/// Parses the configuration of connector `name`, and adds that name.
+pub(crate) fn named_config(name: &str, object: &Value) -> Result<ConnectorConfig> {
+    let mut config = connector_config(object).map_err(ConnectError::invalid)?;
+    match config.insert("name".to_owned(), name.to_owned()) {
+        Some(other) if other != name => Err(ConnectError::invalid(format!(
+            "the property name is {other:?}, but the request is for connector {name:?}"
+        ))),
+        _ if class_of(&config).is_empty() => Err(ConnectError::invalid(
+            "the property connector.class is missing; `tailwater connectors classes` lists its values",
+        )),
+        _ => Ok(config),
+    }
+}
+
+/// Applies the body of a `PATCH` request, in which a null removes a property (KIP-477).
+pub(crate) fn patched(name: &str, old: &ConnectorConfig, patch: &Value) -> Result<ConnectorConfig> {
+    let mut config = old.clone();
+    config.retain(|key, _| patch.get(key).is_none());
+    config.extend(connector_config(patch).map_err(ConnectError::invalid)?);
+    named_config(name, &Value::from_iter(config))
+}
+
+pub(crate) fn class_of(config: &ConnectorConfig) -> &str {
+    config.get(CONNECTOR_CLASS).map_or("", |it| it.trim())
+}
+
+/// Returns the properties that differ, with their values as `show` formats them.
+pub(crate) fn changes(
+    old: Option<&ConnectorConfig>,
+    new: &ConnectorConfig,
+    show: impl Fn(&str, &str) -> String,
+) -> BTreeMap<String, (Option<String>, Option<String>)> {
+    let keys = old
+        .into_iter()
+        .flatten()
+        .chain(new)
+        .map(|it| it.0)
+        .filter(|it| *it != "name");
+    let changes = keys.filter_map(|key| {
+        let values = [old.and_then(|it| it.get(key)), new.get(key)];
+        (values[0] != values[1])
+            .then(|| (key.clone(), values.map(|it| Some(show(key, it?))).into()))
+    });
+    changes.collect()
+}

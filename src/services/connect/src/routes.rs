@@ -1,0 +1,484 @@
+//! The authorization of requests, and their dispatch to a job or to the Connect cluster.
+
+use std::sync::Arc;
+
+use axum::extract::{FromRequest, Path, Query, Request};
+use axum::http::{Method, StatusCode, header};
+use axum::response::IntoResponse;
+use axum::routing::{any, get, post, put};
+use axum::{Extension, Router};
+use serde_json::{Map, Value, json};
+use tailwater_analytics_api::{
+    ConnectorConfig, ConnectorDiff, JobState, TargetState, connector_config,
+};
+use tailwater_jobs::JobDirectory;
+use tailwater_schema::rest::escape;
+use tailwater_security::Operation;
+use tailwater_service::{Caller, ServiceError};
+
+use crate::built_in::BuiltIn;
+use crate::cluster::ConnectCluster;
+use crate::forwarded::{self, Forwarded};
+use crate::messages::{
+    ConnectError, Endpoint, Reply, Result, Submission, changes, class_of, named_config, patched,
+};
+use crate::{VERSION, classes};
+
+/// The version of Kafka Connect whose API this is. Tools choose their requests by it.
+const API_VERSION: &str = "4.3.0";
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+type Backends = (JobDirectory, Option<Arc<ConnectCluster>>);
+
+/// Returns the routes `/`, `/connectors` and `/connector-plugins`. Without a `cluster`, there are only the built-in classes.
+pub fn router(jobs: JobDirectory, cluster: Option<ConnectCluster>) -> Router {
+    let below = |rest: &'static str| {
+        move |Path(name): Path<String>, call: Call| connector(Path((name, rest.to_owned())), call)
+    };
+    let submit = |submission| {
+        move |Path(name): Path<String>, call: Call| async move {
+            call.submit(&name, submission, named_config(&name, &call.body)?)
+                .await
+        }
+    };
+    Router::new()
+        .route("/", get(server_info))
+        .route("/connectors", get(list).post(create))
+        .route("/connectors/{name}", any(below("")))
+        .route(
+            "/connectors/{name}/config",
+            put(submit(Submission::Put)).fallback(below("config")),
+        )
+        .route("/connectors/{name}/diff", post(submit(Submission::Diff)))
+        .route("/connectors/{name}/{*rest}", any(connector))
+        .route("/connector-plugins", get(plugins))
+        .route("/connector-plugins/{class}/config", get(definitions))
+        .route("/connector-plugins/{class}/config/validate", put(validate))
+        .method_not_allowed_fallback(async || wrong_method())
+        .with_state((jobs, cluster.map(Arc::new)))
+}
+
+fn wrong_method() -> ConnectError {
+    ConnectError(
+        StatusCode::METHOD_NOT_ALLOWED,
+        "this path does not support the request's method".to_owned(),
+    )
+}
+
+async fn server_info(Extension(caller): Extension<Caller>) -> Result<Reply> {
+    let cluster = Box::pin(caller.client().await?.describe(Some(&[])))
+        .await
+        .map_err(ServiceError::from)?;
+    Ok(Reply::ok(
+        json!({"version": API_VERSION, "commit": format!("tailwater-{VERSION}"), "kafka_cluster_id": cluster.id}),
+    ))
+}
+
+async fn list(call: Call) -> Result<Reply> {
+    let expanded = Vec::from_iter(
+        call.query
+            .iter()
+            .filter(|it| it.0 == "expand")
+            .map(|it| it.1.clone()),
+    );
+    let (mut all, fields) = (Map::new(), expanded.clone());
+    if let Some(cluster) = call.listed_cluster() {
+        all = cluster
+            .run(&call.caller, move |it| forwarded::list(it, &fields))
+            .await?;
+    }
+    for one in BuiltIn::all(&call.jobs).await? {
+        let name = &one.connector.name;
+        if all
+            .insert(
+                name.clone(),
+                json!({"info": one.info(), "status": one.status()}),
+            )
+            .is_some()
+        {
+            let message = format!(
+                "two connectors are named {name}: delete the built-in one here, or the other on the Kafka Connect cluster itself"
+            );
+            return Err(ConnectError(StatusCode::CONFLICT, message));
+        }
+    }
+    for fields in all.values_mut().filter_map(Value::as_object_mut) {
+        fields.retain(|key, _| expanded.contains(key));
+    }
+    Ok(if expanded.is_empty() {
+        Reply::ok(Value::from_iter(all.keys().cloned()))
+    } else {
+        Reply::ok(all)
+    })
+}
+
+async fn create(call: Call) -> Result<impl IntoResponse> {
+    let mut fields = call.body.as_object().into_iter().flat_map(Map::keys);
+    if let Some(unknown) =
+        fields.find(|it| !["name", "config", "initial_state"].contains(&it.as_str()))
+    {
+        return Err(ConnectError::invalid(format!(
+            "unknown field {unknown}: expected name, config and initial_state"
+        )));
+    }
+    let state = match &call.body["initial_state"] {
+        Value::Null => TargetState::Running,
+        state => serde_json::from_str(&state.to_string().to_uppercase()).map_err(|_| {
+            ConnectError::invalid("initial_state must be RUNNING, PAUSED or STOPPED")
+        })?,
+    };
+    let name = call.body["name"].as_str().unwrap_or_default().trim();
+    let reply = call
+        .submit(
+            name,
+            Submission::Create(state),
+            named_config(name, &call.body["config"])?,
+        )
+        .await?;
+    Ok((
+        [(header::LOCATION, format!("/connectors/{}", escape(name)))],
+        reply,
+    ))
+}
+
+async fn connector(Path((name, rest)): Path<(String, String)>, call: Call) -> Result<Reply> {
+    check_segment(&name)?;
+    let Some(endpoint) = Endpoint::parse(&call.method, &rest) else {
+        return Err(
+            match [Method::GET, Method::PUT, Method::POST]
+                .iter()
+                .any(|it| Endpoint::parse(it, &rest).is_some())
+            {
+                true => wrong_method(),
+                false => ConnectError(
+                    StatusCode::NOT_FOUND,
+                    format!("a connector has no path {rest}"),
+                ),
+            },
+        );
+    };
+    if let Some(found) = BuiltIn::find(&call.jobs, &name).await? {
+        return Box::pin(call.handle(&found, endpoint)).await;
+    }
+    let rest = match endpoint {
+        Endpoint::Info | Endpoint::Delete => rest,
+        Endpoint::Restart => format!(
+            "/restart?includeTasks={}&onlyFailed={}",
+            call.has("includeTasks", "true"),
+            call.has("onlyFailed", "true")
+        ),
+        _ => format!("/{rest}"),
+    };
+    let Call {
+        cluster,
+        caller,
+        method,
+        body,
+        ..
+    } = call;
+    let cluster = cluster.ok_or_else(|| ConnectError::not_found(&name))?;
+    cluster
+        .run(&caller, move |it| {
+            Forwarded::load(it, &name)?.handle(endpoint, &method, &rest, body)
+        })
+        .await
+}
+
+async fn plugins(call: Call) -> Result<Reply> {
+    let mut all = classes::plugins();
+    if let Some(cluster) = call.listed_cluster() {
+        let path = format!(
+            "/connector-plugins?connectorsOnly={}",
+            !call.has("connectorsOnly", "false")
+        );
+        all.extend(
+            cluster
+                .run(&call.caller, move |it| forwarded::array(it, &path))
+                .await?,
+        );
+    }
+    Ok(Reply::ok(all))
+}
+
+async fn definitions(Path(class): Path<String>, call: Call) -> Result<Reply> {
+    Ok(Reply::ok(match call.cluster_for(&class)? {
+        Some(cluster) => {
+            cluster
+                .run(&call.caller, move |it| forwarded::definitions(it, &class))
+                .await?
+        }
+        None => classes::find(&class)
+            .map_err(|it| ConnectError(StatusCode::NOT_FOUND, it.1))?
+            .definitions(),
+    }))
+}
+
+async fn validate(Path(class): Path<String>, call: Call) -> Result<Reply> {
+    let config = connector_config(&call.body).map_err(ConnectError::invalid)?;
+    // Some tools put only the last part of the class's name in the path.
+    let class = if class_of(&config).ends_with(&format!(".{class}")) {
+        class_of(&config).to_owned()
+    } else {
+        class
+    };
+    let Some(cluster) = call.cluster_for(&class)? else {
+        return Ok(Reply::ok(classes::find(&class)?.validate(&config)));
+    };
+    let name = config
+        .get("name")
+        .filter(|it| check_segment(it).is_ok())
+        .cloned()
+        .unwrap_or_default();
+    cluster
+        .run(&call.caller, move |it| {
+            Forwarded::load(it, &name)?.validate(&class, config)
+        })
+        .await
+}
+
+/// Rejects a name that would lead to another path on the Connect cluster.
+fn check_segment(name: &str) -> Result<()> {
+    match name
+        .split(['/', '\\'])
+        .any(|it| ["", ".", ".."].contains(&it))
+        || name.contains(char::is_control)
+    {
+        true => Err(ConnectError::invalid(format!(
+            "{name:?} is not a valid name for a connector or a class"
+        ))),
+        false => Ok(()),
+    }
+}
+
+/// A request of a caller who has `Alter` on the cluster.
+struct Call {
+    jobs: JobDirectory,
+    cluster: Option<Arc<ConnectCluster>>,
+    caller: Caller,
+    method: Method,
+    query: Vec<(String, String)>,
+    body: Value,
+}
+
+impl FromRequest<Backends> for Call {
+    type Rejection = ConnectError;
+
+    async fn from_request(request: Request, backends: &Backends) -> Result<Self> {
+        let ((mut parts, body), (jobs, cluster)) = (request.into_parts(), backends.clone());
+        let caller: Caller = parts.extensions.remove().ok_or(ServiceError::Internal)?;
+        if !caller
+            .cluster_operations()
+            .await?
+            .contains(&Operation::Alter)
+        {
+            caller.audit_denial(parts.method.as_str(), "connector", parts.uri.path());
+            return Err(ConnectError(
+                StatusCode::FORBIDDEN,
+                "to see or change connectors, you need Alter on the cluster".to_owned(),
+            ));
+        }
+        let Query(query) =
+            Query::try_from_uri(&parts.uri).map_err(|it| ConnectError::invalid(it.body_text()))?;
+        let bytes = axum::body::to_bytes(body, BODY_BYTES_MAX)
+            .await
+            .map_err(|_| ServiceError::BodyTooLarge(BODY_BYTES_MAX))?;
+        let body = match bytes.is_empty() {
+            true => Value::Null,
+            false => serde_json::from_slice(&bytes)
+                .map_err(|error| ConnectError::invalid(format!("invalid request body: {error}")))?,
+        };
+        Ok(Self {
+            jobs,
+            cluster,
+            caller,
+            method: parts.method,
+            query,
+            body,
+        })
+    }
+}
+
+impl Call {
+    fn has(&self, parameter: &str, value: &str) -> bool {
+        self.query
+            .iter()
+            .any(|it| it.0 == parameter && it.1.eq_ignore_ascii_case(value))
+    }
+
+    fn listed_cluster(&self) -> Option<&Arc<ConnectCluster>> {
+        self.cluster
+            .as_ref()
+            .filter(|_| !self.has("builtInOnly", "true"))
+    }
+
+    fn cluster_for(&self, class: &str) -> Result<Option<&Arc<ConnectCluster>>> {
+        check_segment(class)?;
+        Ok(self
+            .cluster
+            .as_ref()
+            .filter(|_| !classes::is_built_in(class)))
+    }
+
+    async fn reload(&self, name: &str) -> Result<Box<BuiltIn>> {
+        BuiltIn::find(&self.jobs, name)
+            .await?
+            .ok_or_else(|| ConnectError::not_found(name))
+    }
+
+    /// Creates, replaces or compares a connector. Its name must not be in use for a class that runs elsewhere.
+    async fn submit(
+        &self,
+        name: &str,
+        submission: Submission,
+        config: ConnectorConfig,
+    ) -> Result<Reply> {
+        check_segment(name)?;
+        let old = BuiltIn::find(&self.jobs, name).await?;
+        Box::pin(self.submit_over(old.as_deref(), name, submission, config)).await
+    }
+
+    async fn submit_over(
+        &self,
+        old: Option<&BuiltIn>,
+        name: &str,
+        submission: Submission,
+        config: ConnectorConfig,
+    ) -> Result<Reply> {
+        let owned_name = name.to_owned();
+        let creates = matches!(submission, Submission::Create(_));
+        let taken = || {
+            if creates {
+                ConnectError::exists(name)
+            } else {
+                classes::changed(name)
+            }
+        };
+        if old.is_some_and(|it| creates || class_of(&it.connector.config) != class_of(&config)) {
+            return Err(taken());
+        }
+        if let Some(cluster) = self.cluster_for(class_of(&config))? {
+            return cluster
+                .run(&self.caller, move |it| {
+                    Forwarded::load(it, &owned_name)?.submit(submission, config)
+                })
+                .await;
+        }
+        let target = match submission {
+            Submission::Create(state) => state,
+            Submission::Put | Submission::Diff => TargetState::Running,
+        };
+        let class = classes::find(class_of(&config))?;
+        let spec = class.job(&config, target)?;
+        if let Some(old) = old {
+            class.check_change(&old.job.spec, &spec)?;
+        } else if self
+            .jobs
+            .jobs(spec.kind())
+            .iter()
+            .any(|it| it.job.spec.name == spec.name)
+        {
+            let message = format!(
+                "{} {} already exists, and is not the job of connector {name}: use another name",
+                spec.kind(),
+                spec.name
+            );
+            return Err(ConnectError(StatusCode::CONFLICT, message));
+        } else if let Some(cluster) = &self.cluster
+            && cluster
+                .run(&self.caller, move |it| forwarded::exists(it, &owned_name))
+                .await?
+        {
+            return Err(taken());
+        }
+        let changes = changes(old.map(|it| &it.connector.config), &config, |_, value| {
+            value.to_owned()
+        });
+        if submission == Submission::Diff {
+            return Ok(Reply::ok(json!(ConnectorDiff {
+                exists: old.is_some(),
+                changes,
+                job: Some(spec)
+            })));
+        }
+        match old {
+            None => self.jobs.create(&self.caller, spec).await?,
+            // Tools repeat this request, which must not interrupt a snapshot.
+            Some(_) if changes.is_empty() => {}
+            Some(old) => {
+                self.jobs
+                    .alter_connector(&self.caller, &old.connector.config, spec)
+                    .await?
+            }
+        }
+        let status = if old.is_some() {
+            StatusCode::OK
+        } else {
+            StatusCode::CREATED
+        };
+        Ok(Reply(status, self.reload(name).await?.info()))
+    }
+
+    async fn handle(&self, found: &BuiltIn, endpoint: Endpoint) -> Result<Reply> {
+        let (connector, spec) = (&found.connector, &found.job.spec);
+        let restart = |target| self.jobs.restart(&self.caller, spec, target);
+        let empty = |status| Reply(status, Value::Null);
+        Ok(match endpoint {
+            Endpoint::Info => Reply::ok(found.info()),
+            Endpoint::Config => Reply::ok(json!(connector.config)),
+            Endpoint::Status => Reply::ok(found.status()),
+            Endpoint::Tasks => Reply::ok(found.tasks()),
+            Endpoint::TaskStatus(id) => Reply::ok(found.task_status(id)?),
+            Endpoint::Topics => Reply::ok(found.topics()),
+            Endpoint::Offsets => Reply::ok(found.offsets()?),
+            Endpoint::Patch => {
+                let config = patched(&connector.name, &connector.config, &self.body)?;
+                self.submit_over(Some(found), &connector.name, Submission::Put, config)
+                    .await?
+            }
+            Endpoint::Delete => {
+                self.jobs
+                    .delete(&self.caller, spec.kind(), &spec.name)
+                    .await?;
+                empty(StatusCode::NO_CONTENT)
+            }
+            Endpoint::SetState(target) => {
+                if target != connector.target {
+                    restart(Some(target)).await?;
+                }
+                empty(if target == TargetState::Stopped {
+                    StatusCode::NO_CONTENT
+                } else {
+                    StatusCode::ACCEPTED
+                })
+            }
+            Endpoint::RestartTask(id) => {
+                found.task_status(id)?;
+                restart(None).await?;
+                empty(StatusCode::NO_CONTENT)
+            }
+            Endpoint::Restart => {
+                let only_failed = self.has("onlyFailed", "true");
+                if !only_failed || found.job.status.state == JobState::Failed {
+                    restart(None).await?;
+                }
+                match only_failed || self.has("includeTasks", "true") {
+                    true => Reply(
+                        StatusCode::ACCEPTED,
+                        self.reload(&connector.name).await?.status(),
+                    ),
+                    false => empty(StatusCode::NO_CONTENT),
+                }
+            }
+            Endpoint::ResetTopics => {
+                return Err(ConnectError::invalid(
+                    "the topics of a built-in connector follow from its properties, and cannot be reset",
+                ));
+            }
+            Endpoint::AlterOffsets => {
+                return Err(ConnectError::invalid(
+                    "a built-in connector commits its offsets with its output, so they cannot be changed: create a new connector",
+                ));
+            }
+        })
+    }
+}

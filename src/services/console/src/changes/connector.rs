@@ -1,0 +1,94 @@
+//! Changes to connectors, which the analytics service applies or forwards.
+
+use tailwater_analytics_api::{
+    CONNECTOR_CLASS, ConnectorConfig, ConnectorRequest, TargetState, connector_config,
+};
+
+use crate::context::Context;
+use crate::error::{ConsoleError, Result};
+use crate::location::Location;
+
+/// A change to one connector.
+#[derive(Clone)]
+pub(crate) struct ConnectorChange {
+    pub(super) name: String,
+    pub(super) request: ConnectorRequest,
+    /// The properties that change, as the service has masked them.
+    pub(super) details: Vec<(String, String)>,
+}
+
+impl ConnectorChange {
+    /// Parses and validates a form named `VERB-connector`.
+    pub(super) async fn parse(cx: &mut Context, form: &str, fields: &Location) -> Result<Self> {
+        let name = fields.required("name")?.trim().to_owned();
+        let request = match form {
+            "create-connector" => ConnectorRequest::Create(config(fields)?),
+            "edit-connector" => ConnectorRequest::Put(config(fields)?),
+            "pause-connector" => ConnectorRequest::SetState(TargetState::Paused),
+            "stop-connector" => ConnectorRequest::SetState(TargetState::Stopped),
+            "resume-connector" => ConnectorRequest::SetState(TargetState::Running),
+            "restart-connector" => ConnectorRequest::Restart { only_failed: false },
+            "delete-connector" => ConnectorRequest::Delete,
+            _ => {
+                return Err(ConsoleError::NotFound(format!(
+                    "There is no change `{form}`."
+                )));
+            }
+        };
+        let mut details = Vec::new();
+        if let ConnectorRequest::Create(config) | ConnectorRequest::Put(config) = request.clone() {
+            let name = name.clone();
+            let diff = cx
+                .console
+                .analytics(&cx.session, move |it| it.diff_connector(&name, &config))
+                .await?;
+            details.extend(
+                diff.changes
+                    .into_iter()
+                    .map(|(key, (_, new))| (key, new.unwrap_or_else(|| "removed".to_owned()))),
+            );
+        }
+        Ok(Self {
+            name,
+            request,
+            details,
+        })
+    }
+
+    pub(super) fn describe(&self) -> (&'static str, &'static str, String) {
+        let (verb, past_tense) = match self.request {
+            ConnectorRequest::Create(_) => ("Create", "Created"),
+            ConnectorRequest::Put(_) | ConnectorRequest::Patch(_) => ("Change", "Changed"),
+            ConnectorRequest::SetState(TargetState::Paused) => ("Pause", "Paused"),
+            ConnectorRequest::SetState(TargetState::Stopped) => ("Stop", "Stopped"),
+            ConnectorRequest::SetState(TargetState::Running) => ("Resume", "Resumed"),
+            ConnectorRequest::Restart { .. } => ("Restart", "Restarted"),
+            ConnectorRequest::Delete => ("Delete", "Deleted"),
+        };
+        (verb, past_tense, format!("connector `{}`", self.name))
+    }
+
+    pub(super) fn warning(&self) -> Option<&'static str> {
+        matches!(self.request, ConnectorRequest::Delete).then_some("What it has written is kept. A built-in connector loses its position, so no new one can continue from there.")
+    }
+
+    pub(super) fn destination(&self) -> Location {
+        match self.request {
+            ConnectorRequest::Create(_) | ConnectorRequest::Delete => Location::new("/connectors"),
+            _ => Location::new("/connector").with("name", &self.name),
+        }
+    }
+}
+
+fn config(fields: &Location) -> Result<ConnectorConfig> {
+    let json = serde_json::from_str(fields.required("config")?).map_err(|error| {
+        ConsoleError::Invalid(format!("The properties are not valid JSON: {error}."))
+    })?;
+    let mut config = connector_config(&json).map_err(ConsoleError::Invalid)?;
+    if let Some(class) = fields.get("class") {
+        config
+            .entry(CONNECTOR_CLASS.to_owned())
+            .or_insert_with(|| class.to_owned());
+    }
+    Ok(config)
+}

@@ -1,0 +1,179 @@
+//! Connectors and their classes, from Kafka Connect's REST API.
+
+use maud::{Markup, html};
+use serde_json::{Value, json};
+use tailwater_analytics_api::{AnalyticsClient, AnalyticsError, Connector, ConnectorScope};
+
+use crate::context::Context;
+use crate::error::Result;
+use crate::location::Location;
+use crate::records::render::visible;
+use crate::view::layout::Page;
+use crate::view::table::{Cell, Table};
+use crate::view::{Tone, card, form, stats};
+
+fn state_cell(state: &str) -> Cell {
+    let tone = match state {
+        "running" => Tone::Good,
+        "failed" => Tone::Bad,
+        "paused" | "stopped" => Tone::Neutral,
+        _ => Tone::Warning,
+    };
+    Cell::badge(state, tone)
+}
+
+fn class_cell(class: &str) -> Cell {
+    Cell::link(
+        class,
+        &Location::new("/connector-class").with("name", class),
+    )
+}
+
+fn config_field() -> Markup {
+    form::textarea(
+        "Properties as JSON",
+        "config",
+        r#"{"topics": "orders"}"#,
+        12,
+    )
+}
+
+fn create_dialog(cx: &Context, class_field: &Markup) -> Markup {
+    let fields = html! { (form::required("Name", "name", "")) (class_field) (config_field()) };
+    form::dialog(&cx.session, "create-connector", "Create connector", &fields)
+}
+
+pub(super) async fn list(cx: &mut Context) -> Result<Page> {
+    let load = |client: &AnalyticsClient| {
+        let within = |scope| Ok((client.connectors(scope)?, client.connector_plugins(scope)?));
+        match within(ConnectorScope::All) {
+            Err(AnalyticsError::Rejected {
+                status: 409 | 500..,
+                message,
+                ..
+            }) => Ok((within(ConnectorScope::BuiltIn)?, Some(message))),
+            all => Ok((all?, None)),
+        }
+    };
+    let ((connectors, classes), failure) = cx.console.analytics(&cx.session, load).await?;
+    let rows = connectors.iter().map(|(name, Connector { info, status })| {
+        vec![
+            Cell::link(name, &Location::new("/connector").with("name", name)),
+            state_cell(&status.summary()),
+            Cell::text(&info.direction),
+            class_cell(info.class()),
+            Cell::count(status.tasks.len()),
+        ]
+    });
+    let table = Table {
+        id: "connectors",
+        columns: &["Name", "State", "Type", "Class", "Tasks"],
+        order: "Name",
+        if_empty: "There are no connectors to show.",
+    };
+    let class_rows = classes.iter().map(|it| {
+        vec![
+            class_cell(&it.class),
+            Cell::text(&it.direction),
+            Cell::text(it.version.as_deref().unwrap_or_default()),
+        ]
+    });
+    let class_table = Table {
+        id: "classes",
+        columns: &["Class", "Type", "Version"],
+        order: "Class",
+        if_empty: "There are no classes.",
+    };
+    let options = Vec::from_iter(classes.iter().map(|it| (&it.class, &it.class)));
+    let body = html! {
+        @if let Some(message) = failure { p.banner.bad { strong { "Only built-in connectors are shown: " } (visible(&message)) } }
+        section.card { (table.render(&cx.location, rows.collect())) }
+        (card("Available classes", "", &class_table.render(&cx.location, class_rows.collect())))
+        (create_dialog(cx, &form::select("Class", "class", &options, None)))
+    };
+    Ok(
+        Page::new("Connectors", body).with_actions(form::open_button(
+            "create-connector",
+            "Create connector",
+            "primary",
+            &[],
+        )),
+    )
+}
+
+pub(super) async fn class(cx: &mut Context) -> Result<Page> {
+    let name = cx.location.required("name")?.to_owned();
+    let requested = name.clone();
+    let mut properties = cx
+        .console
+        .analytics(&cx.session, move |it| it.connector_properties(&requested))
+        .await?;
+    properties.retain(|it| !["name", "connector.class"].contains(&it.name.as_str()));
+    let template = Value::from_iter(
+        properties
+            .iter()
+            .filter(|it| it.required)
+            .map(|it| (&it.name, "")),
+    );
+    let body = html! {
+        section.card { table { tbody { @for one in &properties { tr {
+            td.mono { (one.name) }
+            td.muted { @if one.required { "required" } @else { (one.default_value.as_deref().unwrap_or_default()) } }
+            td { (one.documentation.as_deref().unwrap_or_default()) }
+        } } } } }
+        (create_dialog(cx, &form::hidden("class", &name)))
+    };
+    let create = form::open_button(
+        "create-connector",
+        "Create connector",
+        "primary",
+        &[("config", &format!("{template:#}"))],
+    );
+    Ok(Page::new(&name, body)
+        .with_actions(create)
+        .without_refresh())
+}
+
+pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
+    let name = cx.location.required("name")?.to_owned();
+    let requested = name.clone();
+    let Connector { info, status } = cx
+        .console
+        .analytics(&cx.session, move |it| it.connector(&requested))
+        .await?;
+    let rows = status.instances().map(|it| {
+        vec![
+            Cell::text(&it.label()),
+            state_cell(&it.state.to_lowercase()),
+            Cell::text(&it.worker_id),
+        ]
+    });
+    let table = Table {
+        id: "tasks",
+        columns: &["Instance", "State", "Worker"],
+        order: "Instance",
+        if_empty: "",
+    };
+    let properties = html! { table { tbody { @for (key, value) in &info.config { tr { td.muted { (key) } td.mono { (visible(value)) } } } } } };
+    let shows_traces = cx.console.config.shows_messages;
+    let body = html! {
+        @if let Some(error) = status.error() { p.banner.warning {
+            @if shows_traces { (visible(error)) } @else { "An error may quote a message, which this console does not show. See " code { "tailwater connectors status" } "." }
+        } }
+        (stats(&[("State", status.summary()), ("Type", info.direction.clone()), ("Tasks", status.tasks.len().to_string())]))
+        div.grid { (card("Tasks", "", &table.render(&cx.location, rows.collect()))) (card("Properties", "", &properties)) }
+        @for one in status.instances().filter(|_| shows_traces) { @if let Some(trace) = &one.trace { (card("Trace", &one.label(), &html! { pre { (trace) } })) } }
+        (form::dialog(&cx.session, "edit-connector", "Edit connector", &html! { (form::hidden("name", &name)) (config_field()) }))
+    };
+    let button = |kind, label, class| form::change_button(kind, label, class, &[("name", &name)]);
+    let actions = html! {
+        (form::open_button("edit-connector", "Edit", "", &[("config", &format!("{:#}", json!(info.config)))]))
+        @if ["PAUSED", "STOPPED"].contains(&status.connector.state.as_str()) {
+            (button("resume-connector", "Resume", "primary"))
+        } @else {
+            (button("restart-connector", "Restart", "")) (button("pause-connector", "Pause", "")) (button("stop-connector", "Stop", ""))
+        }
+        (button("delete-connector", "Delete", "danger"))
+    };
+    Ok(Page::new(&name, body).with_actions(actions))
+}

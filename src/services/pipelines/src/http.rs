@@ -1,0 +1,115 @@
+//! The client of HTTP sources and webhooks. No error quotes a path, a query, a header or a response, which can all hold secrets.
+
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use tailwater_jobs::{JobError, Secrets};
+use tailwater_security::tls::Keystore;
+use ureq::http::{HeaderName, HeaderValue, Uri};
+use ureq::{Agent, RequestBuilder};
+use url::Url;
+
+use crate::{Result, invalid};
+
+const TIMEOUT_MS: u64 = 30_000;
+const TIMEOUT_MS_MAX: u64 = 300_000;
+
+pub(crate) struct HttpSettings<'a> {
+    pub(crate) url: &'a str,
+    pub(crate) is_url_secret: bool,
+    pub(crate) headers_secret: Option<&'a str>,
+    pub(crate) ca_secret: Option<&'a str>,
+    pub(crate) timeout_ms: Option<u64>,
+}
+
+pub(crate) struct HttpClient {
+    pub(crate) agent: Agent,
+    /// The server's name in messages.
+    server: String,
+    headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+fn read_headers(name: &str, secrets: &Secrets) -> Result<Vec<(HeaderName, HeaderValue)>> {
+    let parse = |line: &str| {
+        let (name, value) = line.split_once(':')?;
+        let mut value = HeaderValue::from_str(value.trim()).ok()?;
+        value.set_sensitive(true);
+        Some((name.trim().parse().ok()?, value))
+    };
+    let headers: Option<_> = secrets.read(name)?.0.lines().map(parse).collect();
+    headers.map_or_else(
+        || invalid(format!("secret {name} must consist of `Name: value` lines")),
+        Ok,
+    )
+}
+
+impl HttpClient {
+    pub(crate) fn new(settings: &HttpSettings<'_>, secrets: &Secrets) -> Result<Self> {
+        let is_valid = |url: &Url| {
+            matches!(url.scheme(), "http" | "https")
+                && !url.authority().contains('@')
+                && settings
+                    .url
+                    .parse::<Uri>()
+                    .is_ok_and(|it| it.host().is_some())
+        };
+        let Some(url) = Url::parse(settings.url).ok().filter(is_valid) else {
+            return invalid(
+                "expected an http:// or https:// URL without credentials, which belong in `headers_secret`",
+            );
+        };
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
+        let sends_secret = settings.is_url_secret || settings.headers_secret.is_some();
+        if url.scheme() == "http" && (settings.ca_secret.is_some() || sends_secret && !is_local) {
+            return invalid(
+                "the URL must start with https:// to use a CA, or to send a secret to another host",
+            );
+        }
+        let timeout_ms = settings.timeout_ms.unwrap_or(TIMEOUT_MS);
+        if !(1..=TIMEOUT_MS_MAX).contains(&timeout_ms) {
+            return invalid(format!(
+                "`timeout_ms` must be from 1 to {TIMEOUT_MS_MAX}, not {timeout_ms}"
+            ));
+        }
+        let trust = settings
+            .ca_secret
+            .map(|it| secrets.read(it))
+            .transpose()?
+            .map(Keystore::Text);
+        Ok(Self {
+            agent: tailwater_security::http::agent(
+                Duration::from_millis(timeout_ms),
+                false,
+                trust.as_ref(),
+            )
+            .or_else(invalid)?,
+            server: if settings.is_url_secret {
+                "the webhook"
+            } else {
+                url.authority()
+            }
+            .to_owned(),
+            headers: settings
+                .headers_secret
+                .map(|it| read_headers(it, secrets))
+                .transpose()?
+                .unwrap_or_default(),
+        })
+    }
+
+    /// Sets the configured headers, and forbids redirects, which could take them to another server.
+    pub(crate) fn complete<B>(&self, mut request: RequestBuilder<B>) -> RequestBuilder<B> {
+        if let Some(headers) = request.headers_mut() {
+            for (name, value) in &self.headers {
+                headers.insert(name, value.clone());
+            }
+        }
+        request.config().max_redirects(0).build()
+    }
+
+    pub(crate) fn failed(&self, error: impl Display) -> JobError {
+        JobError::Unavailable(format!("the request to {} failed: {error}", self.server))
+    }
+}

@@ -1,0 +1,228 @@
+//! The part of pipelines that runs in the service.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde_json::Value;
+use tailwater_analytics_api::{
+    ChangeEncoding, DecimalMode, Job, JobKind, JobOutput, JobSpec, PipelineOutput, PipelineSource,
+    PipelineSpec, PipelineStep, StartPosition, TransformSpec,
+};
+use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Prepared, ProcessorType, Secrets};
+use tailwater_service::Caller;
+use uuid::Uuid;
+
+use crate::derived::{self, settings};
+use crate::outputs::{self, OutputWriter};
+use crate::{Result, invalid, on_thread, sources};
+
+const STEPS_MAX: usize = 8;
+const BUFFER_BYTES_MIN: u64 = 1 << 20;
+
+/// The job type `pipeline`: a [`ProcessorType`] for the source and the steps, and a [`JobType`] for an external output.
+pub struct Pipelines {
+    /// The secrets that the settings can name.
+    pub secrets: Secrets,
+    /// The type that reads databases.
+    pub captures: Arc<dyn ProcessorType>,
+    /// The type that checks steps.
+    pub transforms: Arc<dyn ProcessorType>,
+    /// The type that writes lake tables.
+    pub sinks: Arc<dyn JobType>,
+}
+
+fn check(spec: &JobSpec) -> Result<()> {
+    let pipeline = settings(spec);
+    let reason = match (&pipeline.source, &pipeline.output) {
+        _ if pipeline.steps.len() > STEPS_MAX => "a pipeline has at most 8 steps",
+        _ if spec.topic != pipeline.source.topics() => {
+            "a pipeline has no `topic`: write `source: {topics: [NAME]}`"
+        }
+        (PipelineSource::Topics(_), _) if spec.topic.is_empty() => "the source names no topic",
+        _ if spec.topic.is_empty() && spec.start != StartPosition::Earliest => {
+            "`start` applies only to the source `topics`"
+        }
+        (_, PipelineOutput::Topic(_)) if pipeline.buffer_bytes.is_some() => {
+            "the output `topic` has no buffer: remove `buffer_bytes`"
+        }
+        _ if pipeline
+            .buffer_bytes
+            .is_some_and(|it| it < BUFFER_BYTES_MIN) =>
+        {
+            "`buffer_bytes` must be at least 1048576"
+        }
+        (PipelineSource::Database(cdc), output) if cdc.tables.len() > 1 && output.is_keyed() => {
+            "the keys of several tables would collide in this output: use one pipeline for each table"
+        }
+        (PipelineSource::Database(cdc), PipelineOutput::Postgres(_))
+            if (cdc.encoding, cdc.decimals)
+                == (ChangeEncoding::SchemalessJson, DecimalMode::Precise) =>
+        {
+            "precise decimals cannot be read without their schema: set `decimals: string`, or another encoding"
+        }
+        _ => return Ok(()),
+    };
+    invalid(reason)
+}
+
+impl Pipelines {
+    /// Compiles the steps, and moves their modules to records of the state topic.
+    async fn prepare_steps(
+        &self,
+        spec: &mut JobSpec,
+        old: Option<&PipelineSpec>,
+        caller: &Caller,
+    ) -> Result<Prepared> {
+        let (mut prepared, mut steps) = (Prepared::default(), Vec::new());
+        for (number, step) in (1..).zip(std::mem::take(steps_mut(spec))) {
+            let as_job = |step| JobSpec {
+                output: JobOutput::Transform(Box::new(derived::transform(step, &spec.name))),
+                ..spec.clone()
+            };
+            if step.jq.is_some() == (step.wasm.is_some() || step.module.is_some()) {
+                return invalid(format!("step {number} needs either `jq` or `wasm`"));
+            }
+            let stored = old
+                .and_then(|old| old.steps.iter().find(|it| it.wasm == step.wasm))
+                .cloned()
+                .map(as_job);
+            let mut job = as_job(step);
+            match self
+                .transforms
+                .prepare(&mut job, stored.as_ref(), caller)
+                .await
+            {
+                Err(JobError::Invalid(reason)) => {
+                    return invalid(format!("step {number}: {reason}"));
+                }
+                other => prepared.records.extend(other?.records),
+            }
+            let JobOutput::Transform(transform) = job.output else {
+                unreachable!("a job keeps its kind")
+            };
+            let TransformSpec {
+                jq,
+                wasm,
+                module,
+                env,
+                ..
+            } = *transform;
+            steps.push(PipelineStep {
+                jq,
+                wasm,
+                module,
+                env,
+            });
+        }
+        *steps_mut(spec) = steps;
+        Ok(prepared)
+    }
+}
+
+fn steps_mut(spec: &mut JobSpec) -> &mut Vec<PipelineStep> {
+    let JobOutput::Pipeline(pipeline) = &mut spec.output else {
+        unreachable!("jobs are selected by their kind")
+    };
+    &mut pipeline.steps
+}
+
+#[async_trait]
+impl ProcessorType for Pipelines {
+    fn kind(&self) -> JobKind {
+        JobKind::Pipeline
+    }
+
+    fn cpu_time_max(&self) -> Duration {
+        self.captures.cpu_time_max()
+    }
+
+    async fn prepare(
+        &self,
+        spec: &mut JobSpec,
+        old: Option<&JobSpec>,
+        caller: &Caller,
+    ) -> Result<Prepared> {
+        check(spec)?;
+        let mut prepared = self.prepare_steps(spec, old.map(settings), caller).await?;
+        let (source, secrets) = (settings(spec).source.clone(), self.secrets.clone());
+        on_thread(move || sources::open(&source, &secrets, Value::Null).map(drop)).await?;
+        // Other settings can be changed while the output is down.
+        if old.is_none_or(|it| settings(it).output != settings(spec).output) {
+            self.validate(spec, caller).await?;
+        }
+        if let (Some(mut job), Some(cdc)) = (derived::capture(spec), spec.capture_mut()) {
+            let old = old.and_then(derived::capture);
+            let own = self
+                .captures
+                .prepare(&mut job, old.as_ref(), caller)
+                .await
+                .map_err(derived::reword_error)?;
+            prepared.plan = own.plan;
+            prepared.records.extend(own.records);
+            cdc.clone_from(job.capture().expect("a job keeps its kind"));
+        }
+        Ok(prepared)
+    }
+
+    async fn refresh(&self, id: Uuid, job: &mut Job) {
+        let Some(spec) = derived::capture(&job.spec) else {
+            return;
+        };
+        // They stay unknown if this is cancelled.
+        let source = job.status.source.get_or_insert_default();
+        (
+            source.end_position,
+            source.retained_bytes,
+            source.unread_bytes,
+        ) = (None, None, None);
+        let mut capture = Job {
+            spec,
+            ..job.clone()
+        };
+        self.captures.refresh(id, &mut capture).await;
+        job.status = capture.status;
+        for warning in job.status.source.iter_mut().flat_map(|it| &mut it.warnings) {
+            *warning = derived::reword(warning);
+        }
+    }
+
+    async fn release(&self, id: Uuid, spec: &JobSpec) -> Result<()> {
+        match derived::capture(spec) {
+            Some(capture) => self
+                .captures
+                .release(id, &capture)
+                .await
+                .map_err(derived::reword_error),
+            None => Ok(()),
+        }
+    }
+}
+
+#[async_trait]
+impl JobType for Pipelines {
+    fn kind(&self) -> JobKind {
+        JobKind::Pipeline
+    }
+
+    fn mirrors_topic(&self) -> bool {
+        false
+    }
+
+    async fn validate(&self, spec: &JobSpec, caller: &Caller) -> Result<()> {
+        if let Some(sink) = derived::sink(spec, &spec.name) {
+            return self.sinks.validate(&sink, caller).await;
+        }
+        let (output, secrets) = (settings(spec).output.clone(), self.secrets.clone());
+        on_thread(move || outputs::open(&output, &secrets, None).map(drop)).await
+    }
+
+    async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>> {
+        match derived::sink(&context.spec, &context.spec.topic) {
+            Some(spec) => self.sinks.open(JobContext { spec, ..context }).await,
+            None => Ok(Box::new(
+                on_thread(move || OutputWriter::open(&context)).await?,
+            )),
+        }
+    }
+}

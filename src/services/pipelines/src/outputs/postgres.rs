@@ -1,0 +1,191 @@
+//! A PostgreSQL table.
+//!
+//! **Invariant:** each transaction first locks the pipeline's row of `tailwater_offsets` and checks its offset, and it moves that
+//! offset past the records that it has applied.
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use serde_json::{Value, json};
+use tailwater_analytics_api::{PostgresMode, PostgresOutput};
+use tailwater_cdc::{PostgresConnection, PostgresDatabase};
+use tailwater_client::Record;
+use tailwater_jobs::{JobError, Secrets};
+use tailwater_source::{RegistryClient, SourceError};
+use uuid::Uuid;
+
+use super::BATCH_RECORDS_MAX;
+use super::statements::StatementBuilder;
+use crate::{Output, Result, Written, invalid};
+
+/// Triggers expect the usual search path. The timeouts release the locks of an instance that is gone.
+const SETTINGS: &str = r#"SET search_path = "$user", public; SET row_security = on; SET statement_timeout = '25s';
+    SET idle_in_transaction_session_timeout = '60s';
+    SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"#;
+/// The errors that a record can cause.
+const REJECTIONS: &str = "data_exception OR integrity_constraint_violation OR cardinality_violation OR program_limit_exceeded OR raise_exception";
+
+pub(super) struct PostgresTable {
+    connection: PostgresConnection,
+    statements: StatementBuilder,
+    /// The quoted name of `tailwater_offsets`.
+    offsets: String,
+    id: Uuid,
+    committed: i64,
+    is_in_transaction: bool,
+}
+
+impl PostgresTable {
+    pub(super) fn new(
+        spec: &PostgresOutput,
+        secrets: &Secrets,
+        registry: Option<RegistryClient>,
+    ) -> Result<Self> {
+        let Some((schema, table)) = spec.table.split_once('.') else {
+            return invalid(format!(
+                "name table {0} with its schema, such as public.{0}",
+                spec.table
+            ));
+        };
+        let login = json!({"postgres": spec.url, "password_secret": spec.password_secret, "ca_secret": spec.ca_secret, "tables": []});
+        let login =
+            serde_json::from_value(login).expect("a capture's other settings have defaults");
+        let qualified = |name| format!("{}.{}", escape_identifier(schema), escape_identifier(name));
+        let mut output = Self {
+            connection: PostgresDatabase::new(&login, secrets)?.connect()?,
+            statements: StatementBuilder::new(qualified(table), spec.mode, registry),
+            offsets: qualified("tailwater_offsets"),
+            id: Uuid::nil(),
+            committed: 0,
+            is_in_transaction: false,
+        };
+        output.connection.execute(SETTINGS)?;
+        output.load_columns()?;
+        // Even with IF NOT EXISTS, this needs the permission to create tables.
+        if output.connection.value(&format!(
+            "to_regclass({}) IS NULL",
+            escape_literal(&output.offsets)
+        ))? {
+            let create = format!(
+                "CREATE TABLE IF NOT EXISTS {} (pipeline uuid PRIMARY KEY, next_offset bigint NOT NULL)",
+                output.offsets
+            );
+            output.connection.execute(&create).map_err(|error| {
+                JobError::Unavailable(format!(
+                    "{error}; run `{create}`, and grant SELECT, INSERT and UPDATE on it"
+                ))
+            })?;
+        }
+        Ok(output)
+    }
+
+    fn load_columns(&mut self) -> Result<()> {
+        let StatementBuilder {
+            table,
+            mode,
+            columns,
+            ..
+        } = &mut self.statements;
+        // A domain has the output function and the category of its base type.
+        *columns = self.connection.query(&format!(
+            "SELECT attname AS name, attgenerated <> '' AS is_generated, attidentity = 'a' AS is_identity, own.typcategory = 'A' AS is_array,
+                    item.typoutput::text AS output_function, item.typcategory IN ('D', 'T') AS is_time,
+                    EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey)) AS is_key
+             FROM pg_attribute JOIN pg_type own ON own.oid = atttypid
+                  JOIN pg_type base ON base.oid = coalesce(nullif(own.typbasetype, 0), own.oid)
+                  JOIN pg_type item ON item.oid = CASE WHEN base.typcategory = 'A' AND base.typelem <> 0 THEN base.typelem ELSE base.oid END
+             WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum",
+            escape_literal(table)
+        ))?;
+        if columns.is_empty() {
+            invalid(format!("table {table} does not exist: create it first"))
+        } else if *mode == PostgresMode::Upsert && !columns.iter().any(|it| it.is_key) {
+            invalid(format!(
+                "table {table} has no primary key, which the mode upsert needs"
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn lock_offset(&mut self) -> Result<Value> {
+        self.connection.value(&format!(
+            "(SELECT next_offset FROM {} WHERE pipeline = '{}' FOR UPDATE)",
+            self.offsets, self.id
+        ))
+    }
+
+    fn begin(&mut self) -> Result<()> {
+        if std::mem::replace(&mut self.is_in_transaction, true) {
+            return Ok(());
+        }
+        // A deferred constraint would fail the commit without naming a record.
+        self.connection
+            .execute("BEGIN; SET CONSTRAINTS ALL IMMEDIATE")?;
+        if self.lock_offset()? != self.committed {
+            return Err(JobError::Unavailable(format!(
+                "another instance has moved the offset in {}",
+                self.offsets
+            )));
+        }
+        self.load_columns()
+    }
+}
+
+impl Output for PostgresTable {
+    fn start(&mut self, id: Uuid) -> Result<Option<i64>> {
+        self.id = id;
+        // A suspended instance may hold the lock.
+        self.connection.execute(&format!(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'tailwater-{id}' AND usename = current_user;
+             SET application_name = 'tailwater-{id}';
+             INSERT INTO {} VALUES ('{id}', 0) ON CONFLICT DO NOTHING",
+            self.offsets
+        ))?;
+        self.committed = self
+            .lock_offset()?
+            .as_i64()
+            .filter(|it| *it >= 0)
+            .ok_or_else(|| {
+                JobError::Fatal(format!(
+                    "{} has no valid offset for pipeline {id}",
+                    self.offsets
+                ))
+            })?;
+        Ok(Some(self.committed))
+    }
+
+    fn records_max(&self) -> usize {
+        BATCH_RECORDS_MAX
+    }
+
+    fn write(&mut self, records: &[Record]) -> Result<Written> {
+        self.begin()?;
+        let (statements, count) = match self.statements.build(records) {
+            Err(SourceError::Undecodable(reason)) => return Ok(Written::Rejected(reason)),
+            other => other?,
+        };
+        let block = format!(
+            "#variable_conflict use_column\nBEGIN {statements} PERFORM set_config('tailwater.rejection', '', true);
+             EXCEPTION WHEN {REJECTIONS} THEN PERFORM set_config('tailwater.rejection', 'PostgreSQL: ' || left(SQLERRM, 500), true); END"
+        );
+        self.connection
+            .execute(&format!("DO {}", escape_literal(&block)))?;
+        let reason: String = self
+            .connection
+            .value("current_setting('tailwater.rejection')")?;
+        Ok(if reason.is_empty() {
+            Written::Records(count)
+        } else {
+            Written::Rejected(reason)
+        })
+    }
+
+    fn commit(&mut self, offset: i64) -> Result<()> {
+        self.begin()?;
+        self.connection.execute(&format!(
+            "UPDATE {} SET next_offset = {offset} WHERE pipeline = '{}'; COMMIT",
+            self.offsets, self.id
+        ))?;
+        (self.committed, self.is_in_transaction) = (offset, false);
+        Ok(())
+    }
+}

@@ -1,0 +1,129 @@
+//! One `POST` for each record, in order.
+
+use std::time::Duration;
+
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use serde::de::IgnoredAny;
+use tailwater_analytics_api::WebhookOutput;
+use tailwater_client::Record;
+use tailwater_jobs::Secrets;
+use tailwater_source::{RegistryClient, SourceError, ValueDecoder};
+use ureq::http::StatusCode;
+use uuid::Uuid;
+
+use crate::http::{HttpClient, HttpSettings};
+use crate::{Output, Result, Written, invalid};
+
+/// The statuses that blame the record. Others, such as 401 and 404, would reject every record, so they are retried.
+const REJECTIONS: [u16; 4] = [400, 413, 422, 431];
+/// An occasional failure is retried after these delays, before the job's own backoff applies.
+const RETRY_DELAYS_MS: [u64; 2] = [50, 250];
+const KEY_BYTES_MAX: usize = 2048;
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+
+pub(super) struct Webhook {
+    url: String,
+    client: HttpClient,
+    values: ValueDecoder,
+    id: Uuid,
+}
+
+impl Webhook {
+    pub(super) fn new(
+        spec: &WebhookOutput,
+        secrets: &Secrets,
+        registry: Option<RegistryClient>,
+    ) -> Result<Self> {
+        let url = match (&spec.url, &spec.url_secret) {
+            (Some(url), None) => url.clone(),
+            (None, Some(name)) => secrets.read(name)?.0,
+            _ => return invalid("a webhook needs either `url` or `url_secret`"),
+        };
+        let settings = HttpSettings {
+            url: &url,
+            is_url_secret: spec.url_secret.is_some(),
+            headers_secret: spec.headers_secret.as_deref(),
+            ca_secret: spec.ca_secret.as_deref(),
+            timeout_ms: spec.timeout_ms,
+        };
+        Ok(Self {
+            client: HttpClient::new(&settings, secrets)?,
+            url,
+            values: ValueDecoder::new(registry),
+            id: Uuid::nil(),
+        })
+    }
+
+    fn post(&self, record: &Record, body: &[u8]) -> Result<StatusCode, ureq::Error> {
+        let is_json = serde_json::from_slice::<IgnoredAny>(body).is_ok();
+        let mut request = self
+            .client
+            .agent
+            .post(&self.url)
+            .content_type(if is_json {
+                "application/json"
+            } else {
+                "application/octet-stream"
+            })
+            .header("Idempotency-Key", format!("{}-{}", self.id, record.offset));
+        if let Some(key) = &record.key {
+            request = request.header(
+                "Tailwater-Key",
+                percent_encode(key, NON_ALPHANUMERIC).to_string(),
+            );
+        }
+        if record.value.is_none() {
+            request = request.header("Tailwater-Tombstone", "true");
+        }
+        let mut response = self.client.complete(request).send(body)?;
+        // This only lets the connection be used again.
+        let _ = response
+            .body_mut()
+            .with_config()
+            .limit(RESPONSE_BYTES_MAX)
+            .read_to_vec();
+        Ok(response.status())
+    }
+}
+
+impl Output for Webhook {
+    fn start(&mut self, id: Uuid) -> Result<Option<i64>> {
+        self.id = id;
+        Ok(None)
+    }
+
+    fn write(&mut self, records: &[Record]) -> Result<Written> {
+        let (record, mut delays_ms) = (&records[0], RETRY_DELAYS_MS.into_iter());
+        if record
+            .key
+            .as_ref()
+            .is_some_and(|it| it.len() > KEY_BYTES_MAX)
+        {
+            return Ok(Written::Rejected(format!(
+                "its key exceeds the {KEY_BYTES_MAX} bytes that fit a header; remove it in a step"
+            )));
+        }
+        let body = match self.values.value(record) {
+            Err(SourceError::Undecodable(reason)) => return Ok(Written::Rejected(reason)),
+            other => other?.map(|it| it.bytes).unwrap_or_default(),
+        };
+        loop {
+            let (error, is_occasional) = match self.post(record, &body) {
+                Ok(status) if status.is_success() => return Ok(Written::Records(1)),
+                Ok(status) if REJECTIONS.contains(&status.as_u16()) => {
+                    return Ok(Written::Rejected(format!(
+                        "the webhook responded with {status}"
+                    )));
+                }
+                Ok(status) => (self.client.failed(status), status.is_server_error()),
+                Err(error) => (
+                    self.client.failed(&error),
+                    matches!(error, ureq::Error::Io(_)),
+                ),
+            };
+            std::thread::sleep(Duration::from_millis(
+                delays_ms.next().filter(|_| is_occasional).ok_or(error)?,
+            ));
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! The sources other than topics and databases.
+
+mod file;
+mod generator;
+mod polling;
+mod rotation;
+
+use ring::digest::{SHA256, digest};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tailwater_analytics_api::PipelineSource;
+use tailwater_client::Record;
+use tailwater_jobs::{JobError, Secrets};
+
+use crate::Result;
+
+/// The limit on a line or a response.
+const VALUE_BYTES_MAX: usize = 8 << 20;
+
+/// What a source has at its position.
+#[derive(Debug)]
+pub enum Item {
+    /// A record. The pipeline sets its offset, and its timestamp if it has none.
+    Record(Record),
+    /// Data that is unusable or lost, for this reason. The error policy applies.
+    Rejected(String),
+}
+
+/// An external system from which a pipeline reads. It runs in the job's worker process, and may block for a limited time.
+///
+/// Its position is committed atomically with the results of the items before it, and it is opened again with that position.
+/// Delivery is therefore exactly once if a position always leads to the same items.
+pub trait Source {
+    /// Returns the item at the position without moving past it, or `None` if there is none yet.
+    ///
+    /// # Errors
+    /// With [`JobError::Unavailable`] the source is opened again after a delay, and with [`JobError::Fatal`] the job fails.
+    fn read(&mut self) -> Result<Option<Item>>;
+
+    /// Moves past the item that was just read.
+    fn advance(&mut self);
+
+    /// Returns the position, of at most 1 MiB.
+    fn position(&mut self) -> Value;
+
+    /// Returns a warning for the job's status.
+    fn warning(&self) -> Option<String> {
+        None
+    }
+}
+
+/// Checks the settings, and creates a source that has read nothing yet. The first position is null.
+pub(crate) fn open(
+    spec: &PipelineSource,
+    secrets: &Secrets,
+    position: Value,
+) -> Result<Option<Box<dyn Source>>> {
+    Ok(Some(match spec {
+        PipelineSource::Topics(_) | PipelineSource::Database(_) => return Ok(None),
+        PipelineSource::File(spec) => {
+            Box::new(file::FileTail::new(spec, secrets, parse(position)?)?)
+        }
+        PipelineSource::Http(spec) => {
+            Box::new(polling::HttpPoller::new(spec, secrets, parse(position)?)?)
+        }
+        PipelineSource::Generator(spec) => {
+            Box::new(generator::Generator::new(spec, parse(position)?)?)
+        }
+    }))
+}
+
+fn parse<T: DeserializeOwned + Default>(position: Value) -> Result<T> {
+    serde_json::from_value(position)
+        .map(Option::unwrap_or_default)
+        .map_err(damaged)
+}
+
+pub(crate) fn damaged(error: impl std::fmt::Display) -> JobError {
+    JobError::Fatal(format!(
+        "the job's state is damaged: {error}; delete it and create a new one"
+    ))
+}
+
+fn fingerprint(bytes: &[u8]) -> String {
+    hex::encode(&digest(&SHA256, bytes).as_ref()[..16])
+}

@@ -1,0 +1,155 @@
+//! The responses of a URL.
+
+use std::io::Read as _;
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tailwater_analytics_api::{HttpSource, setting_text};
+use tailwater_client::Record;
+use tailwater_jobs::Secrets;
+use tailwater_service::now_ms;
+
+use super::{VALUE_BYTES_MAX, fingerprint};
+use crate::http::{HttpClient, HttpSettings};
+use crate::{Item, Result, Source, invalid};
+
+const PLACEHOLDER: &str = "{cursor}";
+const CURSOR_BYTES_MAX: usize = 4096;
+const INTERVAL_MS: u64 = 60_000;
+const INTERVAL_MS_MIN: u64 = 100;
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Position {
+    cursor: String,
+    /// The Unix time of the last response, so that a restart causes no extra request.
+    polled_ms: u64,
+    /// The fingerprint of that response, if the source has a cursor.
+    page: String,
+}
+
+pub(super) struct HttpPoller {
+    spec: HttpSource,
+    client: HttpClient,
+    position: Position,
+    /// The position after the item that was just read.
+    next: Position,
+}
+
+impl HttpPoller {
+    pub(super) fn new(spec: &HttpSource, secrets: &Secrets, position: Position) -> Result<Self> {
+        let (address, query) = spec.url.split_once('?').unwrap_or((&spec.url, ""));
+        if address.contains(PLACEHOLDER)
+            || query.contains(PLACEHOLDER) != spec.cursor.is_some()
+            || spec.cursor.as_ref().is_some_and(|it| !it.starts_with('/'))
+        {
+            return invalid(format!(
+                "a cursor needs both a JSON pointer in `cursor`, such as /next, and {PLACEHOLDER} in the URL's query"
+            ));
+        } else if spec.interval_ms.is_some_and(|it| it < INTERVAL_MS_MIN) {
+            return invalid(format!("`interval_ms` must be at least {INTERVAL_MS_MIN}"));
+        }
+        let settings = HttpSettings {
+            url: &spec.url.replace(PLACEHOLDER, ""),
+            is_url_secret: false,
+            headers_secret: spec.headers_secret.as_deref(),
+            ca_secret: spec.ca_secret.as_deref(),
+            timeout_ms: spec.timeout_ms,
+        };
+        Ok(Self {
+            spec: spec.clone(),
+            client: HttpClient::new(&settings, secrets)?,
+            position,
+            next: Position::default(),
+        })
+    }
+
+    /// Returns the body of a response, up to one byte beyond the limit.
+    fn get(&self) -> Result<Vec<u8>> {
+        let (client, mut body) = (&self.client, Vec::new());
+        let url = self.spec.url.replace(
+            PLACEHOLDER,
+            &utf8_percent_encode(&self.position.cursor, NON_ALPHANUMERIC).to_string(),
+        );
+        let response = client
+            .complete(client.agent.get(url))
+            .call()
+            .map_err(|it| client.failed(it))?;
+        if !response.status().is_success() {
+            return Err(client.failed(response.status()));
+        }
+        response
+            .into_body()
+            .into_reader()
+            .take(VALUE_BYTES_MAX as u64 + 1)
+            .read_to_end(&mut body)
+            .map_err(|it| client.failed(it))?;
+        Ok(body)
+    }
+}
+
+/// Returns the next cursor, or `None` on the last page.
+fn find_cursor(body: &[u8], pointer: &str) -> Result<Option<String>, String> {
+    let json: Value = serde_json::from_slice(body)
+        .map_err(|error| format!("the response is not JSON: {error}"))?;
+    match json
+        .pointer(pointer)
+        .filter(|it| !it.is_null() && **it != "")
+        .map(setting_text)
+    {
+        Some(cursor) if cursor.len() > CURSOR_BYTES_MAX => {
+            Err(format!("its cursor exceeds {CURSOR_BYTES_MAX} bytes"))
+        }
+        cursor => Ok(cursor),
+    }
+}
+
+impl Source for HttpPoller {
+    fn read(&mut self) -> Result<Option<Item>> {
+        if now_ms().abs_diff(self.position.polled_ms) < self.spec.interval_ms.unwrap_or(INTERVAL_MS)
+        {
+            return Ok(None);
+        }
+        let body = self.get()?;
+        self.next = Position {
+            polled_ms: now_ms(),
+            ..self.position.clone()
+        };
+        let mut is_new = !body.is_empty();
+        if body.len() > VALUE_BYTES_MAX {
+            let reason = format!("the response exceeds {VALUE_BYTES_MAX} bytes");
+            // Without its cursor, a page cannot be skipped.
+            return if self.spec.cursor.is_some() {
+                Err(self.client.failed(reason))
+            } else {
+                Ok(Some(Item::Rejected(reason)))
+            };
+        } else if is_new && let Some(pointer) = &self.spec.cursor {
+            if let Some(cursor) =
+                find_cursor(&body, pointer).map_err(|it| self.client.failed(it))?
+            {
+                self.next.cursor = cursor;
+            }
+            self.next.page = fingerprint(&body);
+            is_new = self.next.page != self.position.page;
+        }
+        if !is_new {
+            self.advance();
+        }
+        Ok(is_new.then(|| Item::Record(Record::new(body))))
+    }
+
+    fn advance(&mut self) {
+        self.position = std::mem::take(&mut self.next);
+    }
+
+    fn position(&mut self) -> Value {
+        json!(self.position)
+    }
+
+    fn warning(&self) -> Option<String> {
+        let pointer = self.spec.cursor.as_ref()?;
+        (self.position.cursor.is_empty() && !self.position.page.is_empty())
+            .then(|| format!("no response has had a cursor at {pointer}"))
+    }
+}

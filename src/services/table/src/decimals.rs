@@ -1,0 +1,115 @@
+//! The decimals of change events for queries. Kafka Connect's JSON converter writes them in Base64, with the scale in its schema.
+
+use std::collections::BTreeMap;
+
+use serde_json::value::RawValue;
+use tailwater_schema::ValueType;
+
+use crate::change::{members, unquote};
+use crate::connect::{self, LogicalTypes};
+
+const WRAPPER_START: &[u8] = br#"{"schema":"#;
+const ROWS: [&str; 2] = ["before", "after"];
+
+/// A converter of the decimals in `payload.before` and `payload.after`, which caches what the last value's schema declares.
+#[derive(Debug, Default)]
+pub(crate) struct DecimalDecoder {
+    schema: Option<String>,
+    decimals: LogicalTypes,
+    /// The type that the schema declares, until the caller takes it. It also covers the fields that a snapshot leaves null.
+    pub(crate) value_type: ValueType,
+}
+
+impl DecimalDecoder {
+    /// Returns a value with readable decimals, or `None` if it has none.
+    #[inline]
+    pub(crate) fn decode(&mut self, json: &[u8]) -> Option<Vec<u8>> {
+        self.replace(json, LogicalTypes::convert)
+    }
+
+    /// Like [`Self::decode`], but with nulls, from which no type is inferred.
+    pub(crate) fn erase(&mut self, json: &[u8]) -> Option<Vec<u8>> {
+        self.replace(json, |decimals, field, json| {
+            decimals.convert(field, json).map(|_| "null".to_owned())
+        })
+    }
+
+    fn replace(
+        &mut self,
+        json: &[u8],
+        convert: fn(&LogicalTypes, &str, &str) -> Option<String>,
+    ) -> Option<Vec<u8>> {
+        let rest = json.strip_prefix(WRAPPER_START)?.trim_ascii_start();
+        let is_cached = self
+            .schema
+            .as_ref()
+            .is_some_and(|it| rest.starts_with(it.as_bytes()));
+        if is_cached && self.decimals.is_empty() {
+            return None;
+        }
+        let wrapper: BTreeMap<&str, &RawValue> = serde_json::from_slice(json).ok()?;
+        if !is_cached {
+            *self = Self::new(wrapper.get("schema")?.get());
+        }
+        let envelope = members(
+            wrapper
+                .get("payload")
+                .filter(|_| !self.decimals.is_empty())?
+                .get()
+                .as_bytes(),
+        );
+        let rows = envelope
+            .into_iter()
+            .filter(|it| ROWS.contains(&unquote(it.0).as_str()));
+        let (mut replaced, mut copied) = (Vec::with_capacity(json.len()), 0);
+        for (name, value) in rows.flat_map(|it| members(it.1.get().as_bytes())) {
+            if let Some(text) = convert(&self.decimals, &unquote(name), value.get()) {
+                let start = value.get().as_ptr().addr() - json.as_ptr().addr();
+                replaced.extend_from_slice(&json[copied..start]);
+                replaced.extend_from_slice(text.as_bytes());
+                copied = start + value.get().len();
+            }
+        }
+        replaced.extend_from_slice(&json[copied..]);
+        Some(replaced)
+    }
+
+    fn new(text: &str) -> Self {
+        let schema = text.parse().unwrap_or_default();
+        let mut decoder = Self {
+            schema: Some(text.to_owned()),
+            ..Self::default()
+        };
+        if let ValueType::Struct(mut envelope) = as_json(connect::value_type(&schema))
+            && envelope.iter().any(|it| it.0 == "after")
+        {
+            decoder.decimals = LogicalTypes::of_connect(&schema, true).into_decimals();
+            for (_, row) in envelope
+                .iter_mut()
+                .filter(|it| ROWS.contains(&it.0.as_str()))
+            {
+                decoder.decimals.declare(row);
+            }
+            decoder.value_type =
+                ValueType::Struct(vec![("payload".to_owned(), ValueType::Struct(envelope))]);
+        }
+        decoder
+    }
+}
+
+/// Returns the type that would be inferred from the JSON of such values.
+fn as_json(declared: ValueType) -> ValueType {
+    match declared {
+        ValueType::Bytes => ValueType::String,
+        ValueType::Float32 => ValueType::Float64,
+        ValueType::Map(_) => ValueType::Any,
+        ValueType::List(item) => ValueType::List(as_json(*item).into()),
+        ValueType::Struct(fields) => ValueType::Struct(
+            fields
+                .into_iter()
+                .map(|(name, it)| (name, as_json(it)))
+                .collect(),
+        ),
+        other => other,
+    }
+}

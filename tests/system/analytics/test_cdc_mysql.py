@@ -1,0 +1,228 @@
+"""Change data capture from a real MySQL and MariaDB. CDC_SEED varies the workload."""
+import json
+import os
+import random
+import signal
+
+import pytest
+from waiting import wait_until
+
+from system.analytics.captures import comparable
+from system.analytics.mysql import TYPES, MySql, MySqlDatabase
+from system.analytics.pipelines import written
+from system.analytics.postgres import debezium
+from system.analytics.processors import signal_workers
+
+pytestmark = pytest.mark.brokers("standalone")
+
+
+@pytest.fixture(scope="module")
+def service(new_service, lakehouse):
+    service = new_service()
+    service.environment |= lakehouse.client_environment()
+    return service.start()
+
+
+@pytest.fixture(scope="module", params=["mysql", "mariadb"])
+def server(request):
+    with MySql.ready(request.param) as server:
+        yield server
+
+
+@pytest.fixture
+def database(server, service, cli, cleanup):
+    return MySqlDatabase(server, service, cli, cleanup)
+
+
+def summary(database, table="t"):
+    return " ".join(f"{op}{row['id'] if row else ''}" for op, row in database.changes(table))
+
+
+def test_log_and_snapshot_give_the_same_values_over_tls(server, service, database):
+    own = {"mysql": {"vector(2)": ("STRING_TO_VECTOR('[1.5,2]')",) * 2},
+           "mariadb": {"uuid": ("'123e4567-e89b-12d3-a456-426655440000'", "'a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11'"), "inet6": ("'2001:db8::'", "'::ffff:1.2.3.4'"), "inet4": ("'10.0.0.0'",) * 2}}
+    types = own[server.flavor] | TYPES | {
+        "time(2)": ("'-00:00:01.25'", "'-00:00:00.01'"), "time(3)": ("'-838:59:58.999'", "'1:2:3.4'"), "timestamp(4) null": ("'2026-01-02 03:04:05.1'", 0), "year": (0, 2000), "float": (1.2345678, 16777215), "float(7,2)": (1.23, -5), "double(9,2)": (0.07, 1),
+        "enum('é','a,b') charset latin1": ("'é'", "'invalid'"), "char(2) charset utf16": ("'😀'", "''"), "bigint unsigned": (2 ** 64 - 1, 0), "date": ("'2026-00-05'", "'0000-00-00'"),
+        "json": ("JSON_ARRAY(0.10, -7, 1e100, DATE '2026-01-02')", "JSON_OBJECT('a', REPEAT('x', 70000))"),
+    }
+    database.create_types(types)
+    database.sql("SET sql_mode = ''; ALTER TABLE types ADD twice bigint AS (`int` * 2), ADD " + ("INDEX ((`smallint` + 1))" if server.flavor == "mysql" else "UNIQUE (`text`, `int`, `time`)"))
+    (service.secrets / "ca").write_text(server.certificate.read_text())
+    database.post(database.names("types"), ca_secret="ca").rejected(50302, "TLS failed")
+    database.post(database.names("types"), password_secret="ca").rejected(50302, "needs TLS" if server.flavor == "mysql" else "Access denied")
+    database.post(database.names("types"), password_secret=None).rejected(50302, "Access denied")
+    database.url = database.url.replace("127.0.0.1", "localhost")
+    database.capture("types", "--ca-secret", "ca", "--text-columns", database.names("types.bigint unsigned,types.date"))
+    database.sql("DELETE FROM types")
+    rows = [row | {"json": json.loads(row["json"] or "0")} for _, row in database.changes("types")]
+    assert rows[:3] == rows[3:]
+    assert len({json.dumps(json.loads(it.value())["schema"]) for it in database.messages("types") if it.value()}) == 1
+    expected = {"time(2)": -1_250_000, "float": 1.2345678, "timestamp(4) null": "2026-01-02T01:04:05.1000Z", "varchar(9) charset latin1": "é€", "bigint unsigned": str(2 ** 64 - 1), "twice": -2 ** 32}
+    assert {it: rows[0][it] for it in expected} == expected
+
+
+def test_follows_columns_partitions_and_new_tables(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, a varchar(5)); INSERT INTO t VALUES (1, 'x')")
+    database.sql("CREATE TABLE p (id int NOT NULL UNIQUE) PARTITION BY RANGE (id) (PARTITION low VALUES LESS THAN (9), PARTITION high VALUES LESS THAN MAXVALUE); INSERT INTO p VALUES (1), (2)")
+    database.capture("t")
+    database.command("pause")
+    database.sql("ALTER TABLE t ADD b int, MODIFY a text; UPDATE t SET a = 'y'; FLUSH LOGS; ALTER TABLE t DROP a; UPDATE t SET id = 2, b = 5; TRUNCATE t")
+    source = database.wait(bool)["source"]
+    assert source["retained_bytes"] > source["unread_bytes"] > 500
+    database.command("alter", "--tables", database.names("t,p"))
+    database.command("resume")
+    assert database.changes("t") == [("r", {"id": 1, "a": "x"}), ("u", {"id": 1, "a": "y", "b": None}), ("d", {"id": 1, "b": None}), ("c", {"id": 2, "b": 5}), ("t", None)]
+    database.sql("UPDATE p SET id = 10 WHERE id = 2; ALTER TABLE p DROP PARTITION low; INSERT INTO t VALUES (3, 3); ALTER TABLE t ADD c int DEFAULT 7")
+    assert summary(database, "p") == "r1 r2 d2 c10 t r10"
+    assert database.changes("t")[5:] == [("c", {"id": 3, "b": 3}), ("r", {"id": 3, "b": 3, "c": 7})]
+
+
+def test_continues_inside_a_snapshot_and_a_compressed_transaction(server, database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, s longtext, day date NOT NULL DEFAULT '2026-01-01'); SET sql_mode = ''; INSERT INTO t (id, day) VALUES (1, DEFAULT), (2, 0)")
+    database.post(database.names("t")).ok(201)
+    database.wait_for_failure("id=2: column day has the value 0000-00-00")
+    database.sql("DELETE FROM t WHERE id = 1")
+    database.command("alter", "--text-columns", database.names("t.day"))
+    assert summary(database) == "r1 d1 r2"
+    compress = "SET binlog_transaction_compression = 1" if server.flavor == "mysql" else "SET GLOBAL log_bin_compress = 1, GLOBAL log_bin_compress_min_len = 10"
+    database.sql(f"{compress}; INSERT INTO t (id, s) VALUES (3, ''), (4, REPEAT('x', 2000000)), (5, ''); UPDATE t SET s = 'x' WHERE id = 5; TRUNCATE TABLE t")
+    database.wait_for_failure("max.message.bytes")
+    server.restart()
+    database.command("alter", "--on-error", "skip")
+    assert summary(database) == "r1 d1 r2 c3 c5 u5 t"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("statements, expected", [
+    ("XA START 'x'; INSERT INTO t VALUES (2); XA END 'x'; XA PREPARE 'x'; XA COMMIT 'x'; XA START 'y'; DELETE FROM t WHERE id = 1; XA END 'y'; XA COMMIT 'y' ONE PHASE", "r1 c2 d1"),
+    ("XA START 'x'; INSERT INTO t VALUES (2); XA END 'x'; XA PREPARE 'x'; XA ROLLBACK 'x'", "r1 c2 t r1"),
+    ("BEGIN; INSERT INTO t VALUES (2); SAVEPOINT s; INSERT INTO t VALUES (3); ROLLBACK TO s; COMMIT", "r1 c2"),
+    ("CREATE TABLE new (id int PRIMARY KEY) SELECT 2 id; RENAME TABLE t TO old, new TO t", "r1 t r2"),
+    ("SET GLOBAL binlog_checksum = NONE; INSERT INTO t VALUES (2); SET GLOBAL binlog_checksum = CRC32; INSERT INTO t VALUES (3)", "r1 c2 c3"),
+], ids=["xa", "xa-rollback", "savepoint", "swap", "checksum"])
+def test_topic_ends_equal_to_the_table(database, statements, expected):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+    database.capture("t")
+    database.sql(statements)
+    assert summary(database) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("accident, says", [
+    ("FLUSH LOGS", "has been purged"),
+    ("SET binlog_row_image = MINIMAL; UPDATE t SET n = 2", "binlog_row_image"),
+    ("SET binlog_format = STATEMENT; UPDATE t SET n = 2", "binlog_format"),
+    ("SET GLOBAL binlog_row_metadata = MINIMAL; UPDATE t SET n = 2; SET GLOBAL binlog_row_metadata = FULL", "binlog_row_metadata"),
+    ("DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY) SELECT 1 id", "dropped"),
+    ("ALTER TABLE t DROP PRIMARY KEY, ADD PRIMARY KEY (n)", "key of table"),
+], ids=lambda it: it.split()[-1])
+def test_gap_stops_it_until_a_new_snapshot(database, accident, says):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, n int)")
+    database.capture("t")
+    database.command("pause")
+    wait_until("the log is not being read", lambda: "Binlog Dump" not in str(database.sql("SHOW PROCESSLIST")))
+    database.sql(f"INSERT INTO t VALUES (1, 1); {accident}")
+    if "purged" in says:
+        wait_until("one file is left", lambda: len(database.sql("PURGE BINARY LOGS BEFORE '2037-01-01'; SHOW BINARY LOGS")) == 1)
+    database.command("resume")
+    database.wait_for_failure(says)
+    database.command("snapshot", "--all")
+    assert summary(database).endswith("t r1")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flavor", ["mysql", "mariadb"])
+def test_creation_prints_the_statements_that_fix_the_server(service, cli, cleanup, flavor):
+    with MySql(flavor, loose_gtid_mode="OFF", loose_innodb_native_foreign_keys="ON") as server:
+        database = MySqlDatabase(server, service, cli, cleanup)
+        database.sql("CREATE TABLE u (id int PRIMARY KEY); CREATE TABLE t (id int PRIMARY KEY, FOREIGN KEY (id) REFERENCES u (id) ON DELETE CASCADE)")
+        create = ["cdc", "create", database.name, "--mysql", database.url, "--password-secret", "database", "--tables", database.names("t"), "--wait"]
+        for statement in cli.text(*create, status=1, says="is not ready").splitlines():
+            server.sql(statement.split(";")[0])
+        cli.run(*create, status=1, says="--ignore-cascades")
+        cli.run(*create, "--ignore-cascades")
+        database.sql("INSERT INTO u VALUES (1); INSERT INTO t VALUES (1)")
+        assert summary(database) == "c1"
+        database.command("pause")
+        wait_until("the log is not being read", lambda: "Binlog Dump" not in str(database.sql("SHOW PROCESSLIST")))
+        database.sql(f"RESET {'BINARY LOGS AND GTIDS' if flavor == 'mysql' else 'MASTER'}; CREATE TABLE padding SELECT REPEAT('x', 100000) s")
+        database.command("resume")
+        database.wait_for_failure("has been reset")
+
+
+@pytest.mark.slow
+def test_continues_on_a_promoted_replica(service, cli, cleanup):
+    with MySql.ready("mysql") as primary, MySql.ready("mysql") as replica:
+        database = MySqlDatabase(primary, service, cli, cleanup)
+        database.sql("CREATE TABLE t (id int PRIMARY KEY, up int, FOREIGN KEY (up) REFERENCES t (id) ON DELETE CASCADE); FLUSH LOGS")
+        database.capture("t")
+        database.sql("SET gtid_next = 'AUTOMATIC:tag'; INSERT INTO t VALUES (1, NULL)")
+        assert summary(database) == "c1"
+        database.command("alter", "--mysql", f"mysql://cdc@127.0.0.1:{primary.port}?sslmode=require")
+        database.command("pause")
+        [(executed,)] = database.sql("INSERT INTO t VALUES (2, 1); SELECT @@global.gtid_executed")
+        replica.sql(f"CHANGE REPLICATION SOURCE TO SOURCE_HOST = '127.0.0.1', SOURCE_PORT = {primary.port}, SOURCE_USER = 'root', SOURCE_AUTO_POSITION = 1; START REPLICA")
+        assert replica.sql(f"SELECT WAIT_FOR_EXECUTED_GTID_SET('{executed}', 60)") == [(0,)]
+        primary.kill()
+        replica.sql("DELETE FROM t WHERE id = 1", database.name)
+        database.command("alter", "--mysql", f"mysql://cdc@127.0.0.1:{replica.port}")
+        database.command("resume")
+        assert sorted(summary(database).split()) == ["c1", "c2", "d1", "d2"]
+
+
+@pytest.mark.slow
+def test_lake_tables_equal_the_database_after_kills(broker, server, service, database, lake):
+    pick, kills = random.Random(int(os.environ.get("CDC_SEED", "1"))), 20
+    insert = "INSERT INTO t (price, day, note) VALUES " + ",".join(f"({it} / 7, CURRENT_DATE + INTERVAL {it} DAY, REPEAT('é', {it}))" for it in range(20))
+    database.sql("CREATE TABLE t (id bigint AUTO_INCREMENT PRIMARY KEY, price decimal(10,2), day date, note text); CREATE TABLE log (id int AUTO_INCREMENT PRIMARY KEY)" + f"; {insert}" * 100)
+    database.capture("log", "--encoding", "json" if server.flavor == "mysql" else "avro")
+    database.command("alter", "--tables", database.names("log,t"))
+    tables = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge", commit_interval_ms=1000)
+    faults = [service.restart, lambda: signal_workers(service, signal.SIGKILL), server.restart, broker.restart]
+    for kill in range(kills):
+        before = database.wait(lambda status: status["state"] == "running")["records_written"]
+        faults[kill % len(faults)]()
+        for _ in range(10):
+            some = f"WHERE abs(id) % 40 = {pick.randrange(40)}"
+            statements = pick.choices([insert, insert, f"UPDATE t SET price = price + 1 {some}", f"UPDATE IGNORE t SET id = -id {some}", f"DELETE FROM t {some}"], k=3)
+            database.sql("; ".join(["BEGIN", *statements, "INSERT INTO log VALUES ()" + ",()" * 29, "COMMIT"]))
+        database.wait(lambda status: status["records_written"] > before)
+    keys = [it.key() for it in database.messages("log")]
+    assert len(keys) == len(set(keys)) == 300 * kills
+    for table in lake.caught_up(tables):
+        assert table.select("id", "price", "day", "note") == database.sql("SELECT * FROM t ORDER BY id")
+
+
+@pytest.mark.slow
+def test_records_equal_debeziums(broker, server, database):
+    database.create_types()
+    database.sql("CREATE TABLE keyed (a int, b varchar(9), n decimal(4,1) NOT NULL, PRIMARY KEY (b, a)); CREATE TABLE bag SELECT * FROM keyed")
+    topics = {it: broker.topic(name=f"oracle.{database.name}.{it}") for it in ("types", "keyed", "bag")}
+    database.capture(",".join(topics))
+    with debezium(broker, server, database.name, "oracle"):
+        wait_until("Debezium has its snapshot", lambda: len(broker.consume(topics["types"])) == 3, 300)
+        database.insert_types()
+        for it in ("keyed", "bag"):
+            database.sql(f"INSERT INTO {it} VALUES (1, 'b', 1), (1, 'c', 1); UPDATE {it} SET n = 2; ALTER TABLE {it} ADD c int; UPDATE {it} SET a = 2; DELETE FROM {it}; TRUNCATE {it}")
+        wait_until("Debezium has all changes", lambda: any(b'"op":"t"' in (it.value() or b"") for it in broker.consume(topics["bag"])), 120)
+    for table, topic in topics.items():
+        for ours, theirs in zip(database.messages(table), broker.consume(topic), strict=True):
+            assert comparable(ours, database.name) == comparable(theirs, "oracle")
+
+
+@pytest.mark.slow
+def test_snapshot_yields_to_a_migration(database):
+    database.sql("SET sql_log_bin = 0; CREATE TABLE t SELECT 1 a" + "; INSERT INTO t SELECT * FROM t" * 20)
+    database.check_snapshot_yields()
+
+
+@pytest.mark.slow
+def test_is_the_source_of_a_pipeline(database, pipelines):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+    source = {"database": {"mysql": database.url, "password_secret": "database", "tables": [database.names("t")]}}
+    name = pipelines.create(source=source, steps=[{"jq": ".value = .value.payload.after"}], output={"topic": database.name})
+    written(pipelines, name, 1)
+    database.sql("INSERT INTO t VALUES (2)")
+    written(pipelines, name, 2)
+    assert [json.loads(it.value()) for it in database.service.broker.consume(database.name)] == [{"id": 1}, {"id": 2}]

@@ -1,0 +1,110 @@
+"""Files that grow, rotate and disappear."""
+import contextlib
+import os
+import shutil
+import time
+
+import pytest
+
+from system.analytics.pipelines import alter, written
+
+
+class Log:
+    """A file of numbers, and the pipeline that copies it to a topic."""
+
+    def __init__(self, broker, pipelines, directory):
+        self.broker, self.pipelines, self.path, self.topic, self.count = broker, pipelines, directory / "app.log", broker.topic(), 0
+        self.started = time.time()
+        self.rotated(9).write_text("from before the pipeline\n")
+        self.append()
+        self.name = pipelines.create(source={"file": {"path": str(self.path)}}, output={"topic": self.topic})
+        self.check()
+
+    def rotated(self, suffix):
+        return self.path.with_name(f"app.log.{suffix}")
+
+    def append(self, count=3, path=None):
+        with (path or self.path).open("a") as file:
+            file.writelines(f"{n}\n" for n in range(self.count, self.count + count))
+        self.count += count
+        # The file system's clock is too coarse for rotations within a millisecond.
+        os.utime(path or self.path, (self.started + self.count,) * 2)
+
+    def rotate(self, method, suffix):
+        (os.rename if method == "rename" else shutil.copy2)(self.path, self.rotated(suffix))
+        self.path.write_text("")
+
+    @contextlib.contextmanager
+    def paused(self):
+        self.pipelines.request("POST", f"/{self.name}/pause").ok()
+        yield
+        self.pipelines.request("POST", f"/{self.name}/resume").ok()
+
+    def check(self):
+        status = written(self.pipelines, self.name, self.count)
+        assert [int(it.value()) for it in self.broker.consume(self.topic)] == list(range(self.count))
+        return status
+
+
+@pytest.fixture
+def log(broker, pipelines, tmp_path):
+    return Log(broker, pipelines, tmp_path)
+
+
+@pytest.mark.parametrize("method", ["rename", "copytruncate"])
+def test_rotations_lose_and_repeat_nothing(log, method):
+    log.append()
+    log.rotate(method, 1)
+    log.append(20)
+    log.check()
+    log.append(path=log.rotated(1))
+    log.check()
+    with log.paused():
+        for suffix in (2, 3):
+            log.append()
+            log.rotate(method, suffix)
+        log.append(50)
+    assert log.check()["warning"] is None
+
+
+def test_file_that_was_created_and_rotated_during_a_pause_is_read(log):
+    log.path.rename(log.rotated(1))
+    log.append(path=log.rotated(1))
+    log.check()
+    with log.paused():
+        log.append()
+        log.rotate("rename", 2)
+        log.append(5)
+    log.check()
+
+
+@pytest.mark.parametrize("says", ["was truncated or removed", "compressed before it was read"])
+def test_possible_gap_stops_the_pipeline(log, pipelines, says):
+    with log.paused():
+        if "compressed" in says:
+            log.rotate("rename", 2)
+            log.rotated("1.gz").touch()
+            os.utime(log.rotated("1.gz"), (log.started + 10,) * 2)
+        log.path.write_text("")
+        log.append(20)
+    pipelines.wait_for_state(log.name, "failed", says)
+    alter(pipelines, log.name, on_error="skip")
+    assert log.check()["records_rejected"] == 1
+
+
+def test_long_line_is_rejected_as_a_whole(broker, log, pipelines):
+    alter(pipelines, log.name, on_error="dead-letter", dead_letter_topic=(dead := broker.topic()))
+    with log.path.open("a") as file:
+        file.write("x" * (9 << 20) + "\n")
+    log.append()
+    assert "the line at byte 6 of app.log exceeds" in log.check()["warning"]
+    assert ["tailwater.dlq.omitted" in dict(it.headers()) for it in broker.consume(dead)] == [True]
+
+
+def test_no_files_and_too_many_are_reported(broker, pipelines, tmp_path):
+    os.mkfifo(tmp_path / "fifo")
+    name = pipelines.create(source={"file": {"path": f"{tmp_path}/*"}}, output={"topic": broker.topic()})
+    pipelines.wait(name, lambda status: "file matches" in (status["warning"] or ""))
+    for number in range(1001):
+        (tmp_path / f"{number}.log").touch()
+    pipelines.wait_for_state(name, "retrying", "more than 1000 files")
