@@ -53,6 +53,8 @@ pub(crate) enum Group {
     Services,
     /// SQL, sinks and search.
     Analytics,
+    /// Change data capture beside Debezium, and merging.
+    Cdc,
 }
 
 impl Group {
@@ -70,7 +72,7 @@ impl Group {
             Self::Cluster | Self::Tune => (3, 2500),
             Self::Parts | Self::Tls => (3, 2000),
             Self::Services | Self::Queues => (5, 2000),
-            Self::Analytics | Self::Summary => (3, 3000),
+            Self::Analytics | Self::Cdc | Self::Summary => (3, 3000),
             Self::Workloads | Self::Targets | Self::Disks | Self::Through => (3, 5000),
             Self::Shadow => (3, 10_000),
         };

@@ -106,6 +106,14 @@ pub(super) struct Service {
 impl Service {
     pub(super) fn start(deployment: &mut Deployment) -> Result<Self> {
         deployment.prepare_once(TOPIC, create_orders)?;
+        let service = Self::spawn(deployment)?;
+        let count = &service.query("SELECT count(*) FROM orders")?["rows"][0][0];
+        ensure!(*count == service.records, "the topic has {count} records");
+        Ok(service)
+    }
+
+    /// Starts the process without the orders.
+    pub(super) fn spawn(deployment: &Deployment) -> Result<Self> {
         let (broker, addr, dir) = (deployment.addrs[0], free_addr()?, deployment.dir());
         let mut command = deployment.tailwater(&format!(
             "services -b {broker} --services analytics --analytics {addr} --analytics-postgres none"
@@ -114,16 +122,13 @@ impl Service {
         command.arg("--analytics-secrets-dir").arg(dir);
         let mut process = deployment.testbed.spawn("analytics", command)?;
         process.retry(|| http::get(&format!("http://{addr}/ready")))?;
-        let service = Self {
+        Ok(Self {
             addr,
             url: format!("http://{addr}/v1"),
             records: deployment.scaled(RECORDS),
             secrets_dir: dir.to_owned(),
             process,
-        };
-        let count = &service.query("SELECT count(*) FROM orders")?["rows"][0][0];
-        ensure!(*count == service.records, "the topic has {count} records");
-        Ok(service)
+        })
     }
 
     fn post(&self, path: &str, body: Value) -> Result<Value> {

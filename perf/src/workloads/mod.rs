@@ -3,6 +3,7 @@
 
 pub(crate) mod analytics;
 pub(crate) mod bulk;
+pub(crate) mod cdc;
 pub(crate) mod clients;
 pub(crate) mod cluster;
 mod consumer;

@@ -66,6 +66,7 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
         Group::Through => &[java_clients],
         Group::Shadow => &[services::mirroring],
         Group::Services => &[services::registry_and_http],
+        Group::Cdc => &[services::captures],
         Group::Analytics => &[services::sql_and_search, services::transforms_and_views],
     };
     let mut table = Table::new(settings);

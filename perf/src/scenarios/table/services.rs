@@ -1,7 +1,7 @@
 //! The scenarios of mirroring and the services.
 
 use super::*;
-use crate::workloads::{processing, services};
+use crate::workloads::{cdc, processing, services};
 
 /// The deployment of these scenarios is the source of the mirror.
 pub(super) fn mirroring(t: &mut Table<'_>) {
@@ -94,4 +94,25 @@ pub(super) fn transforms_and_views(t: &mut Table<'_>) {
         .target(metric(RECORD_RATE).over("transform/python").at_least(3.0));
     t.row("transform/latency", processing::latency)
         .target(metric(P99).at_most(250_000.0));
+}
+
+pub(super) fn captures(t: &mut Table<'_>) {
+    t.defaults().fresh().placement(Shared);
+    for name in ["snapshot", "streaming"] {
+        let theirs = format!("{name}/debezium");
+        t.row(&theirs, move |it| cdc::cpu_rate(it, name, "debezium"));
+        t.row(format!("{name}/capture"), move |it| {
+            cdc::cpu_rate(it, name, "capture")
+        })
+        .target(metric(cdc::CPU_RATE).over(&theirs).at_least(3.0));
+    }
+    t.row("latency/debezium", |it| cdc::latency(it, "debezium"));
+    t.row("latency/capture", |it| cdc::latency(it, "capture"))
+        .target(metric(P99).at_most(200_000.0));
+    t.row("transaction/debezium", |it| {
+        cdc::transaction(it, "debezium")
+    });
+    t.row("transaction/capture", |it| cdc::transaction(it, "capture"))
+        .target(metric(RESIDENT).at_most(f64::from(256 << 20) / 1e6));
+    t.row("merge", cdc::merge);
 }

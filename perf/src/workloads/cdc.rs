@@ -1,0 +1,77 @@
+//! Change data capture from PostgreSQL, beside Debezium on Kafka Connect. `perf/drivers/cdc.py` runs the database and the load.
+//!
+//! `system` is `capture` or `debezium`. CPU time and memory are those of the service with its worker, or of the JVM.
+
+use anyhow::Result;
+use serde::de::DeserializeOwned;
+
+use super::analytics::{Service, driver, run_driver};
+use crate::deployment::Deployment;
+use crate::histogram::LatencyHistogram;
+use crate::sample::{RESIDENT, Sample};
+
+pub(crate) const CPU_RATE: &str = "rows per CPU time, 1/s";
+const ROWS: usize = 1_000_000;
+const TRANSACTION_ROWS: usize = 5_000_000;
+const COMMITS: usize = 2000;
+
+fn run<T: DeserializeOwned>(
+    deployment: &mut Deployment,
+    workload: &str,
+    system: &str,
+    size: usize,
+) -> Result<T> {
+    for topic in ["shop.public.orders", "shop.public.pings"] {
+        deployment.create_named(topic, 1, &[])?;
+    }
+    let (service, dir) = (Service::spawn(deployment)?, deployment.testbed.temp_dir()?);
+    let (_, result) = run_driver(
+        driver("cdc")
+            .current_dir(&dir)
+            .args([workload, system])
+            .args([
+                deployment.scaled(size).to_string(),
+                deployment.addrs[0].to_string(),
+                format!("http://{}/v1", service.addr),
+                service.process.pid()?.to_string(),
+            ]),
+    )?;
+    Ok(serde_json::from_value(result)?)
+}
+
+/// Measures the `snapshot` of a table, or `streaming` of transactions with 100 inserts.
+pub(crate) fn cpu_rate(
+    deployment: &mut Deployment,
+    workload: &str,
+    system: &str,
+) -> Result<Sample> {
+    Ok(Sample::of(
+        CPU_RATE,
+        run(deployment, workload, system, ROWS)?,
+    ))
+}
+
+/// Measures the time from an insert until a `read_committed` consumer has it, at 50 commits per second.
+pub(crate) fn latency(deployment: &mut Deployment, system: &str) -> Result<Sample> {
+    let mut times = LatencyHistogram::default();
+    run::<Vec<u64>>(deployment, "latency", system, COMMITS)?
+        .into_iter()
+        .for_each(|it| times.record(it));
+    Ok(Sample::of_latency(&times))
+}
+
+/// Measures the peak memory during one large transaction.
+pub(crate) fn transaction(deployment: &mut Deployment, system: &str) -> Result<Sample> {
+    Ok(Sample::of(
+        RESIDENT,
+        run::<f64>(deployment, "transaction", system, TRANSACTION_ROWS)? / 1e6,
+    ))
+}
+
+/// Measures merging a snapshot into a local Delta table, and then an update of every tenth row.
+pub(crate) fn merge(deployment: &mut Deployment) -> Result<Sample> {
+    let [loaded, updated, bytes]: [f64; 3] = run(deployment, "merge", "capture", ROWS)?;
+    Ok(Sample::of("loaded rows/s", loaded)
+        .with("updated rows/s", updated)
+        .with("rewritten by the updates, MB", bytes / 1e6))
+}
