@@ -44,7 +44,7 @@ class MySql(contextlib.AbstractContextManager):
         else:
             self.run("mariadb-install-db", *common, "--auth-root-authentication-method=normal", "--skip-test-db", "--force")
         settings = {"user": getpass.getuser(), "bind_address": "127.0.0.1", "port": self.port, "server_id": self.port, "socket": self.directory / "socket", "loose_mysqlx": 0, "log_bin": "binlog",
-                    "ssl_cert": self.certificate, "ssl_key": key, "default_time_zone": "+02:00", "character_set_server": "utf8mb4", **settings}
+                    "loose_log_slave_updates": 1, "ssl_cert": self.certificate, "ssl_key": key, "default_time_zone": "+02:00", "character_set_server": "utf8mb4", **settings}
         self.command = [program, *common, *(f"--{name.replace('_', '-')}={value}" for name, value in settings.items())]
         self.start()
         self.sql(f"SET sql_log_bin = 0; CREATE USER cdc IDENTIFIED BY '{PASSWORD}'")
@@ -52,7 +52,7 @@ class MySql(contextlib.AbstractContextManager):
     @classmethod
     def ready(cls, flavor, **settings):
         server = cls(flavor, binlog_format="ROW", binlog_row_metadata="FULL", **settings)
-        server.sql("SET sql_log_bin = 0; GRANT SELECT, LOCK TABLES, REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
+        server.sql("SET sql_log_bin = 0; GRANT SELECT, RELOAD, PROCESS, REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
         return server
 
     def __exit__(self, *_):

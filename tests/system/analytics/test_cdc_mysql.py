@@ -3,6 +3,8 @@ import json
 import os
 import random
 import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from waiting import wait_until
@@ -40,9 +42,9 @@ def summary(database, table="t"):
 
 def test_log_and_snapshot_give_the_same_values_over_tls(server, service, database):
     own = {"mysql": {"vector(2)": ("STRING_TO_VECTOR('[1.5,2]')",) * 2},
-           "mariadb": {"uuid": ("'123e4567-e89b-12d3-a456-426655440000'", "'a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11'"), "inet6": ("'2001:db8::'", "'::ffff:1.2.3.4'"), "inet4": ("'10.0.0.0'",) * 2}}
+           "mariadb": {"uuid": ("'123e4567-e89b-12d3-a456-426655440000'", "'a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11'"), "inet6": ("'2001:db8::'", "'2001:db8:0:1:2:3:4:5'"), "inet4": ("'10.0.0.0'",) * 2}}
     types = own[server.flavor] | TYPES | {
-        "time(2)": ("'-00:00:01.25'", "'-00:00:00.01'"), "time(3)": ("'-838:59:58.999'", "'1:2:3.4'"), "timestamp(4) null": ("'2026-01-02 03:04:05.1'", 0), "year": (0, 2000), "float": (1.2345678, 16777215), "float(7,2)": (1.23, -5), "double(9,2)": (0.07, 1),
+        "time(2)": ("'-00:00:01.25'", "'-00:00:00.01'"), "time(3)": ("'-838:59:58.999'", "'1:2:3.4'"), "timestamp(4) null": ("'2026-01-02 03:04:05.1'", 0), "set('','a')": (3, 1), "year": (0, 2000), "float": (1.2345678, 16777215), "float(7,2)": (1.23, -5), "double(9,2)": (0.07, 1),
         "enum('é','a,b') charset latin1": ("'é'", "'invalid'"), "char(2) charset utf16": ("'😀'", "''"), "bigint unsigned": (2 ** 64 - 1, 0), "date": ("'2026-00-05'", "'0000-00-00'"),
         "json": ("JSON_ARRAY(0.10, -7, 1e100, DATE '2026-01-02')", "JSON_OBJECT('a', REPEAT('x', 70000))"),
     }
@@ -114,6 +116,7 @@ def test_topic_ends_equal_to_the_table(database, statements, expected):
     ("SET binlog_row_image = MINIMAL; UPDATE t SET n = 2", "binlog_row_image"),
     ("SET binlog_format = STATEMENT; UPDATE t SET n = 2", "binlog_format"),
     ("SET GLOBAL binlog_row_metadata = MINIMAL; UPDATE t SET n = 2; SET GLOBAL binlog_row_metadata = FULL", "binlog_row_metadata"),
+    ("ALTER TABLE t CHANGE id ID int; UPDATE t SET n = 2; ALTER TABLE t CHANGE ID id int", "key of table"),
     ("DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY) SELECT 1 id", "dropped"),
     ("ALTER TABLE t DROP PRIMARY KEY, ADD PRIMARY KEY (n)", "key of table"),
 ], ids=lambda it: it.split()[-1])
@@ -226,3 +229,23 @@ def test_is_the_source_of_a_pipeline(database, pipelines):
     database.sql("INSERT INTO t VALUES (2)")
     written(pipelines, name, 2)
     assert [json.loads(it.value()) for it in database.service.broker.consume(database.name)] == [{"id": 1}, {"id": 2}]
+
+
+@pytest.mark.slow
+def test_snapshot_is_consistent_among_overlapping_transactions_and_aborts_none(database):
+    def write():
+        while not done.is_set():
+            database.sql("BEGIN; INSERT INTO u VALUES (); DO SLEEP(0.1); INSERT INTO t VALUES (); COMMIT")
+
+    database.sql("CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY); CREATE TABLE u LIKE t")
+    with ThreadPoolExecutor(8) as pool:
+        done = threading.Event()
+        writers = [pool.submit(write) for _ in range(8)]
+        try:
+            database.capture("t,u")
+        finally:
+            done.set()
+    assert [it.exception() for it in writers] == [None] * 8
+    first, second = database.changes("t"), database.changes("u")
+    assert [op for op, _ in first] == [op for op, _ in second]
+    assert sorted((row["id"],) for _, row in first) == database.sql("SELECT id FROM t ORDER BY id")

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use tailwater_analytics_api::{ErrorPolicy, JobStatus, SourceStatus};
 use tailwater_client::Record;
 use tailwater_jobs::{
-    InputPartition, Inputs, Outputs, Processed, Processor, ProcessorContext, RequestHandler,
+    InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
+    RequestHandler,
 };
 
 use super::binlog::Binlog;
@@ -30,6 +31,7 @@ use crate::job_type::settings;
 use crate::recovery::{Stage, StoredState, WARNINGS_MAX, gap};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
 const PREPARED_MAX: usize = 1000;
 
 pub(crate) struct Capture {
@@ -41,6 +43,8 @@ pub(crate) struct Capture {
     described: BTreeMap<u64, (String, Rc<TableMap>)>,
     rows: Option<Rows>,
     snapshot: Option<Snapshot>,
+    /// The time of the next attempt at a snapshot, and why the last one has failed.
+    postponed: Option<(Instant, String)>,
     position: Position,
     stored: StoredState<Position, BTreeMap<String, TableState>>,
     files: Vec<Coordinates>,
@@ -59,6 +63,7 @@ impl Capture {
             described: BTreeMap::new(),
             rows: None,
             snapshot: None,
+            postponed: None,
             position: Position::default(),
             stored: StoredState::new(),
             files: Vec::new(),
@@ -69,8 +74,23 @@ impl Capture {
     /// Starts a snapshot of the tables that need one, unless one is in progress.
     fn request_snapshot(&mut self) -> Result<()> {
         let unread = self.tables.unread();
-        if self.snapshot.is_none() && !unread.is_empty() {
-            let snapshot = Snapshot::open(&self.endpoint, &unread, self.tables.allows_cascades)?;
+        if self.snapshot.is_none()
+            && !unread.is_empty()
+            && self
+                .postponed
+                .as_ref()
+                .is_none_or(|it| Instant::now() >= it.0)
+        {
+            self.postponed = None;
+            let snapshot =
+                match Snapshot::open(&self.endpoint, &unread, self.tables.allows_cascades) {
+                    // The stream continues meanwhile.
+                    Err(JobError::Unavailable(reason)) if !self.position.server.is_empty() => {
+                        self.postponed = Some((Instant::now() + SNAPSHOT_RETRY_DELAY, reason));
+                        return Ok(());
+                    }
+                    other => other?,
+                };
             if self.position.server.is_empty() {
                 self.position = snapshot.point.clone();
             }
@@ -143,7 +163,7 @@ impl Capture {
         let mut connection = Connection::open(&self.endpoint)?;
         server::locate(&mut connection, &mut self.position)?;
         Binlog::open(connection, self.replica_id, &self.position)
-            .map(Stream::new)
+            .map(|it| Stream::new(it, self.tables.collations.clone()))
             .map_err(failed)
     }
 
@@ -272,8 +292,7 @@ impl Capture {
     fn complete(&mut self, xid: &str, is_committed: bool) {
         let (names, cause) = match self.position.prepared.remove(xid) {
             Some(names) if !is_committed => (names, "a prepared XA transaction was rolled back"),
-            // On MySQL, the snapshot's lock has waited for it.
-            None if is_committed && self.tables.control.is_mariadb => (
+            None if is_committed => (
                 self.tables.states.keys().cloned().collect(),
                 "an XA transaction from before the snapshot was committed",
             ),
@@ -385,7 +404,10 @@ impl Processor for Capture {
         let source = status.source.insert(SourceStatus {
             position: Some(self.stored.position.coordinates.packed()),
             snapshot: self.snapshot.as_ref().map(Snapshot::progress).or(waiting),
-            warnings: warnings.take(WARNINGS_MAX).collect(),
+            warnings: warnings
+                .take(WARNINGS_MAX)
+                .chain(self.postponed.clone().map(|it| it.1))
+                .collect(),
             ..SourceStatus::default()
         });
         server::measure(&self.files, source);

@@ -44,17 +44,17 @@ impl Variables {
     }
 
     /// Returns the statements that make the server log all changes in full.
-    pub(super) fn fixes(&self, connection: &mut Connection) -> Result<Vec<String>> {
+    pub(super) fn fixes(&self, is_mariadb: bool) -> Vec<String> {
         let mut fixes = Vec::new();
-        // MariaDB's default is not to log what it replicates, which matters only on a replica.
-        let may_replicate = !connection.is_mariadb
-            || self.get("wsrep_on") == "ON"
-            || connection.query_one::<2>("SHOW GLOBAL STATUS LIKE 'Slaves_running'")?[1] != "0";
-        let options = ["log_bin", "log_replica_updates", "log_slave_updates"];
-        if let Some(option) = options
-            .iter()
-            .take(if may_replicate { options.len() } else { 1 })
-            .find(|it| self.get(it) == "OFF")
+        // Any server can become a replica while the job runs.
+        let replicated = if self.get("log_replica_updates").is_empty() {
+            "log_slave_updates"
+        } else {
+            "log_replica_updates"
+        };
+        for option in ["log_bin", replicated]
+            .into_iter()
+            .filter(|it| self.get(it) == "OFF")
         {
             fixes.push(format!(
                 "-- add {option} to the server's option file, and restart it"
@@ -67,14 +67,14 @@ impl Variables {
             ("binlog_row_value_options", ""),
         ] {
             if ![value, ""].contains(&self.get(name)) {
-                fixes.push(match connection.is_mariadb {
+                fixes.push(match is_mariadb {
                     true => format!("SET GLOBAL {name} = '{value}'; -- also in the option file; then reconnect the applications"),
                     false if name == "binlog_row_metadata" => format!("SET PERSIST {name} = '{value}';"),
                     false => format!("SET PERSIST {name} = '{value}'; -- then reconnect the applications"),
                 });
             }
         }
-        Ok(fixes)
+        fixes
     }
 }
 

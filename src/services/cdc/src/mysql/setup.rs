@@ -8,7 +8,7 @@ use mysql_common::packets::{BinlogDumpFlags, ComBinlogDump};
 use tailwater_analytics_api::CdcSpec;
 use tailwater_jobs::JobError;
 
-use super::connection::{Connection, error_code, failed, identifier, literal, serialized};
+use super::connection::{Connection, error_code, failed, literal, serialized};
 use super::server::{self, Variables};
 use super::{catalog, statements};
 use crate::Result;
@@ -48,14 +48,19 @@ fn missing_grants(
     {
         grants.insert("REPLICATION SLAVE, REPLICATION CLIENT ON *.*".to_owned());
     }
-    for name in &cdc.tables {
-        let (table, database) = (catalog::quoted(name), identifier(catalog::split(name).0));
-        if is_denied(connection.try_query::<0>(&format!("SELECT * FROM {table} LIMIT 0")))? {
-            grants.insert(format!("SELECT ON {table}"));
+    for table in cdc.tables.iter().map(|it| catalog::quoted(it)) {
+        for attempt in [
+            format!("SELECT * FROM {table} LIMIT 0"),
+            format!("SHOW CREATE TABLE {table}"),
+        ] {
+            grants.extend(
+                is_denied(connection.try_query::<0>(&attempt))?
+                    .then(|| format!("SELECT ON {table}")),
+            );
         }
-        if !connection.is_mariadb && !may_lock(connection, catalog::split(name).0)? {
-            grants.insert(format!("LOCK TABLES ON {database}.*"));
-        }
+    }
+    if !connection.is_mariadb && !may_lock(connection)? {
+        grants.insert("RELOAD, PROCESS ON *.*".to_owned());
     }
     let [account] = connection.query_one("SELECT current_user()")?;
     let (user, host) = account.rsplit_once('@').unwrap_or_default();
@@ -66,31 +71,20 @@ fn missing_grants(
 }
 
 /// Reads the grants, because an attempt would make writers wait.
-fn may_lock(connection: &mut Connection, database: &str) -> Result<bool> {
-    for [grant] in connection.query("SHOW GRANTS")? {
-        let Some((privileges, (pattern, _))) = grant
-            .split_once(" ON ")
-            .and_then(|it| Some((it.0, it.1.split_once(".* TO ")?)))
-        else {
-            continue;
-        };
-        let matches = format!(
-            "SELECT {} LIKE {}",
-            literal(database),
-            literal(&pattern.trim_matches('`').replace('*', "%"))
-        );
-        if (privileges.contains("LOCK TABLES") || privileges.contains("ALL PRIVILEGES"))
-            && connection.query_one::<1>(&matches)? == ["1"]
-        {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+fn may_lock(connection: &mut Connection) -> Result<bool> {
+    let grants = connection.query("SHOW GRANTS")?;
+    let has = |privilege| {
+        grants.iter().any(|[it]| {
+            it.split_once(" ON *.* ")
+                .is_some_and(|it| it.0.contains(privilege))
+        })
+    };
+    Ok(has("ALL PRIVILEGES") || has("PROCESS") && (has("RELOAD") || has("FLUSH_TABLES")))
 }
 
 /// Returns the statements that make the server log all changes of the tables.
 pub(super) fn log_fixes(connection: &mut Connection, cdc: &CdcSpec) -> Result<Vec<String>> {
-    let mut fixes = Variables::load(connection)?.fixes(connection)?;
+    let mut fixes = Variables::load(connection)?.fixes(connection.is_mariadb);
     if fixes.is_empty() {
         let [_, _, included, excluded, _] = server::binlog_status(connection)?;
         for database in BTreeSet::from_iter(cdc.tables.iter().map(|it| catalog::split(it).0)) {
@@ -133,7 +127,7 @@ pub(super) fn require(fixes: &[String]) -> Result<()> {
     match fixes {
         [] => Ok(()),
         _ => Err(JobError::Invalid(format!(
-            "database server is not ready: run these statements as an administrator, and try again\n{}",
+            "database server is not ready, or lacks a table: run these statements as an administrator, and try again\n{}",
             fixes.join("\n")
         ))),
     }
@@ -150,7 +144,7 @@ pub(crate) fn prepare(endpoint: &Endpoint, cdc: &CdcSpec) -> Result<()> {
     }
     require(
         &[
-            variables.fixes(connection)?,
+            variables.fixes(connection.is_mariadb),
             missing_grants(endpoint, connection, cdc)?,
         ]
         .concat(),

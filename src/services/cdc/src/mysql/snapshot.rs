@@ -40,14 +40,24 @@ pub(super) struct Snapshot {
     rows: u64,
 }
 
-/// Keeps the tables from being written until the connection is dropped, or has been idle for ten seconds.
-fn lock(endpoint: &Endpoint, names: &[String]) -> Result<Connection> {
-    let (mut connection, locks) = (
-        Connection::open(endpoint)?,
-        Vec::from_iter(names.iter().map(|it| quoted(it) + " READ")),
-    );
+/// Keeps transactions from committing until the connection is dropped, or has been idle for ten seconds.
+///
+/// Unlike table locks, the global one neither waits for open transactions nor deadlocks with them. But all users of a table then
+/// wait for its running queries, even after a timeout.
+fn lock(endpoint: &Endpoint) -> Result<Connection> {
+    let mut connection = Connection::open(endpoint)?;
+    let slow = "SELECT id FROM information_schema.PROCESSLIST WHERE command IN ('Query', 'Execute') AND info IS NOT NULL AND state <> 'User lock' AND time >= 2 LIMIT 1";
+    if let Some([id]) = connection.query(slow)?.pop() {
+        return Err(JobError::Unavailable(format!(
+            "the snapshot waits for the end of a long statement in MySQL's connection {id}"
+        )));
+    }
     connection.execute("SET wait_timeout = 10")?;
-    connection.execute(&format!("LOCK TABLES {}", locks.join(", "))).map_err(|error| JobError::Unavailable(format!("a snapshot needs a moment in which no transaction is writing to its tables: {error}")))?;
+    connection
+        .execute("FLUSH TABLES WITH READ LOCK")
+        .map_err(|error| {
+            JobError::Unavailable(format!("the snapshot cannot take its lock: {error}"))
+        })?;
     Ok(connection)
 }
 
@@ -64,7 +74,7 @@ impl Snapshot {
         connection.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")?;
         // MariaDB reports the point of a snapshot by itself.
         let locked = (!connection.is_mariadb)
-            .then(|| lock(endpoint, names))
+            .then(|| lock(endpoint))
             .transpose()?;
         connection.execute("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")?;
         let (point, mut order) = (server::current_position(&mut connection)?, Vec::new());

@@ -63,7 +63,8 @@ fn count(tokens: &[String], phrase: &str) -> usize {
         .count()
 }
 
-const HARMLESS_CLAUSES: [&str; 3] = [
+const HARMLESS_CLAUSES: [&str; 4] = [
+    "ENGINE|STATS_PERSISTENT|STATS_AUTO_RECALC|STATS_SAMPLE_PAGES|ENCRYPTION|ENCRYPTED|COMPRESSION|PAGE_COMPRESSED|TABLESPACE|MAX_ROWS|AVG_ROW_LENGTH|CHECKSUM",
     "ADD|DROP|RENAME INDEX|KEY|UNIQUE|FULLTEXT|SPATIAL|CONSTRAINT|FOREIGN|CHECK",
     "ADD|REORGANIZE|COALESCE|REBUILD|OPTIMIZE|ANALYZE|CHECK PARTITION",
     "ALTER|ALGORITHM|LOCK|FORCE|COMMENT|AUTO_INCREMENT|ROW_FORMAT|KEY_BLOCK_SIZE|DEFAULT|CHARACTER|CHARSET|COLLATE|ENABLE|DISABLE|PARTITION|REMOVE",
@@ -76,7 +77,11 @@ pub(super) fn has_cascade(definition: &str) -> bool {
 
 /// Returns the labels in the declaration of an ENUM or SET.
 pub(super) fn strings(text: &str) -> Vec<String> {
-    tokens(text, SqlMode::empty())
+    strings_in(&tokens(text, SqlMode::empty()))
+}
+
+fn strings_in(tokens: &[String]) -> Vec<String> {
+    tokens
         .iter()
         .filter(|it| it.starts_with('\''))
         .map(|it| unquoted(it).replace(r"\\", r"\"))
@@ -147,7 +152,11 @@ impl Statement {
             &self.tokens,
             "INSERT|UPDATE|DELETE|REPLACE|SELECT|WITH|DO|CALL",
         ) else {
-            return false;
+            return after(
+                skip(&self.tokens, &["CREATE", "OR REPLACE", "TEMPORARY"]),
+                "TABLE",
+            )
+            .is_some_and(|it| count(it, "SELECT") > 0);
         };
         // Hosted servers write their heartbeats this way.
         !self
@@ -158,7 +167,7 @@ impl Statement {
 
     /// Splits off the name of a table.
     fn name<'a>(&self, tokens: &'a [String]) -> (String, &'a [String]) {
-        match tokens {
+        match skip(tokens, &["."]) {
             [database, dot, table, rest @ ..] if dot == "." => {
                 (format!("{}.{}", unquoted(database), unquoted(table)), rest)
             }
@@ -236,16 +245,18 @@ impl Statement {
             target.key.contains(&word(0)),
             has("AS|SERIAL|AUTO_INCREMENT"),
         );
-        if has("PRIMARY")
+        // Table options need no commas between them.
+        let leaves_innodb =
+            !starts("ADD|MODIFY|CHANGE|DROP|RENAME|ALTER") && has("ENGINE") && !has("InnoDB");
+        if leaves_innodb
+            || starts("REORGANIZE") && has("VALUES IN")
+            || has("PRIMARY")
             || has("SYSTEM VERSIONING")
             || starts("DROP PARTITION")
             || has(CASCADE) && !target.allows_cascades
         {
             return Effect::Rewrite;
-        } else if clause.is_empty()
-            || HARMLESS_CLAUSES.into_iter().any(starts)
-            || starts("ENGINE") && has("InnoDB")
-        {
+        } else if clause.is_empty() || HARMLESS_CLAUSES.into_iter().any(starts) {
             return Effect::None;
         }
         let keeps_values = match &*clause[0].to_uppercase() {
@@ -253,27 +264,35 @@ impl Statement {
                 !is_computed
                     && !has("NOT NULL")
                     && count(clause, "DEFAULT") == count(clause, "DEFAULT NULL")
-                    && !target.columns.contains_key(&word(0))
+                    && count(clause, "TIMESTAMP") <= count(clause, "NULL")
+                    && !(0..rest.len()).any(|it| {
+                        (it == 0 || rest[it - 1] == ",") && target.columns.contains_key(&word(it))
+                    })
             }
             "DROP" => !is_key,
             "RENAME" => false,
-            "CHANGE" if word(0) != word(1) => false,
+            "CHANGE"
+                if rest.first().map(|it| unquoted(it)) != rest.get(1).map(|it| unquoted(it)) =>
+            {
+                false
+            }
             verb @ ("MODIFY" | "CHANGE") => {
-                let family = match &*word(1 + usize::from(verb == "CHANGE")) {
-                    "tinyint" | "smallint" | "mediumint" | "int" | "integer" | "bigint" => {
-                        Some(Family::Integer)
+                let known = target.columns.get(&word(0)).copied();
+                let is_same = match (known, &*word(1 + usize::from(verb == "CHANGE"))) {
+                    (
+                        Some(Family::Integer),
+                        "tinyint" | "smallint" | "mediumint" | "int" | "integer" | "bigint",
+                    ) => true,
+                    (
+                        Some(Family::Text),
+                        "varchar" | "tinytext" | "text" | "mediumtext" | "longtext",
+                    ) => !has("BINARY"),
+                    (Some(Family::Enum { labels, .. }), "enum") => {
+                        strings_in(rest).get(..labels).map(Family::of_labels) == known
                     }
-                    "varchar" | "tinytext" | "text" | "mediumtext" | "longtext"
-                        if !has("BINARY") =>
-                    {
-                        Some(Family::Text)
-                    }
-                    "enum" => Some(Family::Enum),
-                    _ => None,
+                    _ => false,
                 };
-                self.is_strict
-                    && !is_computed
-                    && family.is_some_and(|it| target.columns.get(&word(0)) == Some(&it))
+                self.is_strict && !is_computed && is_same
             }
             _ => return Effect::Rewrite,
         };
@@ -294,6 +313,7 @@ mod tests {
         let columns = BTreeMap::from([
             ("id".to_owned(), Family::Integer),
             ("s".to_owned(), Family::Text),
+            ("e".to_owned(), Family::of_labels(&["a".to_owned()])),
         ]);
         let target = Target {
             name: "d.t",
@@ -308,12 +328,14 @@ mod tests {
                 &[
                     "TRUNCATE other.t",
                     "TRUNCATE T",
+                    "ALTER TABLE t STATS_PERSISTENT=1",
+                    "ALTER TABLE t MODIFY e enum('a','b')",
                     "DROP TEMPORARY TABLE t",
                     "CREATE TABLE u LIKE t",
                     "CREATE TABLE IF NOT EXISTS t (a int)",
                     "DROP DATABASE t",
                     "ALTER TABLE t ADD n decimal(4,1) DEFAULT NULL COMMENT 'it\\'s, NOT NULL', DROP s",
-                    "ALTER TABLE t CHANGE s `S` text, ADD INDEX (id, s), ALGORITHM=COPY",
+                    "ALTER TABLE t CHANGE s `s` text, ADD INDEX (id, s), ALGORITHM=COPY",
                     "/*!40000 ALTER TABLE `t` DISABLE KEYS */",
                     "ALTER TABLE u ADD t int NOT NULL",
                 ],
@@ -322,6 +344,7 @@ mod tests {
                 Effect::Truncate,
                 &[
                     "truncate t;",
+                    "TRUNCATE .t",
                     "/* x */ TRUNCATE -- y\n TABLE `d` . \"t\"",
                     "SET STATEMENT a=1 FOR /*!50000 TRUNCATE t*/",
                 ],
@@ -333,12 +356,18 @@ mod tests {
                     "ALTER TABLE t DROP s, ADD s text",
                     "ALTER TABLE t CHANGE s z text",
                     "ALTER TABLE t MODIFY s int",
+                    "ALTER TABLE t MODIFY e enum('A')",
+                    "ALTER TABLE t ADD (a int, s int)",
+                    "ALTER TABLE t ADD at timestamp",
                 ],
             ),
             (
                 Effect::Rewrite,
                 &[
                     "ALTER TABLE t DROP id",
+                    "ALTER TABLE t CHANGE id ID int",
+                    "ALTER TABLE t COMMENT='' ENGINE=BLACKHOLE",
+                    "ALTER TABLE t REORGANIZE PARTITION p INTO (PARTITION p VALUES IN (1))",
                     "RENAME TABLE t TO old, new TO t",
                     "ALTER TABLE t DROP PARTITION p",
                     "ALTER TABLE u EXCHANGE PARTITION p WITH TABLE t",

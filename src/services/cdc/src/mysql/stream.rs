@@ -5,17 +5,18 @@ use std::io;
 use std::time::Instant;
 
 use bytes::Bytes;
-use mysql_common::binlog::consts::{EventFlags, EventType, StatusVarKey};
+use mysql_common::binlog::consts::{EventFlags, EventType};
 use mysql_common::binlog::events::{AnonymousGtidEvent, GtidEvent, QueryEvent, StatusVarVal};
 use mysql_common::constants::SqlMode;
 use mysql_common::io::ParseBuf;
 use uuid::Uuid;
 
 use super::binlog::{Binlog, Event, inflate};
+use super::catalog::Collations;
 use super::connection::malformed;
 use super::statements::Statement;
 use super::table_map::{TableMap, is_set};
-use super::types::Cell;
+use super::types::{Cell, similar_encoding};
 use crate::envelope::Change;
 
 /// MariaDB's own types of events.
@@ -154,16 +155,18 @@ pub(super) struct Stream {
     pub(super) transaction: Transaction,
     /// The start of the last event.
     pub(super) event_offset: u64,
+    collations: Collations,
     is_open: bool,
     is_ending: bool,
 }
 
 impl Stream {
-    pub(super) fn new(binlog: Binlog) -> Self {
+    pub(super) fn new(binlog: Binlog, collations: Collations) -> Self {
         Self {
             binlog,
             transaction: Transaction::default(),
             event_offset: 0,
+            collations,
             is_open: false,
             is_ending: false,
         }
@@ -256,10 +259,30 @@ impl Stream {
 
     fn query(&mut self, event: &Event) -> io::Result<Message> {
         let (query, transaction) = (event.parse::<QueryEvent<'_>>()?, &mut self.transaction);
-        let text = match event.header.event_type_raw() {
-            QUERY_COMPRESSED => String::from_utf8_lossy(&inflate(query.query_raw())?).into_owned(),
-            _ => query.query().into_owned(),
+        let bytes = match event.header.event_type_raw() {
+            QUERY_COMPRESSED => inflate(query.query_raw())?,
+            _ => event.body.slice_ref(query.query_raw()),
         };
+        let (mut mode, mut encoding) = (SqlMode::empty(), None);
+        for variable in query.status_vars().iter() {
+            match variable.get_value() {
+                Ok(StatusVarVal::SqlMode(flags)) => mode = flags.get(),
+                // The statements that the server generates are UTF-8 in any case.
+                Ok(StatusVarVal::Charset { charset_client, .. })
+                    if str::from_utf8(&bytes).is_err() =>
+                {
+                    encoding = self
+                        .collations
+                        .get(&charset_client)
+                        .and_then(|it| similar_encoding(it))
+                }
+                _ => {}
+            }
+        }
+        let text = encoding
+            .unwrap_or(encoding_rs::UTF_8)
+            .decode_without_bom_handling(&bytes)
+            .0;
         let (verb, xid) = text
             .strip_prefix("XA ")
             .and_then(|it| it.split_once(' '))
@@ -278,20 +301,7 @@ impl Stream {
                 is_committed: verb == "COMMIT",
             },
             _ if text.starts_with("ROLLBACK") => Message::Rollback,
-            _ => {
-                let mode = query
-                    .status_vars()
-                    .get_status_var(StatusVarKey::SqlMode)
-                    .and_then(|it| match it.get_value() {
-                        Ok(StatusVarVal::SqlMode(mode)) => Some(mode.get()),
-                        _ => None,
-                    });
-                Message::Statement(Statement::new(
-                    &text,
-                    &query.schema(),
-                    mode.unwrap_or(SqlMode::empty()),
-                ))
-            }
+            _ => Message::Statement(Statement::new(&text, &query.schema(), mode)),
         })
     }
 }

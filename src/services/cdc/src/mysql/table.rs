@@ -75,7 +75,7 @@ impl Origin<'_> {
     }
 }
 
-/// The name of a key column in lower case, and what decides the form of its values.
+/// The name of a key column, and what decides the form of its values.
 pub(super) type KeyColumn = (String, Family, String);
 
 /// The writer of a table with one set of columns.
@@ -126,8 +126,12 @@ impl TableWriter {
                 forms[index].map_or(Family::Text, |_| definition.columns[index].kind.family()),
             );
             (
-                name.to_lowercase(),
-                family,
+                name.clone(),
+                if let Family::Enum { .. } = family {
+                    Family::Text
+                } else {
+                    family
+                },
                 schema
                     .name
                     .iter()
@@ -178,17 +182,14 @@ impl TableWriter {
         only_removals: bool,
         outputs: &mut Outputs,
     ) -> Result<(), String> {
+        let keeps_key = matches!(change, Change::Update(Some(old), new) if self.definition.key.iter().all(|it| old.get(*it) == new.get(*it)));
         let converted = match change {
-            Change::Insert(_) if only_removals => return Ok(()),
-            Change::Update(Some(old), new)
-                if only_removals
-                    && self
-                        .definition
-                        .key
-                        .iter()
-                        .all(|it| old.get(*it) == new.get(*it)) =>
-            {
+            _ if only_removals && (keeps_key || matches!(change, Change::Insert(_))) => {
                 return Ok(());
+            }
+            // It may correct a row that was skipped.
+            Change::Update(Some(old), new) if keeps_key => {
+                Change::Update(self.row(old).ok(), self.row(new)?)
             }
             Change::Read(row) => Change::Read(self.row(row)?),
             Change::Insert(row) => Change::Insert(self.row(row)?),

@@ -55,7 +55,7 @@ pub(super) struct Tables {
     pub(super) allows_cascades: bool,
     ignores_case: bool,
     connector: &'static str,
-    collations: Collations,
+    pub(super) collations: Collations,
     format: Format,
     writers: BTreeMap<String, TableWriter>,
     /// The last description in the log, with its bytes.
@@ -193,7 +193,8 @@ impl Tables {
                 .iter()
                 .filter(|it| it.1.stage != Stage::Pending)
                 .map(|(name, state)| {
-                    let key = Vec::from_iter(state.key.iter().flatten().map(|it| it.0.clone()));
+                    let key =
+                        Vec::from_iter(state.key.iter().flatten().map(|it| it.0.to_lowercase()));
                     (
                         name.clone(),
                         statement.effect(&Target {

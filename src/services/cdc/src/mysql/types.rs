@@ -35,10 +35,25 @@ pub(super) struct Definition {
 pub(super) enum Family {
     Integer,
     Text,
-    Enum,
+    /// Further labels may follow these.
+    Enum {
+        labels: usize,
+        checksum: u32,
+    },
     Uuid,
     Inet,
     Other,
+}
+
+impl Family {
+    pub(super) fn of_labels(labels: &[String]) -> Self {
+        let mut crc = flate2::Crc::new();
+        crc.update(labels.join("\0").as_bytes());
+        Self::Enum {
+            labels: labels.len(),
+            checksum: crc.sum(),
+        }
+    }
 }
 
 /// A column's type. Those of times have the number of fractional digits.
@@ -66,7 +81,16 @@ pub(super) enum Kind {
     Inet,
 }
 
+/// Returns a character set's encoding, unless the server maps some characters differently.
 pub(super) fn encoding(charset: &str) -> Option<&'static Encoding> {
+    let differs = matches!(
+        charset,
+        "big5" | "cp866" | "eucjpms" | "gb2312" | "greek" | "hebrew" | "koi8u" | "sjis" | "ujis"
+    );
+    similar_encoding(charset).filter(|_| !differs)
+}
+
+pub(super) fn similar_encoding(charset: &str) -> Option<&'static Encoding> {
     let label = match charset {
         "utf8mb4" | "utf8mb3" | "ascii" | "binary" => "utf-8",
         "ucs2" | "utf16" => "utf-16be",
@@ -139,7 +163,7 @@ impl Kind {
         match self {
             Self::Integer { .. } => Family::Integer,
             Self::Text(_) => Family::Text,
-            Self::Enum(_) => Family::Enum,
+            Self::Enum(labels) => Family::of_labels(labels),
             Self::Uuid => Family::Uuid,
             Self::Inet => Family::Inet,
             _ => Family::Other,
@@ -224,6 +248,15 @@ impl Kind {
             Self::Bits(_) | Self::Binary | Self::Point | Self::Geometry | Self::Vector => {
                 Some(hex::encode(bytes).into())
             }
+            // The server does not follow RFC 5952.
+            Self::Inet => Some(
+                str::from_utf8(bytes)
+                    .ok()?
+                    .parse::<std::net::IpAddr>()
+                    .ok()?
+                    .to_string()
+                    .into(),
+            ),
             _ => str::from_utf8(bytes).ok().map(Into::into),
         }
     }

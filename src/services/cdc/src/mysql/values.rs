@@ -92,7 +92,8 @@ impl Storage {
                     .iter()
                     .enumerate()
                     .filter(|it| is_set(&bits, it.0))
-                    .map(|it| it.1.as_str()),
+                    .map(|it| it.1.as_str())
+                    .skip_while(|it| it.is_empty()),
             )
             .join(","),
             (Kind::Binary | Kind::Uuid | Kind::Inet, Value::Bytes(mut bytes))
