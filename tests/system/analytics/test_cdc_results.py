@@ -36,6 +36,22 @@ UNLOGGED_CHANGES = {
     "prepared": (PARTITIONED, "CREATE TABLE {0}2 (LIKE {0}); ALTER TABLE {0} ATTACH PARTITION {0}2 DEFAULT", ""),
     "emptied": (PARTITIONED, "TRUNCATE {0}", "t"),
 }
+TYPED = """CREATE TYPE {0}_e AS ENUM ('a', 'NULL', '', '{{', '[', ' "(,\\'); CREATE DOMAIN {0}_d AS {0}_e[]; CREATE TYPE {0}_r AS RANGE (subtype = {0}_e);
+    CREATE TYPE {0}_c AS (n int, e {0}_e, d {0}_d, r {0}_r, m {0}_r_multirange); CREATE TABLE {0} (id int PRIMARY KEY, v {0}_%s); INSERT INTO {0} VALUES (1)"""
+TYPO = "ALTER TYPE {0}_e ADD VALUE 'typo'; COMMIT; UPDATE {0} SET v = %s; ALTER TYPE {0}_e RENAME VALUE 'typo' TO 'b'"
+HIDDEN_CHANGES = {
+    "typo": (TYPED % "e", TYPO % "'typo'", "ur"),
+    "nested_typo": (TYPED % "c[]", TYPO % "ARRAY['(,,{{typo}},,)'::{0}_c]", "ur"),
+    "bound_typo": (TYPED % "r_multirange", TYPO % "'{{[a,typo)}}'", "ur"),
+    "in_domain": (TYPED % "d", "ALTER TYPE {0}_e RENAME VALUE 'a' TO 'b'", "r"),
+    "narrowed": (TYPED % "c", "ALTER TYPE {0}_c DROP ATTRIBUTE n", "r"),
+    "widened": (TYPED % "c[]", "ALTER TYPE {0}_c ADD ATTRIBUTE x int", "r"),
+    "readded": (PLAIN, "ALTER TABLE {0} ADD n int; UPDATE {0} SET n = 5; ALTER TABLE {0} DROP n; ALTER TABLE {0} ADD n int", "ur"),
+    "ungenerated": (PLAIN + "; ALTER TABLE {0} ADD g int GENERATED ALWAYS AS (id * 2) STORED", "ALTER TABLE {0} ALTER g DROP EXPRESSION", "r"),
+    "new_column": (PLAIN, "ALTER TABLE {0} DROP v, ADD n int; UPDATE {0} SET n = 5", "u"),
+    "new_label": (TYPED % "c[]", """ALTER TYPE {0}_e ADD VALUE 'b' BEFORE 'a'; COMMIT; UPDATE {0} SET v = '(,,"[0:0][1:2]={{{{a,NULL}}}}",empty,{{}})'::{0}_c ||
+        ARRAY(SELECT (1, e, ARRAY[e], {0}_r(e, NULL), {0}_r_multirange({0}_r(e, e, '[]')))::{0}_c FROM unnest(enum_range(NULL::{0}_e)) e)""", "u"),
+}
 
 
 @pytest.fixture(scope="module")
@@ -45,20 +61,22 @@ def service(new_service, lakehouse):
     return service.start()
 
 
+@pytest.mark.parametrize("changes", [UNLOGGED_CHANGES, pytest.param(HIDDEN_CHANGES, marks=pytest.mark.slow)], ids=["plain", "hidden"])
 @pytest.mark.parametrize("is_paused", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_reads_a_table_again_after_a_change_that_is_not_logged(broker, database, is_paused):
-    database.sql(";".join(it[0].format(name) for name, it in UNLOGGED_CHANGES.items()))
-    database.capture(",".join(f"public.{it}" for it in UNLOGGED_CHANGES), "--encoding", "schemaless-json")
+def test_reads_a_table_again_after_a_change_that_is_not_logged(broker, database, is_paused, changes):
+    database.sql(";".join(it[0].format(name) for name, it in changes.items()))
+    database.capture(",".join(f"public.{it}" for it in changes), "--encoding", "schemaless-json")
     if is_paused:
         database.command("pause")
         wait_until("the slot is free", lambda: database.sql("SELECT active FROM pg_replication_slots WHERE database = current_database()") == [(False,)])
-    database.sql(";".join(it[1].format(name) for name, it in UNLOGGED_CHANGES.items()))
+    database.sql(";".join(it[1].format(name) for name, it in changes.items()))
     if is_paused:
         database.command("resume")
     database.command("status", "--wait")
-    events = {name: [json.loads(it.value()) for it in broker.consume(database.topic(name))] for name in UNLOGGED_CHANGES}
-    assert {name: "".join(it["op"] for it in each[1:]) for name, each in events.items()} == {name: it[2] for name, it in UNLOGGED_CHANGES.items()}
-    for name, each in events.items():
+    events = {name: [json.loads(it.value()) for it in broker.consume(database.topic(name))] for name in changes}
+    assert {name: "".join(it["op"] for it in each[1:]) for name, each in events.items()} == {name: it[2] for name, it in changes.items()}
+    # Composite values are text in the topic, and objects in `to_json`.
+    for name, each in events.items() if changes is UNLOGGED_CHANGES else ():
         rows = {}
         for event in each:
             rows = rows | {event["after"]["id"]: (event["after"],)} if event["after"] else {}
@@ -148,12 +166,64 @@ def test_latest_rejects_a_truncate_among_partitions(broker, queries, views):
     views.wait_for_state(views.create(sql=sql), "failed", "no order")
 
 
-def test_new_publication_owner_is_harmless(database):
+@pytest.mark.slow
+def test_new_publication_owner_hides_no_gap(database):
     database.sql(PLAIN.format("t"))
     database.capture("public.t")
-    database.sql(f"ALTER PUBLICATION tailwater_{database.name} OWNER TO postgres; UPDATE t SET v = 2", role="postgres")
-    database.command("resume")
-    assert [op for op, _ in database.changes("t")] == ["r", "u"]
+    alter = f"ALTER PUBLICATION tailwater_{database.name}"
+    database.sql(f"{alter} SET (publish = ''); DELETE FROM t; {alter} SET (publish = 'insert,update,delete,truncate'); {alter} OWNER TO postgres", role="postgres")
+    database.wait_for_failure("missed changes")
+    database.command("snapshot", "--all")
+    assert database.changes("t")[-1] == ("t", None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("encoding", ["json", "avro"])
+def test_merge_never_misreads_a_retyped_column(service, database, lake, encoding):
+    # The old value, the new one, and whether the column holds it.
+    cases = [("'John'::bytea", "'John'::text", False), ("'abcd'::text", "'abcd'::bytea", False), ("'{abcd}'::text[]", "'{abcd}'::bytea[]", False), ("1::int", "'2020-01-02'::date", False),
+             ("'x'::text", "'12.50'::numeric(5,2)", True), ("'x'::text", "'0.00000001'::numeric", True), ("'x'::text", "'2020-01-02'::date", True),
+             ("now()::timestamp", "extract(epoch FROM now())::bigint", False), ("'(1,2)'::point", "'x'::text", False)]
+    # With Avro, the registry rejects most of the later changes.
+    cases = {f"t{index}": (Delta(lake), *it) for index, it in enumerate(cases[:5] if encoding == "avro" else cases)}
+    database.sql(";".join(f"CREATE TABLE {name} AS SELECT 1 AS id, {it[1]} AS v; ALTER TABLE {name} ADD PRIMARY KEY (id)" for name, it in cases.items()))
+    database.capture(",".join(f"public.{it}" for it in cases), "--encoding", encoding)
+    for name, (table, _, new, fits) in cases.items():
+        lake.caught_up(lake.create(database.topic(name), [table], mode="merge"))
+        database.sql(f"ALTER TABLE {name} ALTER v TYPE {new.split('::')[1]} USING {new}")
+        database.command("status", "--wait")
+        if fits:
+            assert lake.caught_up([table])[0].select("id", "v") == database.sql(f"SELECT id, v::text FROM {name}")
+        else:
+            service.wait_for_state("sinks", table.name, "failed", "its type has changed")
+    for name, hint in ("t0", "v=string"), ("t1", "v=binary"):
+        [table] = lake.caught_up(lake.create(database.topic(name), [Delta(lake)], mode="merge", types=[hint]))
+        assert table.select("id", "v") == database.sql(f"TABLE {name}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("encoding", ["json", "avro"])
+def test_latest_reports_a_placeholder_that_it_reads(database, queries, views, encoding):
+    database.sql(f"CREATE TABLE t (id int PRIMARY KEY, z text, body text); INSERT INTO t VALUES (1, '', {LARGE_TEXT})")
+    database.capture("public.t", "--encoding", encoding)
+    database.sql(f"UPDATE t SET z = '{UNCHANGED}'")
+    database.command("status", "--wait")
+    row, table = "payload.after" if encoding == "json" else "after", f"latest('{database.topic('t')}')"
+    for item in "*", row, f"{row}['body']", f"length({row}.body) AS n":
+        assert b"REPLICA IDENTITY FULL" in queries.query(sql := f"SELECT {item} FROM {table}").body
+    assert "REPLICA IDENTITY FULL" in views.caught_up(views.create(sql=sql))["warning"]
+    database.cli.run("query", "--follow", "--max-rows", "3", sql, status=1, says="REPLICA IDENTITY FULL")
+    assert queries.rows(other := f"SELECT {row}.z AS z FROM {table}") == [[UNCHANGED]]
+    assert not views.caught_up(views.create(sql=other))["warning"]
+
+
+@pytest.mark.slow
+def test_merge_of_a_recreated_topic_asks_for_a_new_table(broker, service, lake):
+    broker.produce(topic := broker.topic(), [change("c", id=1)])
+    [table] = lake.caught_up(lake.create(topic, [Delta(lake)], mode="merge"))
+    broker.delete_topic(topic)
+    broker.topic(name=topic)
+    service.wait_for_state("sinks", table.name, "failed", "create a new one with a new or empty table")
 
 
 def test_failed_and_paused_captures_have_metrics(service, database):

@@ -15,8 +15,10 @@ from system.analytics.console import sign_in
 SECRETS = {
     "pin": "hunter0", "database.password": "hunter1 &", "aws.secret.access.key": "hunter2", "connection.uri": "mongodb://app:hunter3;@x@db:1/?w=1", "url": "jdbc:sqlserver://db;password={a;hunter4};user=app",
     "producer.override.sasl.jaas.config": 'Plain required password="hunter5";', "oracle": "jdbc:oracle:thin:app/hunter6@db", "headers": "Authorization: Bearer hunter7", "json": '{"private_key": "a hunter8"}',
+    "ampersand": "jdbc:sqlserver://h;password=qz&hunter;x=1", "space": "jdbc:sqlserver://h;password=qz hunter;x=1", "digits": "postgres://u:12;hunter@h", "slash": "mongodb://u:pa/hunter@h",
+    "bare": "https://hunterA@h", "query": "https://h/?key=hunterB", "session": "Cookie: a=b; c=hunter", "password.primary": "hunterC",
 }
-PUBLIC = {"name": "mongo", "connector.class": "Mongo", "key.converter": "Json", "jdbc": "jdbc:sqlserver://db:1433;user=a@b", "other.password": "${file:/a:b}", "transforms.mask.replacement": MASK, "oauth.token.url": "https://id:1/a@b"}
+PUBLIC = {"name": "mongo", "connector.class": "Mongo", "key.converter": "Json", "jdbc": "jdbc:sqlserver://db:1433;user=a", "other.password": "${file:/a:b}", "transforms.mask.replacement": MASK, "oauth.token.url": "https://id/a@b"}
 CONFIG = {**SECRETS, **PUBLIC}
 TRACE = "Exception: hunter0, hunter1%20%26, hunter3;@x, hunter5\nCaused by: no route to https://u:hunter9@host"
 REBALANCE = 409, {"error_code": 409, "message": "stale configuration"}
@@ -118,6 +120,19 @@ def test_mask_never_replaces_a_secret(server, call, method):
     assert [it[2] for it in server.requests if it[0] != "GET"] == [{**CONFIG, "pin": "new"}]
 
 
+def test_stored_secret_goes_to_no_other_destination(server, call):
+    shown, path = call("GET", "/connectors/mongo/config").ok(), "/connectors/mongo/config"
+    for change in ({"host": "evil"}, {"connector.class": "Other"}, {"jdbc": "evil"}, {"target": "https://evil"}):
+        config = shown | change
+        for request in [("PUT", f"/connector-plugins/{config['connector.class']}/config/validate", config), ("PUT", path, config), ("PATCH", path, config), ("PATCH", path, change)]:
+            call(*request).rejected(400, "may send secrets elsewhere")
+    call("PATCH", path, {"jdbc": None}).rejected(400, "may send secrets elsewhere")
+    allowed = [{"tasks.max": "2"}, {**SECRETS, "host": "new"}]
+    for change in allowed:
+        call("PATCH", path, change).ok()
+    assert [it[2] for it in server.requests if it[0] != "GET"] == allowed
+
+
 def test_commands_report_a_failed_task_and_compare_secrets(broker, service):
     cli, file = broker.cli, broker.work / "cluster.yaml"
     flags = ["--analytics-url", service.url, "-F", broker.properties(service.root), "-b", broker.sasl_bootstrap]
@@ -180,7 +195,7 @@ def test_console_manages_both_kinds(broker, service, server, routes, call):
     page = visitor.get("/connectors")
     assert all(it in page for it in (">stopped<", ">failed<", ">Mongo<", ">tailwater.IcebergSink<"))
     assert "table.include.list" in visitor.get("/connector-class?name=tailwater.MySqlSource")
-    assert "may quote a message" in (page := visitor.get("/connector?name=mongo")) and "no route" not in page and "hunter" not in page
+    assert "--console-messages" in (page := visitor.get("/connector?name=mongo")) and "no route" not in page and "hunter" not in page
     visitor.change("edit-connector", name="mongo", config=json.dumps({**call("GET", "/connectors/mongo/config").ok(), "pin": "hunter10"}))
     assert server.requests[-1][2] == {**CONFIG, "pin": "hunter10"} and "hunter" not in service.log.read_text()
     routes["GET /connectors?expand=info&expand=status"] = 503, b""

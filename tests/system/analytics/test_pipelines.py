@@ -85,7 +85,7 @@ def test_upserted_table_equals_its_source(cli, pipelines, database, encoding):
     for column in TYPES if encoding == "avro" else ():
         if column != (field := re.sub(r"\W", "_", column)):
             database.sql(f'ALTER TABLE copy RENAME "{column}" TO {field}')
-    as_text = [f"public.types.{it}" for it in ("time", "time(3)", "time(0)", "timetz", "timestamp", "timestamp(3)", "interval", "bit(1)", "bit(10)", "varbit(20)", "point", "hstore", "money")]
+    as_text = [f"public.types.{it}" for it in ("timetz", "timestamp", "timestamp(3)", "interval", "bit(1)", "bit(10)", "varbit(20)", "point", "hstore", "money")]
     name = pipelines.create(source=database_source(database, "types", text_columns=as_text, encoding=encoding), output=postgres_output(database, "copy", mode="upsert"))
     for statement in ["SELECT", f"UPDATE types SET text = {LARGE_TEXT} WHERE id = 1; UPDATE types SET integer = 5; UPDATE types SET id = 9 WHERE id = 2; DELETE FROM types WHERE id = 3", None, "TRUNCATE types"]:
         if statement:

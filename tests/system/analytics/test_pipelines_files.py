@@ -2,6 +2,7 @@
 import contextlib
 import os
 import shutil
+import subprocess
 import time
 
 import pytest
@@ -108,3 +109,33 @@ def test_no_files_and_too_many_are_reported(broker, pipelines, tmp_path):
     for number in range(1001):
         (tmp_path / f"{number}.log").touch()
     pipelines.wait_for_state(name, "retrying", "more than 1000 files")
+
+
+# Shell commands, each with the lines that are read after it, and the last warning. `put LINE FILE` appends.
+EMPTY = ("put 1 a.log", "1"), ("mv a.log a.log.1; : >a.log; put 2 a.log.1", "2")
+HISTORIES = {
+    "dated names": (("put 1 a.log", "1"), ("put 2 a.log; mv a.log a.01-01.log; put 3 a.log; mv a.log a.01-02.log; put 4 a.log", "234"), None),
+    "other names": (("put 1 a.log", "1"), ("mv a.log a.older; put 2 a.old; put 3 a.log", "3"), "rotated to a.old "),
+    "link": (("put 1 b; ln -s b a.log", "1"), ("put 2 c; put 3 d; ln -sf d a.log", "3"), "was linked"),
+    "link to a series": (("put 1 1.x; ln -s 1.x a.log", "1"), ("put 2 1.x", "2"), ("put 3 2.x; put 4 3.x; ln -sf 3.x a.log", "34"), "was linked"),
+    "empty and truncated": (*EMPTY, ("put 3 a.log; : >a.log; put 4 a.log.1", "4"), "without growing"),
+    "empty and recreated": (*EMPTY, ("put 3 a.log; rm a.log; put 4 a.log", "4"), "a.log was truncated or removed"),
+    "late line removed": (*EMPTY, ("put 3 a.log.1; rm a.log.1; put 4 a.log", "4"), "a.log.1 was truncated or removed"),
+    "header": (("put 1 a.log", "1"), ("for n in 2 3; do put $n a.log; cp -p a.log a.log.$n; echo 1 >a.log; done; put 4 a.log", "21314"), None),
+    "slow copy": (*EMPTY, ("put 3 a.log; cp -p a.log a.log.2", "3"), (": >a.log; put 4 a.log", "4"), None),
+    "hole": (("put 1 a.log", "1"), ("cp -p a.log a.log.1; : >a.log; truncate -s 9M a.log; put 2 a.log", "2"), None),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("history", HISTORIES)
+def test_changes_during_a_pause_are_read_or_reported(broker, pipelines, tmp_path, history):
+    (*steps, says), topic, expected = HISTORIES[history], broker.topic(), ""
+    name = pipelines.create(source={"file": {"path": f"{tmp_path}/a.log"}}, output={"topic": topic}, on_error="skip")
+    for commands, lines in steps:
+        pipelines.request("POST", f"/{name}/pause").ok()
+        subprocess.run(["sh", "-ec", f'put() {{ echo $1 >>$2; touch -d "$1 minutes" $2; }}; {commands}'], cwd=tmp_path, check=True)
+        pipelines.request("POST", f"/{name}/resume").ok()
+        warning = written(pipelines, name, len(expected := expected + lines))["warning"]
+    assert [it.value().decode() for it in broker.consume(topic)] == list(expected)
+    assert says in warning if says else warning is None

@@ -48,8 +48,12 @@ def test_secrets_reach_only_their_servers(broker, service, pipelines, cleanup, t
         ("may not read", {"source": {"file": {"path": "/proc/self/environ"}}}),
         ("--analytics-source-dirs", {"source": {"file": {"path": "/etc/passwd"}}}),
         ("https://", {"output": {"webhook": {"url": "http://192.0.2.1", "headers_secret": "headers"}}}),
-        ("without credentials", {"output": {"webhook": {"url": "https://u:hunter2@localhost"}}}),
+        ("contains a credential", {"output": {"webhook": {"url": "https://localhost/?token=hunter2"}}}),
+        ("contains a credential", {"source": {"http": {"url": "https://localhost/?api_key=hunter2"}}}),
+        ("without credentials", {"output": {"webhook": {"url": "https://hunter2@localhost"}}}),
+        ("contains a credential", {"output": {"webhook": {"url": "https://u:hunter2@localhost"}}}),
         ("must not have a password", {"output": {"postgres": {"url": "postgres://u:hunter2@localhost/d", "table": "s.t"}}}),
+        ("from 1 to 60000", {"source": {"http": {"url": server.url, "timeout_ms": 60001}}}),
         ("step 2", {"steps": [{"jq": "."}, {"jq": "("}]}),
         ("at most 8", {"steps": [{"jq": "."}] * 9}),
     ]:
@@ -63,3 +67,30 @@ def test_output_logs_in_to_another_cluster(broker, service, pipelines):
     broker.properties(broker.user(unique("remote"), f"topic:{topic}=write", "transactional-id:tailwater-pipeline-*=write"), service.secrets / "remote")
     written(pipelines, pipelines.create(source=GENERATOR, output={"kafka": {"bootstrap": broker.sasl_bootstrap, "topic": topic, "config_secret": "remote"}}), 1)
     assert [it.value() for it in broker.consume(topic)] == [b"0"]
+
+
+@pytest.mark.slow
+def test_target_of_a_linked_secret_is_not_read(broker, service, pipelines, tmp_path):
+    (tmp_path / "key").write_text("hunter2\n")
+    (service.secrets / "linked").symlink_to(tmp_path / "key")
+    pipelines.wait_for_state(pipelines.create(source={"file": {"path": f"{tmp_path}/*"}}, output={"topic": broker.topic()}), "retrying", "may not read")
+
+
+@pytest.mark.slow
+def test_pipeline_runs_only_while_its_owner_has_alter(broker, cli, pipelines, tmp_path):
+    topic, name, path = broker.topic(), unique("own"), tmp_path / "log"
+    owner = broker.user(name, "topic:*=all", "transactional-id:*=all", "cluster=alter")
+    path.write_text("1\n")
+    pipelines.post(name, owner, source={"file": {"path": str(path)}}, output={"topic": topic}).ok(201)
+    written(pipelines, name, 1)
+    cli.run("acls", "deny", name, "alter", "cluster")
+    pipelines.wait_for_state(name, "retrying", "Alter on the cluster")
+    with path.open("a") as file:
+        file.write("2\n")
+    written(pipelines, pipelines.create(source={"file": {"path": str(path)}}, output={"topic": broker.topic()}), 2)
+    assert len(broker.consume(topic)) == 1
+    cli.run("acls", "remove", name, "alter", "cluster", "-y")
+    cli.run("acls", "allow", name, "alter", "cluster")
+    written(pipelines, name, 2)
+    pipelines.wait(name, lambda status: status["state"] == "running")
+    assert [it.value() for it in broker.consume(topic)] == [b"1", b"2"]

@@ -290,6 +290,11 @@ impl<O: JobOptions> Jobs<O> {
         self.output
             .print(&COLUMNS[..LIST_COLUMNS], rows.collect())?;
         jobs.iter().for_each(warn_of_source);
+        for job in jobs {
+            if let (JobKind::Pipeline, Some(warning)) = (O::KIND, &job.status.warning) {
+                notice!("warning: {}: {warning}", job.spec.name);
+            }
+        }
         jobs.iter().for_each(warn_of_error);
         Ok(())
     }

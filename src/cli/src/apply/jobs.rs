@@ -63,7 +63,7 @@ pub(super) fn parse(
             Ok(spec) => specs.push(spec),
             Err(error) => problems.push(Problem::new(
                 &[kind.plural(), &name],
-                format!("{kind} {name}: {error}"),
+                format!("{kind} {name}: {error:#}"),
             )),
         }
     }

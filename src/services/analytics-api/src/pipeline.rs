@@ -123,7 +123,7 @@ pub struct HttpSource {
     /// The secret with the CAs of the server's certificate, in PEM. The default is the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_secret: Option<String>,
-    /// The time limit of a request. The default is 30 seconds.
+    /// The time limit of a request. The default is 30 seconds, and the maximum 60.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
 }
@@ -270,7 +270,7 @@ pub struct WebhookOutput {
     /// The secret with the CAs of the server's certificate, in PEM. The default is the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca_secret: Option<String>,
-    /// The time limit of a request. The default is 30 seconds.
+    /// The time limit of a request. The default is 30 seconds, and the maximum 60.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
 }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use serde::Deserialize as _;
 use serde::de::Error as _;
 use serde_json::{Value, json};
 
-use crate::{JobKind, JobOutput, JobSpec};
+use crate::{JobKind, JobOutput, JobSpec, PipelineOutput, PipelineSource, PipelineStep};
 
 /// The values of a [`JobSpec`] except its name, by keys such as `topic`, `partition_by` and `vectors.model`.
 pub type JobSettings = BTreeMap<String, Value>;
@@ -19,6 +20,17 @@ const COMMON_KEYS: [&str; 5] = [
     "credentials_secret",
 ];
 
+/// Parses a nested setting by itself, so that an error names it.
+fn check_pipeline_part(key: &str, value: &Value) -> serde_json::Result<()> {
+    let parsed = match key {
+        "source" => PipelineSource::deserialize(value).map(drop),
+        "steps" => Vec::<PipelineStep>::deserialize(value).map(drop),
+        "output" => PipelineOutput::deserialize(value).map(drop),
+        _ => Ok(()),
+    };
+    parsed.map_err(|error| serde_json::Error::custom(format!("in `{key}`: {error}")))
+}
+
 impl JobSpec {
     /// Creates a spec from flat settings. Absent ones have their defaults.
     ///
@@ -31,6 +43,9 @@ impl JobSpec {
     ) -> serde_json::Result<Self> {
         let (mut spec, mut output) = (json!({ "name": name }), json!({}));
         for (key, value) in settings {
+            if kind == JobKind::Pipeline {
+                check_pipeline_part(&key, &value)?;
+            }
             match key.split_once('.') {
                 Some((parent, _)) if output.get(parent).is_some_and(|value| !value.is_object()) => {
                     return Err(serde_json::Error::custom(format!(

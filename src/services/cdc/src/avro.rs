@@ -11,7 +11,7 @@ use crate::schema::{DECIMAL, Datum, PRECISION, Schema, Type};
 const DEFAULT_PRECISION: u32 = 64;
 
 /// Replaces the characters that a name cannot have. Those of other scripts stay distinct.
-fn valid_name(name: &str) -> String {
+pub(crate) fn valid_name(name: &str) -> String {
     let mut valid = String::from(if name.starts_with(|it: char| it.is_ascii_digit()) {
         "_"
     } else {

@@ -44,7 +44,11 @@ impl Endpoint {
                 && url.fragment().is_none()
         };
         let Some(url) = Url::parse(spec.url()).ok().filter(is_complete) else {
-            let path = if syntax.has_database { "/DATABASE" } else { "" };
+            let path = if syntax.has_database {
+                "/DATABASE"
+            } else {
+                "; the database is part of the name of each table"
+            };
             return invalid(&format!(
                 "expected {}://USER@HOST[:PORT]{path}",
                 syntax.schemes[0]

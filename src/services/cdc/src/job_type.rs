@@ -104,6 +104,8 @@ impl Captures {
             "`keep_slot` is only for PostgreSQL, and `ignore_cascades` only for MySQL"
         } else if cdc.tables.is_empty() || !cdc.tables.iter().all(|it| it.contains('.')) {
             "name each table with its schema, such as public.orders, or in MySQL with its database"
+        } else if cdc.tables.iter().any(|it| it.ends_with('*')) {
+            "patterns are not supported: name each table"
         } else if cdc.encoding == ChangeEncoding::Avro && !self.has_registry {
             "the encoding avro needs a schema registry, and this service has none"
         } else {

@@ -10,7 +10,7 @@ use tailwater_analytics_api::{
 use tailwater_jobs::JobDirectory;
 
 use crate::VERSION;
-use crate::messages::{ConnectError, Result};
+use crate::messages::{ConnectError, Result, reword};
 
 /// A built-in connector, with the status that its job last reported.
 pub(crate) struct BuiltIn {
@@ -73,7 +73,7 @@ impl BuiltIn {
         let mut status =
             json!({"state": state, "worker_id": worker.unwrap_or_default(), "version": VERSION});
         if let Some(trace) = trace {
-            status["trace"] = trace.into();
+            status["trace"] = reword(&trace).into();
         }
         status
     }

@@ -231,8 +231,12 @@ impl<'a> Forwarded<'a> {
                 if classes::is_built_in(&class) {
                     return Err(classes::changed(self.name));
                 }
-                config.retain(|key, _| body.get(key).is_some());
+                // Omitting a secret keeps it, as sending its mask does.
+                for (key, value) in config.iter_mut().filter(|it| body.get(it.0).is_none()) {
+                    *value = self.masker.property(key, value);
+                }
                 self.unmask(&class, &mut config)?;
+                config.retain(|key, _| body.get(key).is_some());
                 config
                     .into_iter()
                     .for_each(|(key, value)| body[key] = value.into());

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::LazyLock;
 
-use regex::Regex;
 use serde_json::Value;
 use tailwater_analytics_api::{CONNECTOR_CLASS, ConnectorConfig};
+use tailwater_jobs::secret_patterns::{REFERENCE, embedded_secrets, is_secret_key};
 use tailwater_schema::rest::escape;
 
 use crate::messages::{ConnectError, Result};
@@ -15,43 +14,25 @@ pub(crate) const MASK: &str = "********";
 /// With more secrets than this in one connector, its messages are hidden instead of searched.
 const SECRETS_MAX: usize = 256;
 
-/// The ends of names that denote a secret.
-const WORDS: &str = r"pass(?:word|wd|phrase)|pwd|secret|token|credentials?|signature|(?:api|access|account|private|secret|sas|keystore|encryption|license)[._-]?key";
+/// Parts of the names of properties that decide who receives a secret.
+const DESTINATION_WORDS: &str = "account addr auth bootstrap broker class cluster connection contact domain driver dsn endpoint \
+    factory host instance .ip jdbc node partner port protocol proxy region sasl seed server site socket ssl tls trust uri url";
 
-fn regex(pattern: &str) -> Regex {
-    Regex::new(pattern).expect("the pattern is a valid constant")
-}
-
-static SECRET_KEY: LazyLock<Regex> = LazyLock::new(|| {
-    regex(&format!(
-        r"(?i)(?:{WORDS}|[._]pass|jaas\.config|user\.info|keyfile|authorization|license)(?:[._-](?:json|base64|value|pem))?$"
-    ))
-});
-/// A reference to a config provider (KIP-297).
-static REFERENCE: LazyLock<Regex> = LazyLock::new(|| regex(r"^\$\{[^{}:]+:[^{}]+\}$"));
-/// A secret inside a text. Each alternative captures it in one group.
-static EMBEDDED: LazyLock<Regex> = LazyLock::new(|| {
-    let forms = [
-        // Digits before a semicolon are a port, as in SQL Server's URLs.
-        r"://(?:\$\{[^{}\s]*\}|[^\s/:;$]*):(\d*[^\s/;\d][^\s/]*|\d+)@",
-        r"jdbc:oracle:[a-z]+:[^\s/@]+/(\S+)@",
-        r#"authorization["']?\s*[:=]\s*["']?(?:bearer |basic |token )?([^\s"',|]+)"#,
-        &format!(
-            r#"(?:(?:{WORDS}|[?&]sig)(?: *= *|"\s*:\s*)|-(?:key|token): *)(?:"((?:[^"\\]|\\.)+)"|'([^']+)'|(\{{(?:[^}}]|\}}\}})+\}}|[^\s;&"']+))"#
-        ),
-    ];
-    regex(&format!("(?i){}", forms.join("|")))
-});
-
-/// Returns the positions of passwords in URLs, connection strings, headers and JSON.
-pub(crate) fn embedded_secrets(text: &str) -> Vec<Range<usize>> {
-    let found = EMBEDDED
-        .captures_iter(text)
-        .filter_map(|it| it.iter().skip(1).flatten().next());
-    found
-        .filter(|it| !REFERENCE.is_match(it.as_str()))
-        .map(|it| it.range())
-        .collect()
+/// Returns a property that is added, changed or removed, and may direct secrets elsewhere.
+fn changed_destination<'a>(
+    old: &'a ConnectorConfig,
+    new: &'a ConnectorConfig,
+) -> Option<&'a String> {
+    let is_destination = |(key, value): &(&String, &String)| {
+        let key = key.to_lowercase();
+        value.contains("://")
+            || !key.ends_with("password") && DESTINATION_WORDS.split(' ').any(|it| key.contains(it))
+    };
+    let mut changed = old
+        .iter()
+        .chain(new)
+        .filter(|it| old.get(it.0) != new.get(it.0));
+    changed.find(is_destination).map(|it| it.0)
 }
 
 /// Replaces ranges, which may overlap, with masks.
@@ -107,7 +88,7 @@ impl Masker {
 
     fn ranges(&self, key: &str, value: &str) -> Vec<Range<usize>> {
         let is_secret = self.password_keys.contains(key)
-            || SECRET_KEY.is_match(key) && value.parse::<bool>().is_err();
+            || is_secret_key(key) && value.parse::<bool>().is_err();
         match is_secret && !REFERENCE.is_match(value) {
             true => std::iter::once(0..value.len()).collect(),
             false => embedded_secrets(value),
@@ -170,17 +151,20 @@ impl Masker {
         }
     }
 
-    /// Replaces each value that equals the masked form of the stored one with that. Fails if a mask would remain as a secret.
+    /// Replaces each value that equals the masked form of the stored one with that. Fails if a mask would remain as a secret,
+    /// or if a stored secret would go to another class or destination.
     pub(crate) fn restore(
         &self,
         config: &mut ConnectorConfig,
         stored: Option<&ConnectorConfig>,
     ) -> Result<()> {
-        for (key, value) in config {
+        let mut restored = Vec::new();
+        for (key, value) in config.iter_mut() {
             if let Some(old) = stored
                 .and_then(|it| it.get(key))
                 .filter(|it| self.property(key, it) == *value)
             {
+                restored.extend((value != old).then(|| key.clone()));
                 value.clone_from(old);
             } else if self
                 .ranges(key, value)
@@ -192,6 +176,12 @@ impl Masker {
                 )));
             }
         }
-        Ok(())
+        match stored.and_then(|it| changed_destination(it, config)) {
+            Some(key) if !restored.is_empty() => Err(ConnectError::invalid(format!(
+                "{key} has changed, which may send secrets elsewhere: send the real value of {}",
+                restored.join(", ")
+            ))),
+            _ => Ok(()),
+        }
     }
 }

@@ -43,9 +43,28 @@ impl ConnectError {
     }
 }
 
+/// Replaces the flags that a job's message recommends with a connector's properties.
+pub(crate) fn reword(message: &str) -> String {
+    const PROPERTIES: [(&str, &str); 8] = [
+        ("--on-error to skip or dead-letter", "errors.tolerance=all"),
+        ("--on-error to skip", "errors.tolerance=all"),
+        ("--on-error skip", "errors.tolerance=all"),
+        ("--ignore-cascades", "ignore.cascades=true"),
+        ("--text-columns ", "column.text.list="),
+        ("--credentials-secret", "kafka.credentials"),
+        ("--partition-by", "partition.by"),
+        ("--schema-mode", "schema.mode"),
+    ];
+    PROPERTIES
+        .iter()
+        .fold(message.to_owned(), |text, (flag, property)| {
+            text.replace(flag, property)
+        })
+}
+
 impl From<JobError> for ConnectError {
     fn from(error: JobError) -> Self {
-        let message = error.to_string();
+        let message = reword(&error.to_string());
         match error {
             // Clients take 404 for a missing connector, and this is a missing topic.
             JobError::NotFound(_) => Self::invalid(message),

@@ -87,7 +87,12 @@ async fn list(call: Call) -> Result<Reply> {
             .run(&call.caller, move |it| forwarded::list(it, &fields))
             .await?;
     }
-    for one in BuiltIn::all(&call.jobs).await? {
+    let mut built_in = BuiltIn::all(&call.jobs).await?;
+    if call.has("expand", "status") {
+        let jobs = built_in.iter_mut().map(|it| &mut it.job).collect();
+        call.jobs.refresh_sources(jobs).await;
+    }
+    for one in built_in {
         let name = &one.connector.name;
         if all
             .insert(
@@ -157,7 +162,10 @@ async fn connector(Path((name, rest)): Path<(String, String)>, call: Call) -> Re
             },
         );
     };
-    if let Some(found) = BuiltIn::find(&call.jobs, &name).await? {
+    if let Some(mut found) = BuiltIn::find(&call.jobs, &name).await? {
+        if endpoint == Endpoint::Status {
+            call.jobs.refresh_sources(vec![&mut found.job]).await;
+        }
         return Box::pin(call.handle(&found, endpoint)).await;
     }
     let rest = match endpoint {

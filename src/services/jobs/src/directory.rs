@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot};
 use uuid::Uuid;
 
 use crate::processing::supervisor::Request;
-use crate::routes::JobRequest;
+use crate::request::{JobRequest, OFFSETS_TIMEOUT};
 use crate::state::ClusterState;
 use crate::{JobError, JobRuntime};
 
@@ -98,6 +98,24 @@ impl JobDirectory {
     /// Deletes a job for `caller`, with the checks and errors of the HTTP API.
     pub async fn delete(&self, caller: &Caller, kind: JobKind, name: &str) -> Result<(), JobError> {
         Box::pin(self.request(caller, kind).await?.delete(name)).await
+    }
+
+    /// Adds what their databases report now to the statuses of `jobs`, within a few seconds and without checking any permission.
+    pub async fn refresh_sources(&self, jobs: Vec<&mut Job>) {
+        let Some(runtime) = self.runtime.get().and_then(Weak::upgrade) else {
+            return;
+        };
+        let mut requests = Vec::new();
+        for job in jobs {
+            let kind = job.spec.kind();
+            if job.spec.capture().is_some()
+                && let Some(stored) = runtime.state().find(kind, &job.spec.name)
+            {
+                requests.push(runtime.processor_type(kind).refresh(stored.id, job));
+            }
+        }
+        let _ =
+            tokio::time::timeout(OFFSETS_TIMEOUT, futures_util::future::join_all(requests)).await;
     }
 
     pub(crate) fn register_worker(&self, id: Uuid, requests: mpsc::Sender<Request>) {

@@ -1,7 +1,7 @@
 //! The runtime of everything that runs continuously: sinks, indexes, transforms and views (docs/jobs.md).
 //!
 //! Definitions, assignments, heartbeats and statuses are records in one compacted topic (`log`), from which every instance
-//! builds the same `state`. `routes` changes the definitions. The `scheduler` claims jobs and starts a `runner` for each,
+//! builds the same `state`. A `request` changes the definitions. The `scheduler` claims jobs and starts a `runner` for each,
 //! which logs in as the owner (`login`) and passes each of its `topics` to a [`JobWriter`] (`session`).
 //!
 //! Assignment only prevents wasted work. Exactly-once delivery rests on [`JobWriter::commit`] alone, so it holds even if two
@@ -29,10 +29,12 @@ mod login;
 mod metrics;
 mod peers;
 mod processing;
+mod request;
 mod routes;
 mod runner;
 mod runtime;
 mod scheduler;
+pub mod secret_patterns;
 mod secrets;
 mod session;
 mod state;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tailwater_analytics_api::JobSpec;
 use tailwater_client::{Client, Config, DelegationToken, SaslCredentials, Tokio};
-use tailwater_security::Scram;
+use tailwater_security::{Operation, Scram};
 use tokio::time::sleep;
 
 use crate::job_type::connect;
@@ -23,7 +23,22 @@ pub(crate) struct OwnerLogin {
     pub(crate) renew_at_ms: i64,
 }
 
+/// Returns whether a job's user needs `Alter` on the cluster. The user in a `credentials_secret` does not, and the service has no
+/// login with which to check that job's owner.
+pub(crate) fn needs_alter(runtime: &JobRuntime, spec: &JobSpec) -> bool {
+    runtime.authenticates() && spec.is_privileged() && spec.credentials_secret.is_none()
+}
+
 impl OwnerLogin {
+    /// Fails with [`JobError::Forbidden`] if the broker says that the user lacks `Alter` on the cluster.
+    pub(crate) async fn require_alter(&mut self) -> Result<(), JobError> {
+        let allowed = Box::pin(self.client.cluster_operations()).await?;
+        match allowed.contains(&Operation::Alter) {
+true => Ok(()),
+false => Err(JobError::Forbidden("the job's owner needs Alter on the cluster, because it uses the service's files, network or secrets".to_owned())),
+}
+    }
+
     pub(crate) async fn open(
         runtime: &JobRuntime,
         owner: &str,

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::counts::{CommitId, PendingCommits, RecordCounts};
-use crate::login::OwnerLogin;
+use crate::login::{OwnerLogin, needs_alter};
 use crate::processing::supervisor;
 use crate::session::{Session, forget_topic};
 use crate::state::{Report, StoredJob};
@@ -25,6 +25,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// The time between searches for the topics that a pattern matches.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between checks that a job's owner still has `Alter` on the cluster.
+const AUTHORIZATION_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum open sessions of one job, each with its own connections and buffers. Further topics wait in FIFO order.
 const SESSIONS_MAX: usize = 100;
 /// Maximum size of the partitions in a stored status, which must fit in a record.
@@ -263,10 +265,61 @@ impl Runner {
 
     async fn run(self: Arc<Self>) {
         tokio::select! {
-            () = self.run_topics() => {}
+            () = Box::pin(self.run_while_authorized()) => {}
             () = self.stop_requested().then(|()| sleep(STOP_TIMEOUT)) => {}
         }
         self.runtime.changed.notify_one();
+    }
+
+    /// Runs the job, but not while its owner lacks a necessary `Alter` on the cluster, which no request of the job would notice.
+    async fn run_while_authorized(self: &Arc<Self>) {
+        let (spec, mut login) = (&self.job.settings.spec, None);
+        if !needs_alter(&self.runtime, spec) {
+            return self.run_topics().await;
+        }
+        while !self.is_stopping() {
+            let error = match self.authorize(&mut login).await {
+                Err(error) => error,
+                Ok(()) => {
+                    lock(&self.states).clear();
+                    tokio::select! {
+                        () = self.run_topics() => return,
+                        error = self.revoked(&mut login) => error,
+                    }
+                }
+            };
+            if lock(&self.status).state == JobState::Failed {
+                return;
+            }
+            lock(&self.states).clear();
+            self.report_error(&spec.topic, &error);
+            let _ = timeout(AUTHORIZATION_INTERVAL, self.stop_requested()).await;
+        }
+    }
+
+    /// Completes when the owner has lost `Alter` on the cluster. An unreachable broker revokes nothing.
+    async fn revoked(&self, login: &mut Option<OwnerLogin>) -> JobError {
+        loop {
+            sleep(AUTHORIZATION_INTERVAL).await;
+            if let Err(error @ JobError::Forbidden(_)) = self.authorize(login).await {
+                return error;
+            }
+        }
+    }
+
+    async fn authorize(&self, login: &mut Option<OwnerLogin>) -> Result<(), JobError> {
+        let mut open = self.reuse_or_open(login.take()).await?;
+        open.require_alter().await?;
+        *login = Some(open);
+        Ok(())
+    }
+
+    async fn reuse_or_open(&self, login: Option<OwnerLogin>) -> Result<OwnerLogin, JobError> {
+        let (owner, spec) = (&self.job.definition.owner, &self.job.settings.spec);
+        match login.filter(|it| crate::now_ms() < it.renew_at_ms) {
+            Some(open) => Ok(open),
+            None => Box::pin(OwnerLogin::open(&self.runtime, owner, spec)).await,
+        }
     }
 
     async fn run_topics(self: &Arc<Self>) {
@@ -315,12 +368,8 @@ impl Runner {
         &self,
         login: &mut Option<OwnerLogin>,
     ) -> Result<BTreeSet<String>, JobError> {
-        let (owner, spec) = (&self.job.definition.owner, &self.job.settings.spec);
-        let mut open = match login.take().filter(|it| crate::now_ms() < it.renew_at_ms) {
-            Some(open) => open,
-            None => OwnerLogin::open(&self.runtime, owner, spec).await?,
-        };
-        let names = topics::resolve(&mut open.client, spec).await?;
+        let mut open = self.reuse_or_open(login.take()).await?;
+        let names = topics::resolve(&mut open.client, &self.job.settings.spec).await?;
         *login = Some(open);
         Ok(names)
     }

@@ -55,7 +55,15 @@ impl Secrets {
                 .canonicalize()
                 .is_ok_and(|it| path.starts_with(it))
         };
-        self.source_directories.iter().any(contains) && !self.directory.iter().any(contains)
+        // A secret can be a link to any file, so nothing is allowed if they cannot be listed.
+        let has_secret = |directory: &PathBuf| match directory.read_dir() {
+            Ok(mut secrets) => {
+                contains(directory)
+                    || secrets.any(|it| it.ok().is_none_or(|it| contains(&it.path())))
+            }
+            Err(error) => error.kind() != std::io::ErrorKind::NotFound,
+        };
+        self.source_directories.iter().any(contains) && !self.directory.iter().any(has_secret)
     }
 
     /// Returns the file of a secret.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tailwater_analytics_api::{JobSpec, JobState, JobStatus, PartitionProgress};
+use tailwater_analytics_api::{
+    JobOutput, JobSpec, JobState, JobStatus, PartitionProgress, SinkMode,
+};
 use tailwater_service::lock;
 use tailwater_source::{Offsets, Record, RecordChunk, SourceError, TopicReader, TopicSnapshot};
 use tokio::time::Instant;
@@ -67,8 +69,14 @@ impl<'a> Session<'a> {
             || buffer_id.is_some_and(|it| *it != topic.id)
         {
             let error = SourceError::Recreated(topic.name);
+            let table = match &spec.output {
+                JobOutput::Sink(sink) if sink.mode == SinkMode::Merge => {
+                    " with a new or empty table"
+                }
+                _ => "",
+            };
             return Err(JobError::Fatal(format!(
-                "{error}; delete this {} and create a new one",
+                "{error}; delete this {} and create a new one{table}",
                 spec.kind()
             )));
         }
@@ -275,9 +283,7 @@ impl<'a> Session<'a> {
                 .insert(chunk.partition, chunk.records[first.index].offset);
             self.counts.written += first.index as u64;
             let rejection = self.describe(&chunk, first);
-            let error = JobError::Fatal(format!(
-                "{rejection}; to get past it, set --on-error to skip or dead-letter"
-            ));
+            let error = JobError::Fatal(format!("{rejection}; {}", remedy(&self.context.spec)));
             return if is_divisible {
                 self.commit_and_fail(error).await
             } else {
@@ -426,4 +432,22 @@ pub(crate) fn set_end_offsets(
     status
         .partitions
         .sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+}
+
+/// Returns the advice for a record that the output has rejected.
+fn remedy(spec: &JobSpec) -> String {
+    const SKIP: &str = "set --on-error to skip or dead-letter";
+    if spec.pipeline().is_none() {
+        return format!("to get past it, {SKIP}");
+    }
+    let snapshot = spec.capture().map(|_| {
+        format!(
+            ", and then run `tailwater pipelines snapshot {} --all`",
+            spec.name
+        )
+    });
+    format!(
+        "buffered records keep their form when the source or the steps change, so make the destination accept it and resume the job, or correct the job and {SKIP} until those records have passed{}",
+        snapshot.unwrap_or_default()
+    )
 }

@@ -8,7 +8,7 @@ use tailwater_source::TopicSnapshot;
 use uuid::Uuid;
 
 use crate::dead_letters::start_producer;
-use crate::login::OwnerLogin;
+use crate::login::{OwnerLogin, needs_alter};
 use crate::processing::provision;
 use crate::{JobError, JobRuntime, log, topics};
 
@@ -113,6 +113,9 @@ pub(crate) async fn prepare(
         runtime.job_type(spec.kind()).validate(spec, caller).await?;
     }
     let mut login = Box::pin(OwnerLogin::open(runtime, owner, spec)).await?;
+    if needs_alter(runtime, spec) {
+        login.require_alter().await?;
+    }
     for topic in topics::selectors(spec).filter(|it| !it.contains('*')) {
         require(&mut login.client, topic, &[Operation::Read]).await?;
     }

@@ -212,9 +212,7 @@ impl RowDecoder {
             && !matches!(misfit, AppendError::Rejected(_))
             && let Some(reason) = schema.type_conflict(options.registry.as_ref(), record)?
         {
-            return Ok(Outcome::Rejected(format!(
-                "{reason}, because its type has changed in the source; merge into a new table, and choose the type with --type"
-            )));
+            return Ok(Outcome::Rejected(reason));
         }
         if schema.arrow().column_with_name(OVERFLOW).is_none() {
             // An existing table gets the column only for a record that it can then hold.

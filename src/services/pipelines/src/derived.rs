@@ -27,6 +27,7 @@ pub(crate) fn capture(spec: &JobSpec) -> Option<JobSpec> {
 /// Replaces the commands that a capture recommends with those of a pipeline.
 pub(crate) fn reword(message: &str) -> String {
     message
+        .replace("--text-columns ", "`text_columns` with ")
         .replace("tailwater cdc ", "tailwater pipelines ")
         .replace("--keep-slot`", "--source ...` with `keep_slot: true`")
 }

@@ -13,7 +13,8 @@ use url::Url;
 use crate::{Result, invalid};
 
 const TIMEOUT_MS: u64 = 30_000;
-const TIMEOUT_MS_MAX: u64 = 300_000;
+/// A job's status shows a hanging server only when the request times out.
+const TIMEOUT_MS_MAX: u64 = 60_000;
 
 pub(crate) struct HttpSettings<'a> {
     pub(crate) url: &'a str,

@@ -9,6 +9,7 @@ use tailwater_analytics_api::{
     ChangeEncoding, DecimalMode, Job, JobKind, JobOutput, JobSpec, PipelineOutput, PipelineSource,
     PipelineSpec, PipelineStep, StartPosition, TransformSpec,
 };
+use tailwater_jobs::secret_patterns::is_url_with_credential;
 use tailwater_jobs::{JobContext, JobError, JobType, JobWriter, Prepared, ProcessorType, Secrets};
 use tailwater_service::Caller;
 use uuid::Uuid;
@@ -61,9 +62,25 @@ fn check(spec: &JobSpec) -> Result<()> {
         {
             "precise decimals cannot be read without their schema: set `decimals: string`, or another encoding"
         }
+        (PipelineSource::Http(http), _) if is_url_with_credential(&http.url) => {
+            "the source's `url` contains a credential, which would be stored in a topic: send it with `headers_secret`"
+        }
+        (_, PipelineOutput::Webhook(hook))
+            if hook.url.as_deref().is_some_and(is_url_with_credential) =>
+        {
+            "the webhook's `url` contains a credential, which would be stored in a topic: use `url_secret` or `headers_secret`"
+        }
         _ => return Ok(()),
     };
     invalid(reason)
+}
+
+/// Makes a failed check a rejection, from which a client knows that the job is unchanged.
+fn as_rejection(error: JobError) -> JobError {
+    match error {
+        JobError::Unavailable(reason) => JobError::Invalid(reason),
+        other => other,
+    }
 }
 
 impl Pipelines {
@@ -146,10 +163,23 @@ impl ProcessorType for Pipelines {
         check(spec)?;
         let mut prepared = self.prepare_steps(spec, old.map(settings), caller).await?;
         let (source, secrets) = (settings(spec).source.clone(), self.secrets.clone());
-        on_thread(move || sources::open(&source, &secrets, Value::Null).map(drop)).await?;
+        on_thread(move || sources::open(&source, &secrets, Value::Null).map(drop))
+            .await
+            .map_err(as_rejection)?;
         // Other settings can be changed while the output is down.
         if old.is_none_or(|it| settings(it).output != settings(spec).output) {
-            self.validate(spec, caller).await?;
+            self.validate(spec, caller).await.map_err(as_rejection)?;
+        }
+        let output = &settings(spec).output;
+        if old.is_none()
+            && spec.capture().is_some()
+            && output.is_keyed()
+            && let PipelineOutput::Postgres(table) = output
+        {
+            let (table, secrets) = (table.clone(), self.secrets.clone());
+            on_thread(move || outputs::check_empty(&table, &secrets))
+                .await
+                .map_err(as_rejection)?;
         }
         if let (Some(mut job), Some(cdc)) = (derived::capture(spec), spec.capture_mut()) {
             let old = old.and_then(derived::capture);
@@ -157,7 +187,8 @@ impl ProcessorType for Pipelines {
                 .captures
                 .prepare(&mut job, old.as_ref(), caller)
                 .await
-                .map_err(derived::reword_error)?;
+                .map_err(derived::reword_error)
+                .map_err(as_rejection)?;
             prepared.plan = own.plan;
             prepared.records.extend(own.records);
             cdc.clone_from(job.capture().expect("a job keeps its kind"));
@@ -214,7 +245,7 @@ impl JobType for Pipelines {
             return self.sinks.validate(&sink, caller).await;
         }
         let (output, secrets) = (settings(spec).output.clone(), self.secrets.clone());
-        on_thread(move || outputs::open(&output, &secrets, None).map(drop)).await
+        on_thread(move || outputs::open(&output, None, &secrets, None).map(drop)).await
     }
 
     async fn open(&self, context: JobContext) -> Result<Box<dyn JobWriter>> {

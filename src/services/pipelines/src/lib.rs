@@ -46,6 +46,7 @@
 //! # Ok::<(), JobError>(())
 //! ```
 
+mod changes;
 mod derived;
 mod http;
 mod job_type;

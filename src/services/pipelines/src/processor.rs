@@ -13,6 +13,7 @@ use tailwater_jobs::{
 };
 use uuid::Uuid;
 
+use crate::changes::{ChangeCheck, REMEDY};
 use crate::derived::{self, reword_error, settings};
 use crate::{Item, Result, Source, sources};
 
@@ -48,6 +49,9 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
     };
     let steps = Steps {
         chain,
+        changes: spec
+            .capture()
+            .map(|_| ChangeCheck::new(context.registry.clone(), settings(spec).output.is_keyed())),
         id: setup.id,
         spec: spec.clone(),
         next_offset: 0,
@@ -81,6 +85,8 @@ enum Reader {
 /// The steps, with the error policy.
 struct Steps {
     chain: Box<dyn Processor>,
+    /// `None` unless the source is a database.
+    changes: Option<ChangeCheck>,
     id: Uuid,
     spec: JobSpec,
     /// The number of items so far, which steps see as the offset.
@@ -102,6 +108,7 @@ impl Steps {
             record.timestamp = tailwater_service::now_ms().cast_signed();
         }
         let (input, has_content) = ((origin, 0), rejection.is_none());
+        let written = outputs.written();
         if has_content
             && let Processed::Rejected(reason) =
                 self.chain
@@ -109,15 +116,20 @@ impl Steps {
         {
             rejection = Some(reason);
         }
+        if let Some(changes) = &mut self.changes {
+            rejection = rejection.or(changes.check(&record, outputs.written() == written)?);
+        }
         if let Some(reason) = rejection {
-            let message = format!(
-                "cannot process record {} of the source: {reason:.800}",
-                record.offset
-            );
+            let (subject, remedy) = match &mut self.changes {
+                Some(changes) => (changes.describe(&input.0, &record)?, REMEDY),
+                None => (
+                    format!("record {} of the source", record.offset),
+                    "to get past it, set --on-error to skip or dead-letter",
+                ),
+            };
+            let message = format!("cannot process {subject}: {reason:.600}");
             if self.spec.on_error == ErrorPolicy::Stop {
-                return Err(JobError::Fatal(
-                    message + "; to get past it, set --on-error to skip or dead-letter",
-                ));
+                return Err(JobError::Fatal(format!("{message}; {remedy}")));
             }
             if let Some(topic) = &self.spec.dead_letter_topic {
                 // No topic has such a name, so a replay cannot reach an unrelated one.
@@ -221,6 +233,7 @@ impl Processor for ExternalPipeline {
                 capture
                     .flush(inputs, changes, status)
                     .map_err(reword_error)?;
+                status.warning = status.warning.as_deref().map(derived::reword);
                 for (table, record) in changes.take_results(outputs) {
                     self.steps.apply(table, Item::Record(record), outputs)?;
                 }

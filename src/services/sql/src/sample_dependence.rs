@@ -28,6 +28,8 @@ pub(crate) struct FieldReferences {
     /// How often each name occurs without a table, where it could mean a field.
     bare_names: BTreeMap<String, usize>,
     names_in_subqueries: BTreeSet<String>,
+    /// The last part of each name, in lower case.
+    last_names: BTreeSet<String>,
     has_natural_join: bool,
     has_division: bool,
     depth: usize,
@@ -75,7 +77,11 @@ impl Visitor for FieldReferences {
 
     fn pre_visit_expr(&mut self, expr: &Expr) -> ControlFlow<()> {
         match expr {
+            Expr::CompoundIdentifier(parts) => self
+                .last_names
+                .extend(parts.last().map(|it| it.value.to_lowercase())),
             Expr::Identifier(name) => {
+                self.last_names.insert(name.value.to_lowercase());
                 *self.bare_names.entry(normalized(name)).or_default() += 1;
                 self.names_in_subqueries
                     .extend((self.depth > 1).then(|| normalized(name)));
@@ -101,6 +107,17 @@ impl FieldReferences {
 
     pub(crate) fn may_depend_on_unread_records(&self) -> bool {
         self.has_natural_join || self.has_division || !self.names_in_subqueries.is_empty()
+    }
+
+    /// Returns why `latest()` cannot answer the statement, if that may read one of the `unchanged` fields of an update.
+    pub(crate) fn omitted_value(&self, unchanged: &[String]) -> Option<String> {
+        let is_named = |name: &str| self.last_names.contains(&name.to_lowercase());
+        let field = unchanged.iter().find(|it| {
+            self.has_wildcard || [it.as_str(), "after", "payload"].into_iter().any(is_named)
+        })?;
+        Some(format!(
+            "an update has a placeholder for the unchanged value of {field:.100}, which latest() cannot replace; select only other fields, or set REPLICA IDENTITY FULL on the source table and take a new snapshot"
+        ))
     }
 
     /// Returns the bare names that are not columns of `table`.

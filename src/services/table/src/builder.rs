@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
+use std::sync::Arc;
 
 use arrow::array::{RecordBatch, RecordBatchOptions};
 use arrow::datatypes::SchemaRef;
@@ -14,12 +15,14 @@ use crate::TopicTypes;
 use crate::column::{Column, ROW_BYTES_MAX, RowContext};
 use crate::decimals::DecimalDecoder;
 use crate::error::RowResult;
+use crate::inference::payload;
 use crate::metadata::MetadataColumn;
 use crate::names::ColumnNames;
 use crate::overflow::Overflow;
+use crate::retyping::misread_field;
 use crate::rules::FilteringDecoder;
 use crate::struct_columns::StructColumns;
-use crate::{AppendError, TableSchema};
+use crate::{AppendError, SinkRules, TableSchema};
 
 const BATCH_ROWS: usize = 8192;
 const BATCH_BYTES: usize = 8 << 20;
@@ -50,7 +53,8 @@ pub struct BatchBuilder {
     decimals: Option<DecimalDecoder>,
     topic: String,
     is_sink: bool,
-    merges: bool,
+    /// `None` unless the sink merges.
+    merge_rules: Option<Arc<SinkRules>>,
     has_overflow: bool,
     skips_unknown_fields: bool,
     has_fixed_columns: bool,
@@ -109,7 +113,7 @@ impl BatchBuilder {
             values: FilteringDecoder::new(registry, schema.sink.as_deref()),
             decimals: schema.decodes_decimals.then(DecimalDecoder::default),
             topic: topic.to_owned(),
-            merges: schema.sink.as_ref().is_some_and(|it| it.merges),
+            merge_rules: schema.sink.clone().filter(|it| it.merges),
             is_sink,
             has_overflow: schema.sink.as_ref().is_some_and(|it| it.has_overflow),
             skips_unknown_fields: value_columns < schema.value_column_count(),
@@ -260,6 +264,7 @@ impl BatchBuilder {
         let mut value = None;
         if self.reads_fields || self.values.is_filtering() {
             value = self.values.value(record).map_err(AppendError::from)?;
+            self.check_declared_type(record, value.as_ref())?;
             match &value {
                 _ if !self.reads_fields => {}
                 Some(value) if conversion == Conversion::Whole => {
@@ -287,7 +292,7 @@ impl BatchBuilder {
                     let is_valid = (0..=TIMESTAMP_MAX_MS).contains(&record.timestamp);
                     column.set_integer(row, is_valid.then(|| record.timestamp * 1000))
                 }
-                MetadataColumn::Key if self.merges => {
+                MetadataColumn::Key if self.merge_rules.is_some() => {
                     column.set_text(row, record.key.as_deref(), context)
                 }
                 MetadataColumn::Key => {
@@ -310,6 +315,34 @@ impl BatchBuilder {
                     column.set_integer(row, Some(record.value.is_none().into()))
                 }
             }?;
+        }
+        Ok(())
+    }
+
+    /// Rejects the value that was just decoded if a merged table would misread the types of its schema.
+    #[inline]
+    fn check_declared_type(
+        &mut self,
+        record: &Record,
+        value: Option<&DecodedValue<'_>>,
+    ) -> RowResult {
+        if let (Some(rules), Some(rows), Some(value)) =
+            (&self.merge_rules, &mut self.values.rows, value)
+            && !rows.is_checked
+        {
+            let declared = rows.connect_type.clone().or_else(|| {
+                let schema = &value.schema.as_ref()?.schema;
+                Some(rows.row_type(schema.value_type(payload(record).as_deref())))
+            });
+            if let Some(reason) = misread_field(
+                self.schema.fields(),
+                &declared.unwrap_or_default(),
+                "",
+                rules,
+            ) {
+                return Err(AppendError::Rejected(reason).into());
+            }
+            rows.is_checked = true;
         }
         Ok(())
     }

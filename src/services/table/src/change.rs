@@ -23,7 +23,7 @@ const PLACEHOLDER: &str = "__debezium_unavailable_value";
 /// The header of the insert that follows the delete when a primary key changes.
 const OLD_KEY_HEADER: &str = "__debezium.oldkey";
 
-/// The header with the positions of the unchanged fields, which a capture adds if a real value looks like the placeholder.
+/// The header with the names of the unchanged fields, which a capture adds if a real value looks like the placeholder.
 const UNCHANGED_HEADER: &str = "__tailwater.unchanged";
 
 /// The forms of an unchanged TOAST value: text, bytes, arrays of text, bytes, integers and UUIDs, and `hstore`.
@@ -109,9 +109,20 @@ impl<'a> Parts<'a> {
         if found.is_empty() || is_new || self.source.is_some_and(is_mysql) {
             return BTreeSet::new();
         }
-        match header(record, UNCHANGED_HEADER).map(serde_json::from_slice::<BTreeSet<usize>>) {
-            Some(Ok(listed)) => &found & &listed,
-            _ => found,
+        let Some(listed) = listed_unchanged(record) else {
+            return found;
+        };
+        let named = BTreeSet::from_iter(
+            found
+                .iter()
+                .copied()
+                .filter(|it| listed.contains(&unquote(row[*it].0))),
+        );
+        // A listed field that is missing may have been renamed.
+        if named.len() < listed.len() {
+            found
+        } else {
+            named
         }
     }
 
@@ -146,6 +157,25 @@ impl<'a> Parts<'a> {
             source: operation.and(member("source")),
             row,
         }
+    }
+}
+
+fn listed_unchanged(record: &Record) -> Option<BTreeSet<String>> {
+    serde_json::from_slice(header(record, UNCHANGED_HEADER)?).ok()
+}
+
+/// Rejects a record if some of its `unchanged` fields may have a real value that looks like the placeholder.
+pub fn check_unchanged<'a>(
+    record: &Record,
+    unchanged: impl IntoIterator<Item = &'a String>,
+) -> Result<(), SourceError> {
+    match listed_unchanged(record)
+        .and_then(|listed| unchanged.into_iter().find(|it| !listed.contains(*it)))
+    {
+        Some(name) => undecodable(&format!(
+            "cannot tell whether field {name:.100} is unchanged: a step that renames or removes a field must also do so in the header {UNCHANGED_HEADER}"
+        )),
+        None => Ok(()),
     }
 }
 
@@ -227,13 +257,16 @@ impl ChangeDecoder {
                 ));
             }
         };
-        Ok(Change::Upsert {
-            key: self.key(record)?,
-            unchanged: parts
+        let unchanged = Vec::from_iter(
+            parts
                 .unchanged(&row, record)
                 .into_iter()
-                .map(|it| unquote(row[it].0))
-                .collect(),
+                .map(|it| unquote(row[it].0)),
+        );
+        check_unchanged(record, &unchanged)?;
+        Ok(Change::Upsert {
+            key: self.key(record)?,
+            unchanged,
             old_key: header(record, OLD_KEY_HEADER).map(key_text),
         })
     }
@@ -247,6 +280,31 @@ impl ChangeDecoder {
             None | Some(Err(SourceError::Undecodable(_))) => Ok(false),
             Some(change) => Ok(change? == Change::Truncate),
         }
+    }
+
+    /// Returns the fields in which a record of any topic has the placeholder for an unchanged value.
+    ///
+    /// # Errors
+    /// [`SourceError::Registry`].
+    pub fn unchanged_fields(&mut self, record: &Record) -> Result<Vec<String>, SourceError> {
+        /// The start of each form, so that other records need not be decoded. The last is that of integers in Avro.
+        const STARTS: [&[u8; 4]; 5] = [b"__de", b"X19k", b"b68a", b"[95,", b"\xbe\x01\xbe\x01"];
+        let bytes = record.value.as_deref().unwrap_or_default();
+        let is_likely = bytes
+            .windows(4)
+            .any(|it| STARTS.iter().any(|start| it == *start));
+        let value = match is_likely.then(|| self.values.value(record)) {
+            None | Some(Ok(None) | Err(SourceError::Undecodable(_))) => return Ok(Vec::new()),
+            Some(Ok(Some(value))) => value,
+            Some(Err(error)) => return Err(error),
+        };
+        let parts = Parts::new(&value.bytes);
+        let row = members(parts.row.unwrap_or_default());
+        Ok(parts
+            .unchanged(&row, record)
+            .into_iter()
+            .map(|it| unquote(row[it].0))
+            .collect())
     }
 
     fn key(&mut self, record: &Record) -> Result<String, SourceError> {
@@ -285,10 +343,14 @@ pub struct RowFields {
     pub operation: Option<String>,
     /// The JSON of each field, with readable decimals and times, or `None` if a change event leaves it unchanged.
     pub fields: BTreeMap<String, Option<String>>,
-    /// The JSON of the whole, if it is text but no object.
+    /// The JSON of the whole, if it is text but no object. Without a schema, it is a string of exactly that text.
     pub scalar: Option<String>,
     /// Whether it has a schema or is a change event, in which a JSON column is a string.
     pub is_typed: bool,
+    /// The fields that no schema describes.
+    pub undeclared: BTreeSet<String>,
+    /// The fields that are bit strings in Base64.
+    pub bits: BTreeSet<String>,
 }
 
 /// A reader of [`RowFields`]. It blocks while it requests a schema, and fails like [`ChangeDecoder::decode`].
@@ -335,6 +397,8 @@ pub(crate) struct RowExtractor {
     logical: LogicalTypes,
     /// The type of the last row, if it had a Connect schema.
     pub(crate) connect_type: Option<ValueType>,
+    /// Whether the caller has accepted the last schema.
+    pub(crate) is_checked: bool,
 }
 
 impl RowExtractor {
@@ -388,7 +452,7 @@ impl RowExtractor {
             let name = unquote(name);
             let json = self
                 .logical
-                .convert(&name, json.get())
+                .convert_with_times(&name, json.get())
                 .unwrap_or_else(|| json.get().to_owned());
             (name, (!unchanged.contains(&index)).then_some(json))
         });
@@ -396,14 +460,24 @@ impl RowExtractor {
             .row
             .filter(|_| members.is_empty())
             .and_then(|it| str::from_utf8(it).ok());
+        let names = || members.iter().map(|it| unquote(it.0));
+        let declared = match &self.connect_type {
+            Some(ValueType::Struct(fields)) => fields.iter().map(|it| it.0.as_str()).collect(),
+            _ => BTreeSet::new(),
+        };
+        let is_json = value.schema.is_some() || parts.payload.len() < value.bytes.len();
         RowFields {
+            undeclared: names()
+                .filter(|it| value.schema.is_none() && !declared.contains(it.as_str()))
+                .collect(),
+            bits: names().filter(|it| self.logical.is_bits(it)).collect(),
             operation: parts
                 .operation
                 .or(parts.row.is_none().then_some("d"))
                 .map(str::to_owned),
             fields: fields.collect(),
             scalar: text.map(|it| {
-                if serde_json::from_str::<&RawValue>(it).is_ok() {
+                if is_json {
                     it.to_owned()
                 } else {
                     json!(it).to_string()

@@ -25,6 +25,10 @@ enum Encoding {
     Micros,
     Nanos,
     Rfc3339,
+    /// A time without a date, in units of this many microseconds. In a lake table it stays a number.
+    Time(u32),
+    /// Little-endian bytes, which do not show a bit string's length. They stay bytes.
+    Bits,
 }
 
 impl Encoding {
@@ -52,6 +56,9 @@ impl Encoding {
             "io.debezium.time.Timestamp" | "org.apache.kafka.connect.data.Timestamp" => {
                 Self::Millis
             }
+            "io.debezium.data.Bits" => Self::Bits,
+            "io.debezium.time.Time" => Self::Time(1000),
+            "io.debezium.time.MicroTime" => Self::Time(1),
             "io.debezium.time.MicroTimestamp" => Self::Micros,
             "io.debezium.time.NanoTimestamp" => Self::Nanos,
             "io.debezium.time.ZonedTimestamp" => Self::Rfc3339,
@@ -80,6 +87,7 @@ impl Encoding {
                 *of = ValueType::Decimal { precision, scale }
             }
             (of, Self::WideDecimal(_)) => *of = ValueType::String,
+            (_, Self::Time(_) | Self::Bits) => {}
             (of, Self::Days) => *of = ValueType::Date,
             (of, _) => *of = ValueType::Timestamp,
         }
@@ -107,7 +115,10 @@ impl Encoding {
             ))
         };
         let (time, unit) = match self {
-            Self::Rfc3339 => return None,
+            Self::Rfc3339 | Self::Bits => return None,
+            Self::Time(unit_us) => {
+                return value.as_i64()?.checked_mul(unit_us.into()).map(time_text);
+            }
             Self::WideDecimal(Some(scale)) => return decimal_text(value, scale),
             Self::WideDecimal(None) => {
                 return decimal_text(&value["value"], value["scale"].as_i64()?);
@@ -123,7 +134,7 @@ impl Encoding {
                     .fold(i128::from(first.cast_signed()), |sum, byte| {
                         sum << 8 | i128::from(*byte)
                     });
-                return Some(format!("{unscaled}e-{scale}"));
+                return Some(BigDecimal::new(unscaled.into(), scale.into()).to_plain_string());
             }
             Self::Days => (scaled(86_400_000_000)?, "days"),
             Self::Millis => (scaled(1000)?, "ms"),
@@ -139,20 +150,35 @@ impl Encoding {
     }
 }
 
+/// Returns a time as a JSON string. MySQL's can be negative or exceed a day.
+fn time_text(time_us: i64) -> String {
+    let sign = if time_us < 0 { "-" } else { "" };
+    let (seconds, fraction) = ((time_us / 1_000_000).abs(), (time_us % 1_000_000).abs());
+    format!(
+        "\"{sign}{:02}:{:02}:{:02}.{fraction:06}\"",
+        seconds / 3600,
+        seconds / 60 % 60,
+        seconds % 60
+    )
+}
+
 /// Returns a decimal as a JSON string, unless printing it would be too much work.
 fn decimal_text(unscaled: &Value, scale: i64) -> Option<String> {
     const BYTES_MAX: usize = 1024;
+    /// Beyond it, an exponent keeps a few bytes from becoming many zeros.
+    const PLAIN_SCALE_MAX: u64 = 100;
     let bytes = BASE64_STANDARD
         .decode(unscaled.as_str()?)
         .ok()
         .filter(|it| it.len() <= BYTES_MAX)?;
-    Some(format!(
-        "\"{}\"",
-        BigDecimal::new(
-            BigInt::from_signed_bytes_be(&bytes),
-            i32::try_from(scale).ok()?.into()
-        )
-    ))
+    let number = BigDecimal::new(
+        BigInt::from_signed_bytes_be(&bytes),
+        i32::try_from(scale).ok()?.into(),
+    );
+    Some(match scale.unsigned_abs() {
+        ..=PLAIN_SCALE_MAX => format!("\"{}\"", number.to_plain_string()),
+        _ => format!("\"{number}\""),
+    })
 }
 
 /// The logical types of a row's top-level fields.
@@ -200,6 +226,10 @@ impl LogicalTypes {
         self
     }
 
+    pub(crate) fn is_bits(&self, field: &str) -> bool {
+        matches!(self.0.get(field), Some(Encoding::Bits))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -218,6 +248,14 @@ impl LogicalTypes {
 
     /// Converts the JSON of a field, or returns `None` to keep it.
     pub(crate) fn convert(&self, field: &str, json: &str) -> Option<String> {
+        match self.0.get(field)? {
+            Encoding::Time(_) => None,
+            encoding => encoding.convert(&json.parse().ok()?),
+        }
+    }
+
+    /// Converts like [`Self::convert`], and also makes text of a time without a date.
+    pub(crate) fn convert_with_times(&self, field: &str, json: &str) -> Option<String> {
         self.0.get(field)?.convert(&json.parse().ok()?)
     }
 }

@@ -203,7 +203,7 @@ fn count_fields(value: &ValueType) -> usize {
     }
 }
 
-fn payload(record: &Record) -> Option<Vec<u8>> {
+pub(crate) fn payload(record: &Record) -> Option<Vec<u8>> {
     Some(
         split_schema_id(
             record.value.as_deref()?,

@@ -28,6 +28,7 @@ mod inference;
 mod metadata;
 mod names;
 mod overflow;
+mod retyping;
 mod rules;
 mod scalar;
 mod schema;
@@ -36,7 +37,7 @@ mod struct_columns;
 mod tests;
 
 pub use builder::BatchBuilder;
-pub use change::{Change, ChangeDecoder, RowFields, RowReader};
+pub use change::{Change, ChangeDecoder, RowFields, RowReader, check_unchanged};
 pub use copier::FieldCopier;
 pub use error::{AppendError, UnsupportedColumn};
 pub use inference::TopicTypes;

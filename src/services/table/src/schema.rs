@@ -11,6 +11,7 @@ use crate::extension::SchemaExtension;
 use crate::metadata::MetadataColumn::{
     self, Headers, Key, Offset, Overflow, Partition, RawKey, Timestamp, Tombstone, Topic, Value,
 };
+use crate::retyping::RETYPED;
 use crate::{AppendError, BatchBuilder, SinkRules, TopicTypes, UnsupportedColumn};
 
 /// An Arrow schema that a [`BatchBuilder`](crate::BatchBuilder) can fill.
@@ -187,7 +188,10 @@ impl TableSchema {
             let stored = column.data_type();
             // Text holds any value, and a struct may only lack fields.
             (!stored.is_string()
-                && !matches!(stored, DataType::Struct(_))
+                && !matches!(
+                    (stored, field.data_type()),
+                    (DataType::Struct(_), DataType::Struct(_))
+                )
                 && !stored.equals_datatype(field.data_type()))
             .then_some(position)
         }));
@@ -198,7 +202,7 @@ impl TableSchema {
         trial.fix_columns();
         match trial.append(0, record) {
             Err(AppendError::Source(error)) => Err(error),
-            Err(AppendError::Mismatch(reason)) => Ok(Some(reason)),
+            Err(AppendError::Mismatch(reason)) => Ok(Some(format!("{reason}, {RETYPED}"))),
             _ => Ok(None),
         }
     }

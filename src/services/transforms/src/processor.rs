@@ -64,6 +64,7 @@ pub fn open_chain(
     };
     Box::new(Transform {
         input: context.setup.spec.topic.clone(),
+        is_pipeline: context.setup.spec.pipeline().is_some(),
         steps,
         topics,
         registry: context.registry.clone(),
@@ -75,6 +76,7 @@ pub fn open_chain(
 
 struct Transform {
     input: String,
+    is_pipeline: bool,
     steps: Vec<TransformSpec>,
     topics: Vec<String>,
     registry: Option<RegistryClient>,
@@ -91,11 +93,22 @@ impl Transform {
         record: &Record,
         outputs: &Outputs,
     ) -> Result<Vec<(usize, Record)>, Fault> {
+        let in_step = |number: usize, fault| match fault {
+            Fault::Record(reason) if self.is_pipeline => {
+                Fault::Record(format!("step {number}: {reason}"))
+            }
+            other => other,
+        };
         let mut records = match self.programs.first_mut() {
-            Some(first) => first.apply(input, record)?.records,
+            Some(first) => {
+                first
+                    .apply(input, record)
+                    .map_err(|it| in_step(1, it))?
+                    .records
+            }
             None => vec![(0, record.clone())],
         };
-        for program in self.programs.iter_mut().skip(1) {
+        for (number, program) in (1..).zip(&mut self.programs).skip(1) {
             let mut results = Results::default();
             for (_, result) in records {
                 for (index, next) in program
@@ -105,7 +118,8 @@ impl Transform {
                             offset: record.offset,
                             ..result
                         },
-                    )?
+                    )
+                    .map_err(|it| in_step(number, it))?
                     .records
                 {
                     results.push(&self.topics, Some(self.topics[index].as_bytes()), next)?;

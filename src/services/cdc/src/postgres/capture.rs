@@ -139,11 +139,6 @@ impl Capture {
                 .tables
                 .entry(table.oid)
                 .or_insert_with(|| TableState::new(&table, request));
-            if self.checked_lsn == 0 && known.has_new_publication_owner(&table) {
-                self.writers.warning = Some(format!(
-                    "publication {publication} got a new owner while the job was stopped; if its options were also changed in that time, run `tailwater cdc snapshot {job} --all`"
-                ));
-            }
             if let Some(layout) = &known.layout
                 && catalog::has_pages(&mut self.control, &layout.attached_in(&table.layout))?
             {
@@ -271,13 +266,24 @@ impl Capture {
         is_in: impl Fn(&Layout) -> bool,
         change: Divergence,
     ) -> Result<()> {
-        let is_missing = |it: &TableState| {
-            !it.layout.as_ref().is_some_and(&is_in) && it.unlogged_change.as_ref() != Some(&change)
-        };
+        let is_missing =
+            |it: &TableState| !it.layout.as_ref().is_some_and(&is_in) && !it.covers(&change);
         if is_missing(self.known(oid)) {
             self.check_tables()?;
             if is_missing(self.known(oid)) {
                 self.known(oid).diverge(change);
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes a divergence if a change has a label or an attribute that has come and gone between two checks of the catalog.
+    fn expect_in_types(&mut self, oid: u32, change: &Change<Tuple<'_>>) -> Result<()> {
+        let find = |this: &Self| this.writers.outdated_value(&this.tables[&oid], change);
+        if find(self).is_some_and(|it| !self.known(oid).covers(&it)) {
+            self.check_tables()?;
+            if let Some(found) = find(self) {
+                self.known(oid).diverge(found);
             }
         }
         Ok(())
@@ -422,6 +428,7 @@ impl Capture {
                                 Divergence::lost_partition(),
                             )?;
                         }
+                        self.expect_in_types(oid, &change)?;
                         self.write(oid, change, &origin, stage == Stage::Partial, outputs)?;
                     }
                     self.advance(position);

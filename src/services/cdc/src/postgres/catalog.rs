@@ -6,7 +6,8 @@ use tailwater_analytics_api::{CdcSpec, JobSpec};
 use tailwater_jobs::JobError;
 
 use super::connection::Connection;
-use super::layout::{LAYOUT, Layout};
+use super::layout::Layout;
+use super::user_types::UserTypes;
 use crate::Result;
 use crate::job_type::settings;
 
@@ -24,7 +25,8 @@ pub(super) struct TableInfo {
     pub(super) membership: Option<String>,
     /// Whether the publication has all its rows and columns, under its own name.
     pub(super) is_fully_published: bool,
-    pub(super) publication_owner: Option<u32>,
+    /// Read together with the layout, which therefore tracks each of their labels.
+    pub(super) types: UserTypes,
     pub(super) layout: Layout,
     /// The generated columns, and the arrays that have no placeholder and would need one.
     pub(super) generated: Option<String>,
@@ -86,9 +88,10 @@ pub(super) fn tables(connection: &mut Connection, spec: &JobSpec) -> Result<Vec<
     let (names, publication) = (&settings(spec).tables, escape_literal(&publication(spec)));
     let list = Vec::from_iter(names.iter().map(|it| escape_literal(it))).join(", ");
     let (key, own_key, tree) = (key_of("c"), key_of("l"), partition_tree("c.oid"));
+    let (types, layout) = (UserTypes::expression(), Layout::expression());
     let found: Vec<TableInfo> = connection.query(&format!(
         "SELECT c.oid::int8, nspname AS schema, c.relname AS table, c.oid::regclass::text AS quoted, c.relkind = 'p' AS is_partitioned,
-           {key} AS key, p.xmin || '/' || m.oid AS membership, pubowner::int8 AS publication_owner, {LAYOUT} AS layout, parts.*, attributes.*,
+           {key} AS key, p.xmin || '/' || m.oid AS membership, {types} AS types, {layout} AS layout, parts.*, attributes.*,
            coalesce(to_json(m)->>'prqual', to_json(m)->>'prattrs') IS NULL AND NOT EXISTS (
              SELECT FROM pg_partition_ancestors(c.oid) a, pg_publication_rel WHERE prrelid = a.relid AND prrelid <> c.oid AND prpubid = m.prpubid
            ) AS is_fully_published

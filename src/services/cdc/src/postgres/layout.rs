@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::user_types::used_by;
 use crate::recovery::Divergence;
 
 /// How a table is stored. A file's number changes when it is truncated or rewritten, and is at first its table's OID.
@@ -12,6 +13,11 @@ pub(super) struct Layout {
     file: u32,
     /// By their numbers, which are never reused.
     columns: BTreeMap<i16, ColumnVersion>,
+    /// The highest number so far. `None` in the state of an earlier version.
+    last_column: Option<i16>,
+    /// The numbers of the generated columns, which are not in `columns`.
+    #[serde(default)]
+    generated: BTreeSet<i16>,
     /// Those of all levels, by OID.
     partitions: BTreeMap<u32, Partition>,
 }
@@ -26,8 +32,10 @@ struct ColumnVersion {
     xmin: u32,
     /// Whether the rows from before it was added have a default.
     is_filled: bool,
-    /// The hashes of an enum's labels.
+    /// The hashes of the enum labels anywhere in its type.
     labels: BTreeSet<i32>,
+    /// The sum of the hashes of the composite types' attributes there. `None` in the state of an earlier version.
+    attributes: Option<i64>,
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -48,32 +56,40 @@ impl Divergence {
     }
 }
 
-/// An expression for the layout of `c`, a row of `pg_class`, where `tree` is an array of its OID and its partitions'.
-///
-/// ATTACH PARTITION updates the entries of all columns with the command that links the table. Only CREATE TABLE leaves earlier ones.
-pub(super) const LAYOUT: &str = "json_strip_nulls(json_build_object(
-    'file', c.relfilenode::int8,
-    'columns', (
-        SELECT coalesce(json_object_agg(attnum, json_build_object(
-            'name', attname, 'type_oid', atttypid::int8, 'xmin', a.xmin::text::int8,
-            'type_modifier', CASE WHEN atttypid <> 'varchar'::regtype THEN atttypmod END,
-            'is_filled', attname = ANY(ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = ANY(tree) AND atthasmissing)),
-            'labels', ARRAY(SELECT hashtext(e.oid || ' ' || enumlabel) FROM pg_type t, pg_enum e WHERE t.oid = atttypid AND enumtypid IN (t.oid, typelem, typbasetype))
-        )), '{}')
-        FROM pg_attribute a WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
-    ),
-    'partitions', (
-        SELECT coalesce(json_object_agg(l.oid, json_build_object(
-            'file', coalesce(nullif(l.relfilenode, 0), l.oid)::int8, 'link', i.xmin::text::int8,
-            'attached', NOT EXISTS (
-                SELECT FROM pg_attribute a WHERE attrelid = l.oid AND attnum > 0 AND NOT attisdropped AND a.xmin = i.xmin AND a.cmin::text::int8 < i.cmin::text::int8
-            )
-        )), '{}')
-        FROM pg_class l JOIN pg_inherits i ON inhrelid = l.oid WHERE l.oid = ANY(tree) AND l.oid <> c.oid
-    )
-))";
-
 impl Layout {
+    /// Returns an expression for the layout of `c`, a row of `pg_class`, where `tree` is an array of its OID and its partitions'.
+    ///
+    /// ATTACH PARTITION updates the entries of all columns with the command that links the table. Only CREATE TABLE leaves earlier ones.
+    pub(super) fn expression() -> String {
+        let used = used_by("SELECT a.atttypid");
+        format!("json_strip_nulls(json_build_object(
+            'file', c.relfilenode::int8, 'last_column', c.relnatts,
+            'generated', ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = c.oid AND NOT attisdropped AND attgenerated <> ''),
+            'columns', (
+                SELECT coalesce(json_object_agg(attnum, json_build_object(
+                    'name', attname, 'type_oid', atttypid::int8, 'xmin', a.xmin::text::int8,
+                    'type_modifier', CASE WHEN atttypid <> 'varchar'::regtype THEN atttypmod END,
+                    'is_filled', attname = ANY(ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = ANY(tree) AND atthasmissing)),
+                    'labels', ARRAY(SELECT hashtext(e.oid || ' ' || enumlabel) FROM pg_enum e WHERE enumtypid = ANY({used})),
+                    'attributes', (
+                        SELECT coalesce(sum(hashtext(attrelid || ' ' || attnum)), 0) FROM pg_attribute
+                        WHERE attrelid = ANY(ARRAY(SELECT typrelid FROM pg_type WHERE oid = ANY({used}))) AND attnum > 0 AND NOT attisdropped
+                    )
+                )), '{{}}')
+                FROM pg_attribute a WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+            ),
+            'partitions', (
+                SELECT coalesce(json_object_agg(l.oid, json_build_object(
+                    'file', coalesce(nullif(l.relfilenode, 0), l.oid)::int8, 'link', i.xmin::text::int8,
+                    'attached', NOT EXISTS (
+                        SELECT FROM pg_attribute a WHERE attrelid = l.oid AND attnum > 0 AND NOT attisdropped AND a.xmin = i.xmin AND a.cmin::text::int8 < i.cmin::text::int8
+                    )
+                )), '{{}}')
+                FROM pg_class l JOIN pg_inherits i ON inhrelid = l.oid WHERE l.oid = ANY(tree) AND l.oid <> c.oid
+            )
+        ))")
+    }
+
     pub(super) fn has_column(&self, name: &str) -> bool {
         self.columns.values().any(|it| it.name == name)
     }
@@ -107,6 +123,13 @@ impl Layout {
         {
             found.push(Divergence::lost_partition());
         }
+        // Its name is unknown, and a later column may have it.
+        let is_dropped = |it| !new.columns.contains_key(&it) && !new.generated.contains(&it);
+        if let Some((old, last)) = self.last_column.zip(new.last_column)
+            && (old..=last).skip(1).any(is_dropped)
+        {
+            found.push(Divergence::new("a column was added and dropped", false));
+        }
         for (number, column) in &new.columns {
             let change = match self.columns.get(number) {
                 Some(old) if old.name != column.name => "has a new name",
@@ -117,6 +140,10 @@ impl Layout {
                     "has a new type"
                 }
                 Some(old) if !old.labels.is_subset(&column.labels) => "has a renamed enum label",
+                Some(old) if old.attributes.is_some() && old.attributes != column.attributes => {
+                    "has an altered composite type"
+                }
+                None if self.generated.contains(number) => "is no longer generated",
                 None if column.is_filled => "was added with a default",
                 None if self.has_column(&column.name) => "was dropped and added again",
                 // VACUUM FULL, CLUSTER and TRUNCATE alter no column.
@@ -130,7 +157,8 @@ impl Layout {
                 key.contains(&column.name),
             ));
         }
-        self.file = new.file;
+        (self.file, self.last_column) = (new.file, new.last_column);
+        self.generated.clone_from(&new.generated);
         self.partitions.clone_from(&new.partitions);
         self.columns.extend(new.columns.clone());
         found

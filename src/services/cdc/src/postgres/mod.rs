@@ -16,6 +16,7 @@ mod state;
 mod stream;
 mod table;
 mod types;
+mod user_types;
 mod values;
 
 pub(crate) use self::capture::Capture;

@@ -28,7 +28,6 @@ pub(super) struct TableState {
     pub(super) layout: Option<Layout>,
     key: Vec<String>,
     membership: Option<String>,
-    publication_owner: Option<u32>,
 }
 
 impl TableState {
@@ -44,23 +43,13 @@ impl TableState {
             layout: None,
             key: table.key.clone(),
             membership: table.membership.clone(),
-            publication_owner: table.publication_owner,
         }
-    }
-
-    pub(super) fn has_new_publication_owner(&self, table: &TableInfo) -> bool {
-        self.publication_owner.is_some() && self.publication_owner != table.publication_owner
     }
 
     /// Compares it with the catalog. The error says what keeps the capture from continuing.
     pub(super) fn update(&mut self, table: &TableInfo) -> Result<(), String> {
         let name = &self.name;
-        let [old, new] =
-            [&self.membership, &table.membership].map(|it| it.as_ref()?.split_once('/'));
-        // A new owner accounts for a new version of the publication.
-        let is_same = old.zip(new).is_some_and(|(old, new)| {
-            old.1 == new.1 && (old.0 == new.0 || self.has_new_publication_owner(table))
-        });
+        let is_same = table.membership.is_some() && table.membership == self.membership;
         if !is_same || !table.is_fully_published || !table.unlogged.is_empty() {
             return Err(format!(
                 "the publication may have missed changes of table {name}"
@@ -68,8 +57,6 @@ impl TableState {
         } else if table.key != self.key {
             return Err(format!("the key of table {name} has changed"));
         }
-        (self.membership, self.publication_owner) =
-            (table.membership.clone(), table.publication_owner);
         let layout = self.layout.get_or_insert_with(|| table.layout.clone());
         layout
             .advance(&table.layout, &self.key)
@@ -78,15 +65,18 @@ impl TableState {
         Ok(())
     }
 
+    /// Returns whether the snapshot that an earlier change needs also makes up for this one.
+    pub(super) fn covers(&self, change: &Divergence) -> bool {
+        self.unlogged_change
+            .as_ref()
+            .is_some_and(|it| it.removes_keys || !change.removes_keys)
+    }
+
     /// Notes a change, unless an earlier one needs as much.
     pub(super) fn diverge(&mut self, mut change: Divergence) {
         // Repeated rows without a key would count twice.
         change.removes_keys |= self.key.is_empty();
-        if self
-            .unlogged_change
-            .as_ref()
-            .is_none_or(|it| change.removes_keys && !it.removes_keys)
-        {
+        if !self.covers(&change) {
             self.unlogged_change = Some(change);
         }
     }

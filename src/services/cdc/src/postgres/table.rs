@@ -13,7 +13,7 @@ use super::types::{self, Parser};
 use crate::Result;
 use crate::envelope::{Change, Format, ROW_BYTES_MAX, Row, TableEncoder, source_schema};
 use crate::job_type::settings;
-use crate::recovery::rejected;
+use crate::recovery::{Divergence, rejected};
 use crate::schema::{Datum, Schema, Type};
 
 /// The place of a change in the log.
@@ -70,6 +70,7 @@ impl Origin {
 
 struct Column {
     name: String,
+    type_oid: u32,
     schema: Schema,
     parser: Parser,
 }
@@ -92,8 +93,12 @@ fn tuples<'a, 'b>(change: &'a Change<Tuple<'b>>) -> impl Iterator<Item = &'a Tup
     both.into_iter().flatten()
 }
 
-/// Returns a header with the positions of an update's placeholders, if one of its real values looks like one.
-fn unchanged_header(change: &Change<Tuple<'_>>) -> Option<Header> {
+/// Returns a header with the field names of an update's placeholders, if one of its real values looks like one.
+fn unchanged_header(
+    change: &Change<Tuple<'_>>,
+    columns: &[Column],
+    encoding: ChangeEncoding,
+) -> Option<Header> {
     /// The start of the placeholder as text, Base64, `bytea`, an array of integers and a UUID.
     const FORMS: [&str; 5] = [
         "__debezium_un",
@@ -113,15 +118,15 @@ fn unchanged_header(change: &Change<Tuple<'_>>) -> Option<Header> {
                 .as_ref()
                 .is_some_and(|it| matches!(it[*index], Cell::Text(_)))
     };
+    let names = (0..new.len())
+        .filter(is_placeholder)
+        .map(|it| match encoding {
+            ChangeEncoding::Avro => crate::avro::valid_name(&columns[it].name),
+            _ => columns[it].name.clone(),
+        });
     new.iter().any(is_similar).then(|| Header {
         key: "__tailwater.unchanged".into(),
-        value: Some(
-            format!(
-                "{:?}",
-                Vec::from_iter((0..new.len()).filter(is_placeholder))
-            )
-            .into(),
-        ),
+        value: Some(serde_json::Value::from_iter(names).to_string().into()),
     })
 }
 
@@ -292,6 +297,7 @@ impl TableWriters {
                 || column.is_required && cdc.encoding != ChangeEncoding::Avro;
             columns.push(Column {
                 name: column.name,
+                type_oid: column.type_oid,
                 schema: schema.optional(!is_required),
                 parser,
             });
@@ -312,6 +318,19 @@ impl TableWriters {
         };
         self.writers.insert(table.oid, writer);
         Ok(Some(parsers))
+    }
+
+    /// Finds a value that its type in `table` does not allow, preferably in the key.
+    pub(super) fn outdated_value(
+        &self,
+        table: &TableInfo,
+        change: &Change<Tuple<'_>>,
+    ) -> Option<Divergence> {
+        let columns = &self.writers.get(&table.oid)?.columns;
+        tuples(change).flat_map(|it| columns.iter().zip(it))
+.filter(|(column, cell)| matches!(cell, Cell::Text(text) if !table.types.allows(column.type_oid, text, 0)))
+.map(|(Column { name, .. }, _)| Divergence::new(format!("the type of column {name} was altered"), table.key.contains(name)))
+.max_by_key(|it| it.removes_keys)
     }
 
     /// Adds all records of a change, or none. For `only_removals`, see [`TableEncoder::records`].
@@ -344,7 +363,11 @@ impl TableWriters {
             }
             let mut records = encoder.records(converted, &source, only_removals);
             if let Some(last) = records.last_mut() {
-                last.headers.extend(unchanged_header(&change));
+                last.headers.extend(unchanged_header(
+                    &change,
+                    &writer.columns,
+                    self.format.encoding,
+                ));
             }
             records
                 .iter()

@@ -8,7 +8,7 @@ use crate::Result;
 use crate::schema::{DECIMAL, ENUM, PRECISION, Schema, Type, ZONED_TIMESTAMP};
 
 /// The limit on domains and arrays within each other.
-const NESTING_MAX: usize = 32;
+pub(super) const NESTING_MAX: usize = 32;
 const JSON: &str = "io.debezium.data.Json";
 
 /// The way in which a type's text becomes a value.

@@ -172,7 +172,7 @@ const HTTP: &[Property] = &[
     optional("http.cursor", "pipeline.source.http.cursor", Text, "The JSON pointer to the next cursor in a response."),
     optional("http.headers", "pipeline.source.http.headers_secret", Secret, "Request headers, one on each line."),
     optional("http.ca", "pipeline.source.http.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
-    optional("http.timeout.ms", "pipeline.source.http.timeout_ms", Number, "The time limit of a request. The default is 30 seconds."),
+    optional("http.timeout.ms", "pipeline.source.http.timeout_ms", Number, "The time limit of a request. The default is 30 seconds, and the maximum 60."),
 ];
 
 #[rustfmt::skip]
@@ -198,7 +198,7 @@ const WEBHOOK: &[Property] = &[
     optional("http.url.secret", "pipeline.output.webhook.url_secret", Secret, "Instead, a URL that contains a credential."),
     optional("http.headers", "pipeline.output.webhook.headers_secret", Secret, "Request headers, one on each line."),
     optional("http.ca", "pipeline.output.webhook.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
-    optional("http.timeout.ms", "pipeline.output.webhook.timeout_ms", Number, "The time limit of a request. The default is 30 seconds."),
+    optional("http.timeout.ms", "pipeline.output.webhook.timeout_ms", Number, "The time limit of a request. The default is 30 seconds, and the maximum 60."),
 ];
 
 #[rustfmt::skip]

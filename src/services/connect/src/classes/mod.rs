@@ -8,10 +8,11 @@ use serde_json::{Value, json};
 use tailwater_analytics_api::{
     BUILT_IN_PREFIX, CONNECTOR_CLASS, ConnectorConfig, JobConnector, JobSpec, TargetState,
 };
+use tailwater_jobs::secret_patterns::is_url_with_credential;
 
 use self::catalog::CLASSES;
 use crate::VERSION;
-use crate::masking::{MASK, embedded_secrets};
+use crate::masking::MASK;
 use crate::messages::{ConnectError, Result, class_of};
 
 /// The limit on all keys and values of one connector, which are stored with its job.
@@ -59,6 +60,11 @@ impl Format {
         let list = |text: &str| text.split(',').map(str::trim).collect();
         Ok(match self {
             Self::Code => text.into(),
+            Self::Secret if trimmed.is_empty() => {
+                return Err(
+                    "it is empty; in a shell, write '${secret:NAME}' in single quotes".to_owned(),
+                );
+            }
             Self::Secret => {
                 let name = trimmed
                     .strip_prefix("${secret:")
@@ -69,11 +75,7 @@ impl Format {
             _ if text.contains("${") => {
                 return Err("config providers and variables are not supported here".to_owned());
             }
-            _ if embedded_secrets(text)
-                .into_iter()
-                .any(|it| &text[it] != "{cursor}")
-                && text.contains("://") =>
-            {
+            _ if is_url_with_credential(text) => {
                 return Err(
                     "it contains a credential; use one of the class's properties for secrets"
                         .to_owned(),
@@ -182,6 +184,18 @@ impl Class {
             .collect()
     }
 
+    fn explain_unknown(&self, name: &str) -> String {
+        if ["database.server.id", "database.include.list"].contains(&name)
+            || name.starts_with("schema.history.internal")
+        {
+            return "not needed, remove it".to_owned();
+        }
+        format!(
+            "not supported, see `tailwater connectors classes {}`",
+            self.name
+        )
+    }
+
     fn translate<'a>(
         &self,
         config: &'a ConnectorConfig,
@@ -200,15 +214,8 @@ impl Class {
             return Err(general(format!("expected {}", self.name)));
         }
         let unknown = config.keys().filter(|it| self.property(it).is_none());
-        let mut errors = Errors::from_iter(unknown.map(|it| {
-            (
-                it.as_str(),
-                format!(
-                    "not supported, see `tailwater connectors classes {}`",
-                    self.name
-                ),
-            )
-        }));
+        let mut errors =
+            Errors::from_iter(unknown.map(|it| (it.as_str(), self.explain_unknown(it))));
         let mut spec = json!({});
         for property in self.properties() {
             match config

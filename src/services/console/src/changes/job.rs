@@ -173,6 +173,10 @@ fn settings(fields: &Location) -> Result<JobSettings> {
     for (key, text) in &fields.params {
         let (key, value) = match (key.as_str(), text.trim()) {
             ("csrf" | "kind" | "name" | "format", _) | (_, "") => continue,
+            ("database", url) => match url.split(':').next() {
+                Some("mysql" | "mariadb") => ("mysql", json!(url)),
+                _ => ("postgres", json!(url)),
+            },
             ("location", text) => (fields.required("format")?, json!(text)),
             (key @ ("commit_interval_ms" | "lateness_ms"), _) => {
                 (key, json!(fields.number::<u64>(key)?))

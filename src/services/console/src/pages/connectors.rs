@@ -158,7 +158,7 @@ pub(super) async fn detail(cx: &mut Context) -> Result<Page> {
     let shows_traces = cx.console.config.shows_messages;
     let body = html! {
         @if let Some(error) = status.error() { p.banner.warning {
-            @if shows_traces { (visible(error)) } @else { "An error may quote a message, which this console does not show. See " code { "tailwater connectors status" } "." }
+            @if shows_traces { (visible(error)) } @else { "An error may quote a message, which this console shows only with " code { "--console-messages" } ". See " code { "tailwater connectors status" } "." }
         } }
         (stats(&[("State", status.summary()), ("Type", info.direction.clone()), ("Tasks", status.tasks.len().to_string())]))
         div.grid { (card("Tasks", "", &table.render(&cx.location, rows.collect()))) (card("Properties", "", &properties)) }

@@ -145,7 +145,7 @@ fn cdc_fields() -> Markup {
         ("avro", "Avro"),
     ];
     html! {
-        (form::required("PostgreSQL database", "postgres", "postgres://cdc@db/shop"))
+        (form::required("PostgreSQL, MySQL or MariaDB URL", "database", "postgres://cdc@db/shop or mysql://cdc@db"))
         (form::required("Tables, separated by commas", "tables", "public.orders"))
         div.fields { (secret("Password secret", "password_secret")) (secret("CA secret", "ca_secret")) }
         div.fields { (form::select("Encoding", "encoding", &encodings, None)) (form::select("Decimals", "decimals", &["precise", "string", "double"].map(|it| (it, it)), None)) }
@@ -222,7 +222,7 @@ pub(super) async fn detail(cx: &mut Context, kind: JobKind) -> Result<Page> {
     let message = |text: &str| match cx.console.config.shows_messages {
         true => html! { (visible(text)) },
         false => {
-            html! { "It may quote a message, which this console does not show. See " code { "tailwater " (kind.plural()) " status" } "." }
+            html! { "It may quote a message, which this console shows only with " code { "--console-messages" } ". See " code { "tailwater " (kind.plural()) " status" } "." }
         }
     };
     let identity =

@@ -56,11 +56,14 @@ pub(crate) fn prose(text: &str) -> Markup {
 }
 
 pub(crate) fn problem(error: &ConsoleError) -> Markup {
-    let explanation = error.explain();
+    let (explanation, message) = (error.explain(), error.to_string());
+    // Further lines are code, such as the statements that prepare a database.
+    let (summary, lines) = message.split_once('\n').unwrap_or((&message, ""));
     html! {
         div.empty.problem role="alert" {
             h2 { (explanation.title) }
-            p { (prose(&error.to_string())) }
+            p { (prose(summary)) }
+            @if !lines.is_empty() { pre { (lines) } }
             @if !explanation.advice.is_empty() { p { (explanation.advice) } }
         }
     }

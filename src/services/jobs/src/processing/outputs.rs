@@ -333,6 +333,12 @@ impl Outputs {
         );
     }
 
+    /// Returns a count that each [`push`](Self::push) increases.
+    #[must_use]
+    pub fn written(&self) -> u64 {
+        self.written
+    }
+
     /// Returns whether the next commit has no records yet.
     #[must_use]
     pub fn is_empty(&self) -> bool {

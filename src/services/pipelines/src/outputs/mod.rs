@@ -1,5 +1,6 @@
 //! The outputs other than local topics and lake tables.
 
+mod column;
 mod kafka;
 mod postgres;
 mod statements;
@@ -9,12 +10,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use tailwater_analytics_api::PipelineOutput;
+use tailwater_analytics_api::{CdcSpec, PipelineOutput};
 use tailwater_client::Record;
 use tailwater_jobs::{Interruption, JobContext, JobWriter, Outputs, Rejection, Secrets};
 use tailwater_source::{Offsets, RecordChunk, RegistryClient};
 use uuid::Uuid;
 
+pub(crate) use self::postgres::check_empty;
 use crate::derived::settings;
 use crate::{Result, on_thread};
 
@@ -69,15 +71,16 @@ pub trait Output: Send {
 /// Checks the settings, and creates an output that does not disturb a running one until it is started.
 pub(crate) fn open(
     spec: &PipelineOutput,
+    capture: Option<&CdcSpec>,
     secrets: &Secrets,
     registry: Option<RegistryClient>,
 ) -> Result<Option<Box<dyn Output>>> {
     Ok(Some(match spec {
         PipelineOutput::Topic(_) | PipelineOutput::Lake(_) => return Ok(None),
         PipelineOutput::Kafka(spec) => Box::new(kafka::RemoteTopic::new(spec, secrets)?),
-        PipelineOutput::Postgres(spec) => {
-            Box::new(postgres::PostgresTable::new(spec, secrets, registry)?)
-        }
+        PipelineOutput::Postgres(spec) => Box::new(postgres::PostgresTable::new(
+            spec, capture, secrets, registry,
+        )?),
         PipelineOutput::Webhook(spec) => Box::new(webhook::Webhook::new(spec, secrets, registry)?),
     }))
 }
@@ -148,6 +151,7 @@ impl OutputWriter {
     pub(crate) fn open(context: &JobContext) -> Result<Self> {
         let mut output = open(
             &settings(&context.spec).output,
+            context.spec.capture(),
             &context.secrets,
             context.registry.clone(),
         )?

@@ -5,7 +5,7 @@
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::{Value, json};
-use tailwater_analytics_api::{PostgresMode, PostgresOutput};
+use tailwater_analytics_api::{CdcSpec, PostgresMode, PostgresOutput};
 use tailwater_cdc::{PostgresConnection, PostgresDatabase};
 use tailwater_client::Record;
 use tailwater_jobs::{JobError, Secrets};
@@ -20,8 +20,10 @@ use crate::{Output, Result, Written, invalid};
 const SETTINGS: &str = r#"SET search_path = "$user", public; SET row_security = on; SET statement_timeout = '25s';
     SET idle_in_transaction_session_timeout = '60s';
     SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'"#;
-/// The errors that a record can cause.
-const REJECTIONS: &str = "data_exception OR integrity_constraint_violation OR cardinality_violation OR program_limit_exceeded OR raise_exception";
+/// The SQLSTATEs of failures of the server, the transaction or the role. A type or a trigger can reject a record with any other.
+const SERVER_ERRORS: &str = "^(08|2[58]|40|5[3578]|72|F0|HV|XX00[12]|42501)";
+/// Those of missing or wrong definitions, which a record can cause only with a type such as `regclass`. 42601 is bad syntax.
+const DEFINITION_ERRORS: &str = "^(3F|42(?!601|501))";
 
 pub(super) struct PostgresTable {
     connection: PostgresConnection,
@@ -36,6 +38,7 @@ pub(super) struct PostgresTable {
 impl PostgresTable {
     pub(super) fn new(
         spec: &PostgresOutput,
+        capture: Option<&CdcSpec>,
         secrets: &Secrets,
         registry: Option<RegistryClient>,
     ) -> Result<Self> {
@@ -51,7 +54,12 @@ impl PostgresTable {
         let qualified = |name| format!("{}.{}", escape_identifier(schema), escape_identifier(name));
         let mut output = Self {
             connection: PostgresDatabase::new(&login, secrets)?.connect()?,
-            statements: StatementBuilder::new(qualified(table), spec.mode, registry),
+            statements: StatementBuilder::new(
+                qualified(table),
+                spec.mode,
+                capture.cloned(),
+                registry,
+            ),
             offsets: qualified("tailwater_offsets"),
             id: Uuid::nil(),
             committed: 0,
@@ -88,7 +96,8 @@ impl PostgresTable {
         *columns = self.connection.query(&format!(
             "SELECT attname AS name, attgenerated <> '' AS is_generated, attidentity = 'a' AS is_identity, own.typcategory = 'A' AS is_array,
                     item.typoutput::text AS output_function, item.typcategory IN ('D', 'T') AS is_time,
-                    EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey)) AS is_key
+                    EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND attnum = ANY (conkey)) AS is_key,
+                    EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND contype = 'p' AND condeferrable) AS is_key_deferrable
              FROM pg_attribute JOIN pg_type own ON own.oid = atttypid
                   JOIN pg_type base ON base.oid = coalesce(nullif(own.typbasetype, 0), own.oid)
                   JOIN pg_type item ON item.oid = CASE WHEN base.typcategory = 'A' AND base.typelem <> 0 THEN base.typelem ELSE base.oid END
@@ -100,6 +109,10 @@ impl PostgresTable {
         } else if *mode == PostgresMode::Upsert && !columns.iter().any(|it| it.is_key) {
             invalid(format!(
                 "table {table} has no primary key, which the mode upsert needs"
+            ))
+        } else if *mode == PostgresMode::Upsert && columns[0].is_key_deferrable {
+            invalid(format!(
+                "table {table} has a deferrable primary key: the mode upsert needs one that is NOT DEFERRABLE"
             ))
         } else {
             Ok(())
@@ -128,6 +141,21 @@ impl PostgresTable {
         }
         self.load_columns()
     }
+}
+
+/// Checks that a table can become the copy of another one, whose first snapshot deletes nothing.
+pub(crate) fn check_empty(spec: &PostgresOutput, secrets: &Secrets) -> Result<()> {
+    let mut output = PostgresTable::new(spec, None, secrets, None)?;
+    let table = &output.statements.table;
+    if output
+        .connection
+        .value(&format!("EXISTS (SELECT FROM {table})"))?
+    {
+        return invalid(format!(
+            "table {table} has rows, and those that the source lacks would stay: use a new table, or first run `TRUNCATE {table}`"
+        ));
+    }
+    Ok(())
 }
 
 impl Output for PostgresTable {
@@ -163,9 +191,17 @@ impl Output for PostgresTable {
             Err(SourceError::Undecodable(reason)) => return Ok(Written::Rejected(reason)),
             other => other?,
         };
+        let names_objects = self
+            .statements
+            .columns
+            .iter()
+            .any(|it| it.output_function.starts_with("reg"));
         let block = format!(
             "#variable_conflict use_column\nBEGIN {statements} PERFORM set_config('tailwater.rejection', '', true);
-             EXCEPTION WHEN {REJECTIONS} THEN PERFORM set_config('tailwater.rejection', 'PostgreSQL: ' || left(SQLERRM, 500), true); END"
+             EXCEPTION WHEN OTHERS OR assert_failure THEN
+                 IF SQLSTATE ~ '{SERVER_ERRORS}' AND SQLERRM !~ 'violates row-level security'
+                    OR SQLSTATE ~ '{DEFINITION_ERRORS}' AND NOT {names_objects} THEN RAISE; END IF;
+                 PERFORM set_config('tailwater.rejection', 'PostgreSQL: ' || left(SQLERRM, 500), true); END"
         );
         self.connection
             .execute(&format!("DO {}", escape_literal(&block)))?;

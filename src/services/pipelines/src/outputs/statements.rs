@@ -2,107 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use postgres_protocol::escape::{escape_identifier, escape_literal};
-use serde::Deserialize;
-use serde_json::value::RawValue;
-use tailwater_analytics_api::PostgresMode;
+use tailwater_analytics_api::{CdcSpec, DecimalMode, PostgresMode};
 use tailwater_client::Record;
-use tailwater_source::{RegistryClient, SourceError};
-use tailwater_table::{RowFields, RowReader};
+use tailwater_source::RegistryClient;
+use tailwater_table::{RowFields, RowReader, check_unchanged};
 
 use super::BATCH_BYTES;
-
-/// PostgreSQL's limit.
-const DIMENSIONS_MAX: usize = 6;
-
-/// [`SourceError::Undecodable`] rejects a record.
-type Result<T> = std::result::Result<T, SourceError>;
-
-fn rejected<T>(reason: impl Into<String>) -> Result<T> {
-    Err(SourceError::Undecodable(reason.into()))
-}
-
-#[derive(Deserialize)]
-#[allow(clippy::struct_excessive_bools, reason = "a row of the catalog")]
-pub(super) struct Column {
-    name: String,
-    pub(super) is_key: bool,
-    is_generated: bool,
-    /// Whether it is `GENERATED ALWAYS AS IDENTITY`, which no update can set.
-    is_identity: bool,
-    is_array: bool,
-    /// These two describe the type, or an array's items.
-    output_function: String,
-    is_time: bool,
-}
-
-impl Column {
-    /// Converts JSON to the text form of the column's type. See [`RowFields::is_typed`].
-    fn text(&self, json: &str, is_typed: bool, depth: usize) -> Result<Option<String>> {
-        let unfit = |why| rejected(format!("field {} {why}", self.name));
-        let string = serde_json::from_str::<String>(json).ok();
-        Ok(Some(match (self.output_function.as_str(), string) {
-            _ if json == "null" => return Ok(None),
-            (_, None) if json.starts_with('"') => return unfit("is not valid Unicode"),
-            (_, Some(text)) if self.is_array && depth == 0 => text,
-            _ if self.is_array && json.starts_with('[') => {
-                let Some(items) = serde_json::from_str::<Vec<&RawValue>>(json)
-                    .ok()
-                    .filter(|_| depth < DIMENSIONS_MAX)
-                else {
-                    return unfit("is nested too deeply");
-                };
-                let items = items.iter().map(|it| {
-                    Ok(match self.text(it.get(), is_typed, depth + 1)? {
-                        None => "NULL".to_owned(),
-                        Some(array) if it.get().starts_with('[') => array,
-                        Some(text) => {
-                            format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\""))
-                        }
-                    })
-                });
-                format!("{{{}}}", items.collect::<Result<Vec<_>>>()?.join(","))
-            }
-            ("json_out" | "jsonb_out", _) if !is_typed => json.to_owned(),
-            ("byteaout", text) => match text.as_deref().and_then(tailwater_security::from_base64) {
-                Some(bytes) => format!("\\x{}", hex::encode(bytes)),
-                None => return unfit("is not Base64"),
-            },
-            (_, Some(text)) => text,
-            _ if self.is_time => {
-                return unfit(
-                    "is a time without a known unit: make it text, in a step or with `text_columns`",
-                );
-            }
-            // A decimal without a fraction also fits an integer column.
-            _ => json.trim_end_matches("e-0").to_owned(),
-        }))
-    }
-
-    fn cell(&self, json: &str, is_typed: bool) -> Result<Cell<'_>> {
-        let literal = match self.text(json, is_typed, 0)? {
-            None => "NULL".to_owned(),
-            Some(text) if text.contains('\0') => {
-                return rejected(format!(
-                    "field {} has a NUL character, which PostgreSQL cannot store",
-                    self.name
-                ));
-            }
-            Some(text) => escape_literal(&text),
-        };
-        Ok(Cell {
-            column: self,
-            name: escape_identifier(&self.name),
-            literal,
-        })
-    }
-}
-
-struct Cell<'a> {
-    column: &'a Column,
-    name: String,
-    literal: String,
-}
+use super::column::{Cell, Column, Result, rejected};
 
 fn join<'a>(
     cells: impl IntoIterator<Item = &'a Cell<'a>>,
@@ -139,45 +45,23 @@ pub(super) struct StatementBuilder {
     pub(super) table: String,
     pub(super) mode: PostgresMode,
     pub(super) columns: Vec<Column>,
+    /// The pipeline's source, if that is a database.
+    capture: Option<CdcSpec>,
     rows: RowReader,
 }
 
-/// Returns the cells of those `columns` of the primary key that `known` lacks, from a record's key.
-fn key_cells<'a>(
-    columns: &'a [Column],
-    known: &[Cell<'_>],
-    rows: &mut RowReader,
-    record: &Record,
-) -> Result<Vec<Cell<'a>>> {
-    let primary = Vec::from_iter(columns.iter().filter(|it| it.is_key));
-    let missing = primary
-        .iter()
-        .filter(|column| !known.iter().any(|it| it.column.name == column.name));
-    let cell = |column: &&'a Column| {
-        let key = rows.key(record)?;
-        let scalar = key.scalar.as_ref().filter(|_| primary.len() == 1);
-        match key
-            .fields
-            .get(&column.name)
-            .and_then(Option::as_ref)
-            .or(scalar)
-        {
-            Some(json) => column.cell(json, key.is_typed),
-            None => rejected(format!(
-                "it lacks the field {} of the table's primary key",
-                column.name
-            )),
-        }
-    };
-    missing.map(cell).collect()
-}
-
 impl StatementBuilder {
-    pub(super) fn new(table: String, mode: PostgresMode, registry: Option<RegistryClient>) -> Self {
+    pub(super) fn new(
+        table: String,
+        mode: PostgresMode,
+        capture: Option<CdcSpec>,
+        registry: Option<RegistryClient>,
+    ) -> Self {
         Self {
             table,
             mode,
             columns: Vec::new(),
+            capture,
             rows: RowReader::new(registry),
         }
     }
@@ -206,12 +90,20 @@ impl StatementBuilder {
 
     fn statement(&mut self, record: &Record) -> Result<Statement> {
         let row = self.rows.value(record)?;
+        self.check_placeholders(record, &row)?;
         match (row.operation.as_deref(), self.mode) {
             (None | Some("r" | "c"), _) | (Some("u"), PostgresMode::Upsert) => {
-                self.write_row(record, &row)
+                // Only a source with the same key deletes the old row when that key changes.
+                let needs_key =
+                    record.key.is_some() || row.operation.is_some() || self.capture.is_some();
+                let key = (needs_key && self.mode == PostgresMode::Upsert)
+                    .then(|| self.rows.key(record))
+                    .transpose()?;
+                self.write_row(key.as_ref(), &row)
             }
             (Some("d"), PostgresMode::Upsert) => {
-                let key = key_cells(&self.columns, &[], &mut self.rows, record)?;
+                let key = self.rows.key(record)?;
+                let key = self.key_cells(&key)?;
                 Ok(Statement::whole(format!(
                     "DELETE FROM {} WHERE {}",
                     self.table,
@@ -230,7 +122,54 @@ impl StatementBuilder {
         }
     }
 
-    fn write_row(&mut self, record: &Record, row: &RowFields) -> Result<Statement> {
+    fn check_placeholders(&self, record: &Record, row: &RowFields) -> Result<()> {
+        let mut unchanged = row.fields.iter().filter(|it| it.1.is_none()).map(|it| it.0);
+        let is_change = row.operation.is_some()
+            || self
+                .capture
+                .as_ref()
+                .is_some_and(|it| it.postgres.is_some());
+        if is_change && self.mode == PostgresMode::Upsert {
+            return check_unchanged(record, unchanged);
+        }
+        unchanged.next().map_or(Ok(()), |name| rejected(format!("field {name:.100} has Debezium's placeholder for an unchanged value: remove the field in a step, or add the header __tailwater.unchanged with the value [] to store that text")))
+    }
+
+    /// Converts a field of `row`.
+    fn cell<'a>(&self, column: &'a Column, json: &str, row: &RowFields) -> Result<Cell<'a>> {
+        let (name, has_text) = (&column.name, json.contains('"'));
+        if has_text && row.bits.contains(name) && column.output_function != "byteaout" {
+            return rejected(format!(
+                "field {name} is a bit string in Base64: list it in `text_columns`, or use the type bytea"
+            ));
+        }
+        if has_text
+            && row.undeclared.contains(name)
+            && self
+                .capture
+                .as_ref()
+                .is_some_and(|it| it.decimals == DecimalMode::Precise)
+        {
+            return rejected(format!(
+                "field {name} has no schema after the steps, so it could be a decimal in Base64: keep its schema, or set `decimals: string`"
+            ));
+        }
+        column.cell(json, row.is_typed || self.capture.is_some())
+    }
+
+    /// Converts a record's key, which must be exactly the primary key so that deletes find their rows.
+    fn key_cells(&self, key: &RowFields) -> Result<Vec<Cell<'_>>> {
+        let primary = Vec::from_iter(self.columns.iter().filter(|it| it.is_key));
+        let cells = primary.iter().map(|column| {
+match key.fields.get(&column.name).and_then(Option::as_ref).or(key.scalar.as_ref()) {
+Some(json) if key.fields.len().max(1) == primary.len() => self.cell(column, json, key),
+_ => rejected(format!("its key does not consist of the table's primary key ({}), so outdated rows would stay: give the source and the table the same key", Vec::from_iter(primary.iter().map(|it| it.name.as_str())).join(", "))),
+}
+});
+        cells.collect()
+    }
+
+    fn row_cells(&self, key: Option<&RowFields>, row: &RowFields) -> Result<Vec<Cell<'_>>> {
         let (table, mut cells) = (&self.table, Vec::new());
         for (name, json) in &row.fields {
             let Some(column) = self.columns.iter().find(|it| it.name == *name) else {
@@ -239,53 +178,83 @@ impl StatementBuilder {
                 ));
             };
             if let Some(json) = json.as_ref().filter(|_| !column.is_generated) {
-                cells.push(column.cell(json, row.is_typed)?);
+                cells.push(self.cell(column, json, row)?);
             }
         }
         if cells.is_empty() {
             return rejected("its value is not a JSON object with at least one field");
         }
-        let (mut tail, mut key) = (String::new(), None);
-        if self.mode == PostgresMode::Upsert {
-            cells.extend(key_cells(&self.columns, &cells, &mut self.rows, record)?);
-            let keys = || cells.iter().filter(|it| it.column.is_key);
-            let updated = Vec::from_iter(
-                cells
-                    .iter()
-                    .filter(|it| !it.column.is_key && !it.column.is_identity),
-            );
-            let condition = key.insert(join(keys(), " AND ", equation));
-            if row.fields.values().any(Option::is_none) {
-                let update = if updated.is_empty() {
-                    format!("PERFORM FROM {table}")
-                } else {
-                    format!("UPDATE {table} SET {}", join(updated, ",", equation))
-                };
-                return Ok(Statement::whole(format!(
-                    "{update} WHERE {condition}; IF NOT FOUND THEN RAISE 'the change omits a large value, and no row has it; the source table needs REPLICA IDENTITY FULL'; END IF"
-                )));
+        for cell in key.map_or(Ok(Vec::new()), |it| self.key_cells(it))? {
+            match cells.iter().find(|it| it.name == cell.name) {
+                None => cells.push(cell),
+                Some(own) if own.literal == cell.literal => {}
+                Some(own) => {
+                    return rejected(format!(
+                        "field {} is {:.100}, but {:.100} in its key, so a tombstone would miss the row: correct or remove the key in a step",
+                        cell.column.name, own.literal, cell.literal
+                    ));
+                }
             }
-            let action = if updated.is_empty() {
-                "NOTHING".to_owned()
-            } else {
-                format!(
-                    "UPDATE SET {}",
-                    join(updated, ",", |it| format!("{0} = excluded.{0}", it.name))
-                )
-            };
-            tail = format!(
-                " ON CONFLICT ({}) DO {action}",
-                join(keys(), ",", |it| it.name.clone())
-            );
         }
-        Ok(Statement {
+        Ok(cells)
+    }
+
+    fn write_row(&self, key: Option<&RowFields>, row: &RowFields) -> Result<Statement> {
+        let (table, cells) = (&self.table, self.row_cells(key, row)?);
+        let mut insert = Statement {
             head: format!(
                 "INSERT INTO {table} AS target ({}) OVERRIDING SYSTEM VALUE VALUES ",
                 join(&cells, ",", |it| it.name.clone())
             ),
             row: format!("({})", join(&cells, ",", |it| it.literal.clone())),
-            tail,
-            key,
-        })
+            ..Statement::default()
+        };
+        if self.mode == PostgresMode::Insert {
+            return Ok(insert);
+        }
+        let keys = || cells.iter().filter(|it| it.column.is_key);
+        if let Some(column) = self
+            .columns
+            .iter()
+            .find(|column| column.is_key && !keys().any(|it| it.column.name == column.name))
+        {
+            return rejected(format!(
+                "it lacks the field {} of the table's primary key",
+                column.name
+            ));
+        }
+        let updated = || {
+            cells
+                .iter()
+                .filter(|it| !it.column.is_key && !it.column.is_identity)
+        };
+        let action = match updated().next() {
+            None => "NOTHING".to_owned(),
+            Some(_) => format!(
+                "UPDATE SET {}",
+                join(updated(), ",", |it| format!("{0} = excluded.{0}", it.name))
+            ),
+        };
+        insert.tail = format!(
+            " ON CONFLICT ({}) DO {action}",
+            join(keys(), ",", |it| it.name.clone())
+        );
+        let condition = insert.key.insert(join(keys(), " AND ", equation));
+        if cells.len() >= self.columns.iter().filter(|it| !it.is_generated).count() {
+            return Ok(insert);
+        }
+        // An insert checks the constraints on a partial row before it finds the conflict.
+        let update = match updated().next() {
+            None => format!("PERFORM FROM {table}"),
+            Some(_) => format!("UPDATE {table} SET {}", join(updated(), ",", equation)),
+        };
+        let otherwise = if row.fields.values().any(Option::is_none) {
+            "RAISE 'the change omits a large value, and no row has it; the source table needs REPLICA IDENTITY FULL'".to_owned()
+        } else {
+            [insert.head, insert.row, insert.tail].concat()
+        };
+        Ok(Statement::whole(format!(
+            "{update} WHERE {condition}; IF NOT FOUND THEN {otherwise}; END IF"
+        )))
     }
 }

@@ -76,6 +76,12 @@ impl FileTail {
         tail.directory
             .resolve(&tail.directory.path)
             .map_err(|error| tail.failed(&error))?;
+        if Path::new(&spec.path).is_dir() {
+            return invalid(format!(
+                "{0} is a directory: name its files, as in {0}/*.log",
+                spec.path
+            ));
+        }
         Ok(tail)
     }
 
@@ -140,6 +146,18 @@ impl FileTail {
         })
     }
 
+    /// Moves past the NULs with which a truncated file starts if its writer lacks `O_APPEND`. Returns whether there were any.
+    fn skip_hole(&mut self) -> bool {
+        let (before, after) = self.chunk.split_at(self.consumed);
+        if before.last().is_some_and(|it| *it != 0) {
+            return false;
+        }
+        let count = after.iter().take_while(|it| **it == 0).count();
+        self.files[self.current].offset += count as u64;
+        self.consumed += count;
+        count > 0
+    }
+
     fn next_item(&mut self) -> io::Result<Option<Item>> {
         if self.current == self.files.len()
             && self.scanned.is_none_or(|it| it.elapsed() >= SCAN_INTERVAL)
@@ -162,6 +180,9 @@ impl FileTail {
                 self.current += 1;
                 continue;
             };
+            if self.skip_hole() {
+                break;
+            }
             self.next = Some(Advance::Bytes {
                 count,
                 is_in_long_line,

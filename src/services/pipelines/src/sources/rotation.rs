@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use serde::{Deserialize, Serialize};
 use tailwater_jobs::{Secrets, matches_pattern};
@@ -17,6 +18,7 @@ use super::fingerprint;
 pub(super) const CONTEXT_BYTES: usize = 1024;
 const FILES_MAX: usize = 1000;
 const ENTRIES_MAX: usize = 10_000;
+const UNOBSERVED: &str = "while the pipeline was not reading, so lines may be missing";
 const COMPRESSED: [&str; 6] = [".gz", ".zst", ".xz", ".bz2", ".lz4", ".zip"];
 
 /// A file as it was last listed.
@@ -24,12 +26,38 @@ const COMPRESSED: [&str; 6] = [".gz", ".zst", ".xz", ".bz2", ".lz4", ".zip"];
 pub(super) struct Entry {
     pub(super) name: String,
     inode: u64,
+    /// Unix microseconds, if the file system records them.
+    created_us: Option<u64>,
     pub(super) bytes: u64,
     /// Unix seconds and nanoseconds.
     pub(super) modified: (i64, i64),
 }
 
 impl Entry {
+    fn is_same_file(&self, other: &Self) -> bool {
+        self.inode == other.inode
+            && self
+                .created_us
+                .zip(other.created_us)
+                .is_none_or(|it| it.0 == it.1)
+    }
+
+    fn stem(&self) -> Option<&str> {
+        self.name.split(['.', '-', '_']).next()
+    }
+
+    /// Returns whether the names differ only in numbers and compression, as `app.9.log` and `app.10.log.gz` do.
+    fn is_in_series_of(&self, other: &Self) -> bool {
+        fn parts(name: &str) -> impl Iterator<Item = &str> {
+            let plain = COMPRESSED.iter().find_map(|it| name.strip_suffix(it));
+            plain
+                .unwrap_or(name)
+                .split(char::is_numeric)
+                .filter(|it| !it.is_empty())
+        }
+        parts(&self.name).eq(parts(&other.name))
+    }
+
     fn is_compressed(&self) -> bool {
         COMPRESSED.iter().any(|it| self.name.ends_with(it))
     }
@@ -69,6 +97,27 @@ impl FilePosition {
     }
 }
 
+/// A selected file that differs from the last scan.
+struct Change<'a> {
+    position: &'a FilePosition,
+    /// The file that continues the position.
+    found: Option<Entry>,
+    /// Whether a newer rotation was found.
+    has_successor: bool,
+}
+
+impl Change<'_> {
+    /// Returns whether the file has lost bytes after its offset, and has no copy.
+    fn is_truncated(&self) -> bool {
+        let old = &self.position.entry;
+        !self.has_successor
+            && self
+                .found
+                .as_ref()
+                .is_some_and(|it| it.name == old.name && it.bytes < old.bytes)
+    }
+}
+
 /// The result of comparing positions with the directory.
 #[derive(Default)]
 pub(super) struct Scan {
@@ -92,6 +141,13 @@ fn raced(error: io::Error) -> io::Error {
     } else {
         error
     }
+}
+
+fn read_at(mut file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+    let mut content = Vec::with_capacity(bytes);
+    file.seek(SeekFrom::Start(offset))?;
+    file.take(bytes as u64).read_to_end(&mut content)?;
+    Ok(content)
 }
 
 impl Directory {
@@ -129,6 +185,11 @@ impl Directory {
                 Ok(it) if it.is_file() => entries.push(Entry {
                     name,
                     inode: it.ino(),
+                    created_us: it
+                        .created()
+                        .ok()
+                        .and_then(|it| it.duration_since(UNIX_EPOCH).ok())
+                        .map(|it| it.as_micros() as u64),
                     bytes: it.len(),
                     modified: (it.mtime(), it.mtime_nsec()),
                 }),
@@ -142,6 +203,24 @@ impl Directory {
         Ok(entries)
     }
 
+    fn open(&self, entry: &Entry) -> io::Result<File> {
+        let file = self
+            .resolve(&self.path.join(&entry.name))
+            .and_then(File::open)
+            .map_err(raced)?;
+        match file.metadata()?.ino() == entry.inode {
+            true => Ok(file),
+            false => Err(ErrorKind::Interrupted.into()),
+        }
+    }
+
+    /// Returns whether `original` still has the end of `copy`, as it does until it is truncated.
+    fn is_prefix(&self, copy: &Entry, original: &Entry) -> io::Result<bool> {
+        let bytes = copy.bytes.min(CONTEXT_BYTES as u64);
+        let end = |entry| read_at(&self.open(entry)?, copy.bytes - bytes, bytes as usize);
+        Ok(end(copy)? == end(original)?)
+    }
+
     /// Returns the context of a position and up to `bytes` after it, or `None` if the file has other content.
     pub(super) fn read(
         &self,
@@ -149,22 +228,8 @@ impl Directory {
         position: &FilePosition,
         bytes: usize,
     ) -> io::Result<Option<Vec<u8>>> {
-        let mut file = self
-            .resolve(&self.path.join(&entry.name))
-            .and_then(File::open)
-            .map_err(raced)?;
-        if file.metadata()?.ino() != entry.inode {
-            return Err(ErrorKind::Interrupted.into());
-        }
-        let context = position.context_bytes();
-        let mut read = |bytes: usize| {
-            let mut content = Vec::with_capacity(bytes);
-            file.seek(SeekFrom::Start(position.offset - context as u64))?;
-            (&file)
-                .take(bytes as u64)
-                .read_to_end(&mut content)
-                .map(|_| content)
-        };
+        let (file, context) = (self.open(entry)?, position.context_bytes());
+        let read = |bytes| read_at(&file, position.offset - context as u64, bytes);
         // The check comes last, in case the file is rewritten meanwhile.
         let (content, found) = (read(context + bytes)?, read(context)?);
         Ok(
@@ -173,7 +238,7 @@ impl Directory {
         )
     }
 
-    /// Returns the file that continues a position: the same one under any name, or else its newest copy.
+    /// Returns the file that continues a position: the same one under any name, or its copy if it was truncated.
     fn locate(
         &self,
         position: &FilePosition,
@@ -193,21 +258,37 @@ impl Directory {
         };
         let mut copies = Vec::from_iter(entries.iter().filter(is_copy));
         copies.sort_by_key(|it| it.modified);
-        // Without content to compare, only the name tells a renamed file from an unrelated one that reuses the inode.
-        let is_same = |it: &&Entry| {
-            it.inode == old.inode
-                && (position.offset > 0
-                    || self.selects(it)
-                    || it.name.split('.').next() == old.name.split('.').next())
+        // Without content to compare, only the name and the creation time tell a renamed file from one that reuses the inode.
+        let is_same = |it: &&Entry| match position.offset {
+            0 => {
+                it.is_same_file(old)
+                    && (it.created_us.is_some() || self.selects(it) || it.stem() == old.stem())
+            }
+            _ => it.inode == old.inode,
         };
-        for entry in entries
+        // A link and its target are the same file.
+        let same = entries
             .iter()
             .filter(is_same)
-            .chain(copies.into_iter().rev())
-        {
-            if !entry.is_compressed() && self.read(entry, position, 0)?.is_some() {
-                return Ok(Some(entry.clone()));
+            .min_by_key(|it| !self.selects(it));
+        let continues = |it: &Entry| {
+            io::Result::Ok(!it.is_compressed() && self.read(it, position, 0)?.is_some())
+        };
+        for entry in same.into_iter().chain(copies.iter().rev().copied()) {
+            if !continues(entry)? {
+                continue;
             }
+            // After a truncation, a file can start with the same bytes again, such as a header.
+            let is_renamed = entry.is_same_file(old) && entry.name != old.name;
+            for &copy in copies
+                .iter()
+                .filter(|it| !is_renamed && it.inode != entry.inode && it.modified > old.modified)
+            {
+                if continues(copy)? && !self.is_prefix(copy, entry)? {
+                    return Ok(Some(copy.clone()));
+                }
+            }
+            return Ok(Some(entry.clone()));
         }
         Ok(None)
     }
@@ -215,32 +296,88 @@ impl Directory {
     /// Returns whether a file was both created and rotated after the last change of the `known` ones.
     fn is_rotation_of_unknown(&self, entry: &Entry, known: &[FilePosition]) -> bool {
         let mut originals = entry.name.char_indices().map(|it| &entry.name[..it.0]);
-        !known.is_empty()
-            && originals.any(|name| {
-                entry.is_rotation_of(name)
-                    && matches_pattern(&self.pattern, name)
-                    && known
-                        .iter()
-                        .all(|it| it.entry.name != name && it.entry.modified < entry.modified)
+        let known = || known.iter().map(|it| &it.entry);
+        known()
+            .map(|it| it.modified)
+            .max()
+            .is_some_and(|it| it < entry.modified)
+            && (known().all(|it| !self.selects(it)) && known().any(|it| entry.is_in_series_of(it))
+                || originals.any(|name| {
+                    entry.is_rotation_of(name)
+                        && matches_pattern(&self.pattern, name)
+                        && known().all(|it| it.name != name)
+                }))
+    }
+
+    /// Returns whether `entry` has lines that were written to a selected name after the last scan.
+    fn is_missed(&self, entry: &Entry, change: &Change) -> io::Result<bool> {
+        let old = &change.position.entry;
+        let is_rotation = entry.is_rotation_of(&old.name);
+        Ok(entry.modified > old.modified
+            && match &change.found {
+                None => is_rotation,
+                Some(new) if new.name != old.name => is_rotation || entry.is_in_series_of(new),
+                // A file of which nothing has been read can have been copied and truncated unnoticed.
+                Some(new) => {
+                    is_rotation
+                        && change.position.offset == 0
+                        && (entry.is_compressed() || !self.is_prefix(entry, new)?)
+                }
             })
+    }
+
+    /// Reports a file that is gone, and has no copy.
+    fn report_gone(&self, position: &FilePosition, is_recent: bool, scan: &mut Scan) {
+        let old = &position.entry;
+        let gone = format!("{} was truncated or removed", old.name);
+        match (self.selects(old), is_recent) {
+            _ if position.offset < old.bytes => scan.losses.push(format!(
+                "{gone} with {} unread bytes",
+                old.bytes - position.offset
+            )),
+            (true, false) => scan.losses.push(format!("{gone} {UNOBSERVED}")),
+            (true, true) => {
+                scan.warning =
+                    Some(gone + " without a copy, so lines from its last moments may be missing")
+            }
+            // A rotated file seldom gets more lines, and its removal is routine.
+            (false, false) => scan.warning = Some(format!("{gone} {UNOBSERVED}")),
+            (false, true) => {}
+        }
+    }
+
+    /// Returns an event that can be harmless or have lost lines, given the files that are `ignored`.
+    fn suspicious_event(&self, change: &Change, ignored: &[Entry]) -> Option<String> {
+        let (old, new) = (&change.position.entry, change.found.as_ref()?);
+        let is_renamed = new.name != old.name;
+        let is_related = |it: &&Entry| {
+            it.modified > old.modified
+                && (it.is_rotation_of(&old.name)
+                    || (is_renamed || change.position.offset == 0) && it.stem() == old.stem())
+        };
+        let event = match ignored.iter().find(is_related) {
+            Some(other) => &format!("may have been rotated to {}", other.name),
+            None if is_renamed => self
+                .path
+                .join(&old.name)
+                .is_symlink()
+                .then_some("was linked to one or more other files")?,
+            None if !new.is_same_file(old) => "was replaced",
+            None if new.bytes == old.bytes && !change.has_successor => {
+                "was modified without growing"
+            }
+            None => return None,
+        };
+        Some(format!("{} {event} {UNOBSERVED}", old.name))
     }
 
     /// Finds the `known` files and new ones. `is_recent` says whether the last scan was moments ago.
     pub(super) fn scan(&self, known: &[FilePosition], is_recent: bool) -> io::Result<Scan> {
-        let (mut entries, mut scan, mut rotated) = (self.list()?, Scan::default(), Vec::new());
-        let listed = entries.clone();
+        let (mut entries, mut scan) = (self.list()?, Scan::default());
+        let (listed, mut changes, mut ignored) = (entries.clone(), Vec::new(), Vec::new());
         for position in known {
-            let (old, found) = (&position.entry, self.locate(position, &entries, known)?);
-            // A file of which nothing has been read can have been copied and truncated unnoticed.
-            if self.selects(old)
-                && found
-                    .as_ref()
-                    .is_none_or(|it| it.name != old.name || position.offset == 0 && it != old)
-            {
-                rotated.push(old);
-            }
-            let gone = || format!("{} was truncated or removed", old.name);
-            match found {
+            let found = self.locate(position, &entries, known)?;
+            match found.clone() {
                 Some(entry) => {
                     entries.retain(|it| it.inode != entry.inode);
                     scan.files.push(FilePosition {
@@ -248,46 +385,49 @@ impl Directory {
                         ..position.clone()
                     });
                 }
-                None if position.offset < old.bytes => scan.losses.push(format!(
-                    "{} with {} unread bytes",
-                    gone(),
-                    old.bytes - position.offset
-                )),
-                None if !self.selects(old) => {}
-                None if is_recent => {
-                    scan.warning = Some(
-                        gone() + " without a copy, so lines from its last moments may be missing",
-                    )
-                }
-                None => scan
-                    .losses
-                    .push(gone() + " while the pipeline was not reading, so lines may be missing"),
+                None => self.report_gone(position, is_recent, &mut scan),
+            }
+            if self.selects(&position.entry) && found.as_ref() != Some(&position.entry) {
+                changes.push(Change {
+                    position,
+                    found,
+                    has_successor: false,
+                });
             }
         }
         // A listing can miss a file that is being renamed or copied.
+        let key = |it: Entry| (it.name, it.inode);
         if scan.files.len() < known.len()
             && !self
                 .list()?
-                .iter()
-                .map(|it| (&it.name, it.inode))
-                .eq(listed.iter().map(|it| (&it.name, it.inode)))
+                .into_iter()
+                .map(key)
+                .eq(listed.into_iter().map(key))
         {
             return Err(ErrorKind::Interrupted.into());
         }
-        entries.sort_by_key(|it| it.modified);
+        entries.sort_by_key(|it| (it.modified, !self.selects(it)));
         for entry in entries {
-            let is_missed = rotated
-                .iter()
-                .any(|old| entry.is_rotation_of(&old.name) && entry.modified > old.modified)
-                || !is_recent && self.is_rotation_of_unknown(&entry, known);
-            if entry.is_compressed() {
-                scan.losses.extend(
-                    is_missed.then(|| format!("{} was compressed before it was read", entry.name)),
-                );
-            } else if (is_missed || self.selects(&entry))
-                && !scan.files.iter().any(|it| it.entry.inode == entry.inode)
-            {
+            let mut is_missed = !is_recent && self.is_rotation_of_unknown(&entry, known);
+            for change in &mut changes {
+                if self.is_missed(&entry, change)? {
+                    (is_missed, change.has_successor) = (true, true);
+                }
+            }
+            if is_missed && entry.is_compressed() {
+                scan.losses
+                    .push(format!("{} was compressed before it was read", entry.name));
+            } else if entry.is_compressed() || !is_missed && !self.selects(&entry) {
+                ignored.push(entry);
+            } else if !scan.files.iter().any(|it| it.entry.inode == entry.inode) {
                 scan.files.push(FilePosition::at_start(entry));
+            }
+        }
+        for change in &changes {
+            if change.is_truncated() {
+                self.report_gone(change.position, is_recent, &mut scan);
+            } else if !is_recent && scan.warning.is_none() {
+                scan.warning = self.suspicious_event(change, &ignored);
             }
         }
         scan.files.sort_by_key(|it| self.selects(&it.entry));

@@ -136,6 +136,15 @@ async fn read_latest(
     current.sort_unstable_by_key(|(partition, record)| (*partition, record.offset));
     for (partition, record) in current {
         memory.shrink(entry_bytes(&record));
+        if let Some(reason) = table
+            .references
+            .omitted_value(&changes.unchanged_fields(&record)?)
+        {
+            return Err(ErrorKind::InvalidRecord.error(format!(
+                "cannot read {}-{partition} at offset {}: {reason}",
+                table.topic.name, record.offset
+            )));
+        }
         if rows.append(partition, &record, None)? {
             rows.flush().await?;
         }

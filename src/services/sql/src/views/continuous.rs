@@ -16,6 +16,7 @@ use tailwater_dataflow::{
     WatermarkPolicy,
 };
 use tailwater_jobs::{InputPartition, Inputs, Processed};
+use tailwater_service::lock;
 use tailwater_table::{AppendError, BatchBuilder, ChangeDecoder};
 
 use super::{FOREIGN_RECORD, ViewPlan, is_written_by};
@@ -24,6 +25,7 @@ use crate::corrections;
 use crate::error::{ErrorKind, QueryError, QueryResult};
 use crate::planner::QueryPlanner;
 use crate::query::QueryContext;
+use crate::sample_dependence::FieldReferences;
 use crate::tables::{RecordSelection, TopicTable};
 
 const STEP_RECORDS_MAX: usize = 8192;
@@ -48,6 +50,9 @@ pub(super) struct ContinuousQuery {
     /// The records of the next step. It shrinks after a failure, until the record at fault is alone.
     step_records: usize,
     changes: ChangeDecoder,
+    references: Arc<FieldReferences>,
+    /// The message about a placeholder that the result may depend on, until the caller takes it.
+    pub(super) omitted_value: Option<String>,
     /// The last TRUNCATE that has removed all keys, with its offset. The record itself is then processed like any other.
     truncated: Option<(PartitionId, i64)>,
 }
@@ -107,12 +112,8 @@ impl ContinuousQuery {
         plan: &ViewPlan,
         query: &Arc<QueryContext>,
     ) -> QueryResult<Self> {
-        let planner = QueryPlanner::with_known_columns(
-            &Arc::new(TopicCatalog::fixed(query, &plan.tables)?),
-            sql,
-            &[],
-        )
-        .await?;
+        let catalog = Arc::new(TopicCatalog::fixed(query, &plan.tables)?);
+        let planner = QueryPlanner::with_known_columns(&catalog, sql, &[]).await?;
         if !planner.is_select() {
             return Err(
                 ErrorKind::Unsupported.error("a continuous query must be a SELECT from topics")
@@ -150,6 +151,8 @@ impl ContinuousQuery {
             step_records: 1,
             changes: ChangeDecoder::new("", query.registry.clone(), false),
             truncated: None,
+            references: Arc::clone(&lock(&catalog.references)),
+            omitted_value: None,
         })
     }
 
@@ -184,6 +187,11 @@ impl ContinuousQuery {
                     return self.truncate(store, input, record.offset, emit);
                 }
                 break;
+            }
+            if is_table && self.omitted_value.is_none() {
+                self.omitted_value = self
+                    .references
+                    .omitted_value(&self.changes.unchanged_fields(record)?);
             }
             let appended = match *is_view && !is_written_by(&input.0, record) {
                 true => Err(AppendError::Rejected(FOREIGN_RECORD.to_owned())),

@@ -100,6 +100,9 @@ pub(crate) async fn write_changes(
                     Ok(())
                 })? {
                     Processed::Records(count) => {
+                        if let Some(reason) = continuous.omitted_value.take() {
+                            return Err(ErrorKind::InvalidRecord.error(reason));
+                        }
                         emitted.iter().try_for_each(|it| writer.write(it))?;
                         lock(&query.statistics).records_read += count as u64;
                         rest = &rest[count..];

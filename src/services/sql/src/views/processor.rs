@@ -184,11 +184,12 @@ impl Processor for View {
         status.idle_partitions = self.query.advance(&mut self.store, inputs, self.policy)?;
         (status.watermark_ms, status.state_bytes) =
             (self.query.dataflow.watermark_ms(), Some(self.file_bytes()));
-        status.warning =
-            status
-                .warning
-                .take()
-                .or(self.query.dataflow.warning.take().map(str::to_owned));
+        status.warning = self
+            .query
+            .omitted_value
+            .take()
+            .or(status.warning.take())
+            .or(self.query.dataflow.warning.take().map(str::to_owned));
         (status.failed_rows, status.error) = failed_rows(&self.store)
             .map_err(failed)?
             .map_or((0, None), |(count, reason)| (count, Some(reason)));

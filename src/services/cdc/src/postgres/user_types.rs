@@ -1,0 +1,100 @@
+//! User-defined types, whose changes alter the text of stored values without a trace in the log.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+
+use super::types::NESTING_MAX;
+
+/// PostgreSQL's `FirstNormalObjectId`. The types below it are built in.
+const FIRST_USER_OID: u32 = 16384;
+
+/// An expression for the types that `t`, a row of `pg_type`, consists of. PostgreSQL 13 has no `rngmultitypid`.
+const PARTS: &str = "CASE t.typtype
+    WHEN 'd' THEN ARRAY[t.typbasetype]
+    WHEN 'b' THEN array_remove(ARRAY[t.typelem], 0::oid)
+    WHEN 'c' THEN ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = t.typrelid AND attnum > 0 AND NOT attisdropped ORDER BY attnum)
+    WHEN 'e' THEN '{}'
+    ELSE ARRAY(SELECT rngsubtype FROM pg_range r WHERE t.oid IN (rngtypid, (to_json(r)->>'rngmultitypid')::oid))
+END";
+
+/// Returns an expression for an array of the user-defined types in and below those that the query `roots` selects.
+pub(super) fn used_by(roots: &str) -> String {
+    format!(
+        "ARRAY(WITH RECURSIVE used(id) AS ({roots} UNION SELECT unnest((SELECT {PARTS} FROM pg_type t WHERE t.oid = id)) FROM used WHERE id >= {FIRST_USER_OID})
+         SELECT id FROM used WHERE id >= {FIRST_USER_OID})"
+    )
+}
+
+#[derive(Clone, Deserialize)]
+struct UserType {
+    /// Its `typtype`. A base type with a part is an array.
+    kind: char,
+    parts: Vec<u32>,
+    labels: BTreeSet<String>,
+}
+
+/// Those of one table, by OID.
+#[derive(Clone, Deserialize)]
+pub(super) struct UserTypes(BTreeMap<u32, UserType>);
+
+impl UserTypes {
+    /// Returns an expression for those of `c`, a row of `pg_class`.
+    pub(super) fn expression() -> String {
+        let used = used_by("SELECT atttypid FROM pg_attribute WHERE attrelid = c.oid");
+        format!(
+            "(SELECT coalesce(json_object_agg(t.oid, json_build_object(
+                'kind', typtype, 'parts', ({PARTS})::int8[], 'labels', ARRAY(SELECT enumlabel FROM pg_enum WHERE enumtypid = t.oid)
+             )), '{{}}') FROM pg_type t WHERE t.oid = ANY({used}))"
+        )
+    }
+
+    /// Returns whether a value has only the labels and attributes that its type has now. `depth` starts at 0.
+    pub(super) fn allows(&self, oid: u32, text: &str, depth: usize) -> bool {
+        let Some(of) = self.0.get(&oid).filter(|_| depth < NESTING_MAX) else {
+            return true;
+        };
+        let allows = |(item, part): (Option<String>, &u32)| {
+            item.is_none_or(|it| self.allows(*part, &it, depth + 1))
+        };
+        let all = |text, brackets, null| {
+            items(text, brackets, null)
+                .zip(of.parts.iter().cycle())
+                .all(allows)
+        };
+        let inner = text
+            .get(1..text.len().saturating_sub(1))
+            .unwrap_or_default();
+        match (of.kind, &of.parts[..]) {
+            ('e', _) => of.labels.contains(text),
+            ('d', [base]) => self.allows(*base, text, depth + 1),
+            ('c', parts) => {
+                items(inner, "", "").count() == parts.len().max(1) && all(inner, "", "")
+            }
+            // The bounds of its dimensions may come first.
+            ('b', [_]) => all(text.trim_start_matches(|it| it != '{'), "{}", "NULL"),
+            ('r' | 'm', _) => text == "empty" || all(inner, "[]()", ""),
+            _ => true,
+        }
+    }
+}
+
+/// Splits a list at its commas, and removes quotes and `brackets`. An unquoted item is `None` if it is empty or `null`.
+fn items(text: &str, brackets: &str, null: &str) -> impl Iterator<Item = Option<String>> {
+    let mut rest = text.chars().chain([',']).peekable();
+    std::iter::from_fn(move || {
+        let (mut item, mut in_quotes, mut has_quotes) = (String::new(), false, false);
+        loop {
+            match rest.next()? {
+                '\\' => item.push(rest.next()?),
+                '"' if in_quotes && rest.next_if_eq(&'"').is_some() => item.push('"'),
+                '"' => (in_quotes, has_quotes) = (!in_quotes, true),
+                ',' if !in_quotes => {
+                    return Some((has_quotes || !item.is_empty() && item != null).then_some(item));
+                }
+                other if in_quotes || !brackets.contains(other) => item.push(other),
+                _ => {}
+            }
+        }
+    })
+}

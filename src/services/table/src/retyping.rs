@@ -1,0 +1,75 @@
+//! The declared types whose JSON a merged table's column would accept, but with another meaning.
+
+use arrow::datatypes::{DataType, Fields};
+use tailwater_schema::ValueType;
+
+use crate::SinkRules;
+use crate::names::ColumnNames;
+
+/// The end of the reason for rejecting a record whose declared type does not suit a column.
+pub(crate) const RETYPED: &str = "because its type has changed in the source; merge into a new table, and choose the type with --type";
+
+/// Returns the reason to reject all rows of a type, if there is one. `prefix` is the struct's path and a dot, or empty.
+pub(crate) fn misread_field(
+    columns: &Fields,
+    declared: &ValueType,
+    prefix: &str,
+    rules: &SinkRules,
+) -> Option<String> {
+    let ValueType::Struct(fields) = declared else {
+        return None;
+    };
+    let names = ColumnNames::new(columns, prefix.is_empty());
+    fields.iter().find_map(|(name, of)| {
+        let position = names
+            .positions
+            .get(name)
+            .copied()
+            .or_else(|| names.ignoring_case(name))?;
+        misread(
+            columns[position].data_type(),
+            of,
+            &format!("{prefix}{name}"),
+            rules,
+        )
+    })
+}
+
+fn misread(
+    stored: &DataType,
+    declared: &ValueType,
+    path: &str,
+    rules: &SinkRules,
+) -> Option<String> {
+    use ValueType::{Any, Bytes, Date, List, Map, Null, Timestamp};
+    let hint = rules.hints.get(path);
+    let is_meant = match (stored, declared) {
+        _ if rules.excludes(path) => true,
+        (_, Null | Any) => true,
+        (DataType::Struct(columns), _) => {
+            return misread_field(columns, declared, &format!("{path}."), rules);
+        }
+        (DataType::List(item), List(of)) => return misread(item.data_type(), of, path, rules),
+        (DataType::Map(entry, _), Map(of)) => {
+            let DataType::Struct(pair) = entry.data_type() else {
+                return None;
+            };
+            return misread(pair[1].data_type(), of, path, rules);
+        }
+        (_, List(of)) => return misread(stored, of, path, rules),
+        // Bytes are strings in Base64.
+        (DataType::Binary | DataType::LargeBinary | DataType::BinaryView, _) => {
+            *declared == Bytes || hint == Some(&Bytes)
+        }
+        (_, Bytes) => stored.is_string() && matches!(hint, Some(ValueType::String | Any)),
+        (_, Timestamp | Date | ValueType::String) => true,
+        // A number would be read as a Unix time.
+        (DataType::Timestamp(..), _) => {
+            hint == Some(&Timestamp) || rules.event_times.iter().any(|it| it == path)
+        }
+        _ => true,
+    };
+    (!is_meant).then(|| {
+        format!("column {path} of type {stored} cannot hold the field's values, {RETYPED}")
+    })
+}
