@@ -49,6 +49,7 @@ HIDDEN_CHANGES = {
     "readded": (PLAIN, "ALTER TABLE {0} ADD n int; UPDATE {0} SET n = 5; ALTER TABLE {0} DROP n; ALTER TABLE {0} ADD n int", "ur"),
     "ungenerated": (PLAIN + "; ALTER TABLE {0} ADD g int GENERATED ALWAYS AS (id * 2) STORED", "ALTER TABLE {0} ALTER g DROP EXPRESSION", "r"),
     "new_column": (PLAIN, "ALTER TABLE {0} DROP v, ADD n int; UPDATE {0} SET n = 5", "u"),
+    "reused_label": (TYPED % "e", TYPO % "'typo'" + "; ALTER TYPE {0}_e ADD VALUE 'typo'", "ur"),
     "new_label": (TYPED % "c[]", """ALTER TYPE {0}_e ADD VALUE 'b' BEFORE 'a'; COMMIT; UPDATE {0} SET v = '(,,"[0:0][1:2]={{{{a,NULL}}}}",empty,{{}})'::{0}_c ||
         ARRAY(SELECT (1, e, ARRAY[e], {0}_r(e, NULL), {0}_r_multirange({0}_r(e, e, '[]')))::{0}_c FROM unnest(enum_range(NULL::{0}_e)) e)""", "u"),
 }

@@ -21,7 +21,7 @@ def copy(pipelines, database):
 
 
 def outcome(pipelines, name, count):
-    return pipelines.wait(name, lambda it: it["error"] or it["records_written"] + it["records_rejected"] >= count)
+    return pipelines.wait(name, lambda it: it["state"] == "failed" or it["records_written"] + it["records_rejected"] >= count)
 
 
 @pytest.mark.parametrize("columns, row, target, jq, error", [

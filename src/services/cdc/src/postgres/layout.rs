@@ -140,6 +140,10 @@ impl Layout {
                     "has a new type"
                 }
                 Some(old) if !old.labels.is_subset(&column.labels) => "has a renamed enum label",
+                // One may have been written under the name that another has now.
+                Some(old) if column.labels.len() > old.labels.len() + 1 => {
+                    "has several new enum labels"
+                }
                 Some(old) if old.attributes.is_some() && old.attributes != column.attributes => {
                     "has an altered composite type"
                 }
