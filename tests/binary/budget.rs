@@ -275,7 +275,12 @@ fn large_metadata_responses_stay_within_budget() {
     );
     // A client that does read eventually gets its full response.
     let one = raw::request(raw::METADATA, 1, 1, &(-1i32).to_be_bytes());
-    let response = raw::call(&mut target.broker.connect(), &one).expect("a response");
+    // The responses ahead of it take an unoptimized broker about half a minute of CPU time.
+    let mut reader = target.broker.connect();
+    reader
+        .set_read_timeout(Some(10 * DEADLINE))
+        .expect("a timeout");
+    let response = raw::call(&mut reader, &one).expect("a response");
     assert!(response.len() > 200_000, "{}", response.len());
     let _ = stuck[0].read(&mut [0; 100]);
     drop(stuck);
