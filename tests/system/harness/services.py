@@ -13,6 +13,8 @@ from system.harness.web import authority, local_url, request
 GRANTS = {
     "registry": ["topic:_schemas=create,read,write,describe-configs", "transactional-id:tailwater-registry-_schemas=write"],
     "analytics": ["topic:_tailwater_jobs=create,read,write,describe-configs", "user:*=create-tokens"],
+    "mqtt": ["topic:_tailwater_mqtt=create,read,write,describe-configs", "topic:messages=create,read,write", "transactional-id:tailwater-mqtt.*=write",
+             "group:tailwater-mqtt.*=read,delete,alter-configs"],
 }
 
 
@@ -63,9 +65,10 @@ class ServicesProcess(Endpoints, Process):
     def __init__(self, broker, names, *flags, ca=None):
         Endpoints.__init__(self, broker, names, ca)
         Process.__init__(self, broker.work / f"{unique('services')}.log", broker.environment)
-        self.flags += ["-b", broker.sasl_bootstrap or broker.bootstrap, *flags]
+        self.flags += ["-b", broker.sasl_bootstrap or broker.bootstrap]
         if broker.sasl_bootstrap:
             self.flags += ["-X", "security.protocol=SASL_PLAINTEXT", "-X", "sasl.mechanism=SCRAM-SHA-256"]
+        self.flags += flags
         broker.processes.append(self)
 
     def start(self):

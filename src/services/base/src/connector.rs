@@ -6,7 +6,7 @@ use std::time::Duration;
 use tailwater_client::{Address, Client, Config, Error, Tokio};
 use tokio::time::{Instant, timeout};
 
-use crate::lock;
+use crate::{ServiceError, lock};
 
 /// Maximum brokers that are remembered besides the bootstrap servers.
 const KNOWN_BROKERS_MAX: usize = 5;
@@ -64,6 +64,25 @@ impl Connector {
     pub(crate) fn new(config: Config) -> Self {
         let known = KnownBrokers::default();
         Self { config, known }
+    }
+
+    /// Connects to the first broker that responds. After a rejection, [`Self::connect`] asks the other brokers, in case the
+    /// credentials are new, and so waits for the delay of each.
+    pub(crate) async fn connect_unless_rejected(&self) -> Result<Client<Tokio>, ServiceError> {
+        let mut connected = Err(ServiceError::Internal);
+        for address in self.known.append_to(self.config.clone()).bootstrap {
+            let config = Config {
+                bootstrap: vec![address],
+                ..self.config.clone()
+            };
+            connected = Box::pin(Client::connect(Tokio, config))
+                .await
+                .map_err(ServiceError::unverified);
+            if !matches!(connected, Err(ServiceError::Unverified(_))) {
+                break;
+            }
+        }
+        connected
     }
 
     /// Connects to a bootstrap server or a known broker, and refreshes the known brokers if they are stale.

@@ -33,7 +33,7 @@ const KNOWN_NAMES_MAX: usize = 4096;
 const REJECTIONS_MAX: usize = 4096;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// The principal of all delegation tokens whose broker does not name their owner.
-const UNKNOWN_OWNER: &str = "delegation tokens";
+pub(crate) const UNKNOWN_OWNER: &str = "delegation tokens";
 
 type Attempt = Shared<BoxFuture<'static, Result<Arc<Login>, ServiceError>>>;
 
@@ -89,7 +89,7 @@ impl Table {
 
 /// The authentication state of one HTTP connection.
 #[derive(Default)]
-pub(crate) struct ConnectionAuth {
+pub struct ConnectionAuth {
     /// The client and the login of its last authenticated request. A proxy's connection has many clients.
     last: Mutex<Option<(SignInSource, LoginId)>>,
 }
@@ -252,14 +252,12 @@ impl Logins {
             self.record_failure(name, source.address, scheme_name(scheme), &error);
             return Err(error);
         }
+        let is_guessed = self
+            .limiter
+            .last_guess(source, &limiter_name(scheme, name))
+            .is_some();
         let kind = match table.known_names.contains(name) {
-            true if self
-                .limiter
-                .last_guess(source, &limiter_name(scheme, name))
-                .is_some() =>
-            {
-                QueueKind::GuessedName
-            }
+            _ if is_guessed => QueueKind::GuessedName,
             true => QueueKind::KnownName,
             false if self.limiter.is_failing(source, now) => QueueKind::FailingSource,
             false => QueueKind::NewName,
@@ -308,7 +306,11 @@ impl Logins {
             let is_token = matches!(sasl, SaslCredentials::Scram { by_token: true, .. });
             let mut kafka = self.kafka.clone();
             kafka.config.sasl = Some(sasl);
-            match kafka.connect().await.map_err(ServiceError::unverified) {
+            let connected = match queued.is_likely_guess() {
+                true => kafka.connect_unless_rejected().await,
+                false => kafka.connect().await.map_err(ServiceError::unverified),
+            };
+            match connected {
                 Ok(client) => {
                     self.limiter.withdraw(source, &limited);
                     self.audit

@@ -9,10 +9,14 @@ use crate::{Budget, Quota, QuotaPermit, ServiceError, SignInSource, limit_key};
 /// Maximum attempts at the broker at once, in total and from one queue. Others wait for up to [`WAIT_MAX`].
 const RUNNING_MAX: usize = 32;
 const RUNNING_PER_QUEUE_MAX: usize = 8;
+/// The attempts at guessed names that count as one of those. Their rate is already limited, and they must be checked as fast as
+/// they are admitted, although the broker delays each of up to five mechanisms by 100 ms.
+const GUESSES_PER_ATTEMPT: usize = 4;
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Maximum running and waiting attempts: in total, in one queue, and of one forwarded client in it.
-const ATTEMPTS_MAX: usize = 1024;
-const ATTEMPTS_PER_QUEUE_MAX: usize = 256;
+/// Maximum running and waiting attempts: in total, in one queue, and of one forwarded client in it. A queue has room
+/// for all connections of its address.
+const ATTEMPTS_MAX: usize = 2048;
+const ATTEMPTS_PER_QUEUE_MAX: usize = 512;
 const ATTEMPTS_PER_CLIENT_MAX: usize = 32;
 /// Further attempts, of which a queue gets only as many as it can run, so that a few full queues do not exclude the others.
 const RESERVED_MAX: usize = 1024;
@@ -20,7 +24,7 @@ const BUSY: ServiceError = ServiceError::Busy("concurrent authentications");
 
 /// The queues of one address. Guesses at names through a proxy thus delay neither its other clients nor the users who have signed
 /// in before. Guesses at their names are soon rate limited.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueueKind {
     KnownName,
     GuessedName,
@@ -41,18 +45,31 @@ pub(crate) struct SignInQueues {
 pub(crate) struct QueuedAttempt {
     queue: String,
     client: String,
+    kind: QueueKind,
     _permits: (QuotaPermit<String>, Option<QuotaPermit<String>>),
+}
+
+impl QueuedAttempt {
+    pub(crate) fn is_likely_guess(&self) -> bool {
+        matches!(self.kind, QueueKind::GuessedName | QueueKind::FailingSource)
+    }
 }
 
 impl SignInQueues {
     pub(crate) fn new() -> Self {
+        let running = |total| {
+            Budget::with_share(
+                total * GUESSES_PER_ATTEMPT,
+                RUNNING_PER_QUEUE_MAX * GUESSES_PER_ATTEMPT,
+            )
+        };
         let all = ATTEMPTS_MAX + RESERVED_MAX;
         Self {
             attempts: Quota::new(ATTEMPTS_MAX, ATTEMPTS_PER_QUEUE_MAX),
             reserved: Quota::new(RESERVED_MAX, RUNNING_PER_QUEUE_MAX),
             attempts_by_client: Quota::new(all, ATTEMPTS_PER_CLIENT_MAX),
-            running: Budget::with_share(RUNNING_MAX, RUNNING_PER_QUEUE_MAX),
-            running_by_client: Budget::with_share(all, RUNNING_PER_QUEUE_MAX),
+            running: running(RUNNING_MAX),
+            running_by_client: running(all),
         }
     }
 
@@ -75,6 +92,7 @@ impl SignInQueues {
         Ok(QueuedAttempt {
             queue,
             client,
+            kind,
             _permits: (of_queue.ok_or(BUSY)?, of_client.transpose()?),
         })
     }
@@ -84,10 +102,15 @@ impl SignInQueues {
         &self,
         attempt: &QueuedAttempt,
     ) -> Result<impl Send, ServiceError> {
+        let units = if attempt.kind == QueueKind::GuessedName {
+            1
+        } else {
+            GUESSES_PER_ATTEMPT
+        };
         let turn = async {
             (
-                self.running_by_client.acquire(&attempt.client, 1).await,
-                self.running.acquire(&attempt.queue, 1).await,
+                self.running_by_client.acquire(&attempt.client, units).await,
+                self.running.acquire(&attempt.queue, units).await,
             )
         };
         timeout(WAIT_MAX, turn).await.map_err(|_| BUSY)
