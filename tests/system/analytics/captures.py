@@ -1,5 +1,6 @@
 """The fixture `database`, and a table with all common types."""
 import json
+import re
 
 from waiting import wait_until
 
@@ -75,6 +76,31 @@ class Database:
 
     def wait_for_failure(self, says):
         assert says in self.wait(lambda status: status["state"] == "failed")["error"]
+
+    def warnings(self):
+        return "\n".join(self.wait(bool)["source"]["warnings"])
+
+    def follow_advice(self, says):
+        """Runs the command that the failed job's status names."""
+        self.wait_for_failure(says)
+        self.cli.run(*re.search("`tailwater (.*?)`", self.wait(bool)["error"])[1].split())
+
+    def check_ddl_repeats_rows_only_on_request(self):
+        """Alters the captured table `t`, which has one row and the column `v`."""
+        def operations():
+            return "".join(op for op, _ in self.changes("t"))
+
+        self.sql("ALTER TABLE t ADD w int NOT NULL DEFAULT 7; ALTER TABLE t DROP v; INSERT INTO t VALUES (2, 2)")
+        assert operations() == "rc" and "added with a default" in self.warnings()
+        self.sql("ALTER TABLE t RENAME COLUMN w TO x")
+        self.wait_for_failure("--auto-snapshot")
+        self.command("resume")
+        self.follow_advice("--auto-snapshot")
+        assert operations() == "rctrr" and "may differ" not in self.warnings()
+        self.sql("ALTER TABLE t RENAME COLUMN x TO y; DELETE FROM t WHERE id = 2")
+        self.wait_for_failure("--auto-snapshot")
+        self.command("alter", "--auto-snapshot")
+        assert operations() == "rctrrdr" and self.changes("t")[-1][1] == {"id": 1, "y": 7}
 
     def check_snapshot_yields(self):
         """Alters the large table `t` during its snapshot."""

@@ -88,7 +88,9 @@ class MySql(contextlib.AbstractContextManager):
 
     def debezium_settings(self, database):
         return {"connector.class": f"io.debezium.connector.{self.flavor}.{'MySql' if self.flavor == 'mysql' else 'MariaDb'}Connector", "database.user": "root", "database.server.id": 7,
-                "database.include.list": database, "schema.history.internal": "io.debezium.relational.history.MemorySchemaHistory", "include.schema.changes": "false"}
+                "database.include.list": database, "schema.history.internal": "io.debezium.relational.history.MemorySchemaHistory", "include.schema.changes": "false",
+                # Debezium cannot parse the type inet6, which another test's database has.
+                "schema.history.internal.store.only.captured.databases.ddl": "true"}
 
 
 class MySqlDatabase(Database):

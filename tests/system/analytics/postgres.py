@@ -60,7 +60,7 @@ def debezium(broker, server, database, prefix, worker=()):
     }
     for name, settings in files.items():
         (broker.work / name).write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
-    with subprocess.Popen(["java", "-cp", f"{installation.CACHE}/debezium/*", "org.apache.kafka.connect.cli.ConnectStandalone", *files], cwd=broker.work) as process:
+    with subprocess.Popen(["java", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{installation.CACHE}/debezium/*", "org.apache.kafka.connect.cli.ConnectStandalone", *files], cwd=broker.work) as process:
         try:
             yield process
         finally:

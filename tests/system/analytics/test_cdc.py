@@ -19,7 +19,7 @@ pytestmark = pytest.mark.brokers("standalone", "kafka")
 def test_follows_rows_columns_and_new_tables(broker, service, database):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, a text, twice int GENERATED ALWAYS AS (id * 2) STORED); INSERT INTO t VALUES (1, 'x')")
     database.sql('CREATE TABLE "P q" (id int PRIMARY KEY) PARTITION BY RANGE (id); CREATE TABLE low PARTITION OF "P q" FOR VALUES FROM (0) TO (9); INSERT INTO low VALUES (1)')
-    database.capture("public.t")
+    database.capture("public.t", "--auto-snapshot")
     database.sql("ALTER TABLE t ADD b int; UPDATE t SET a = 'y'; ALTER TABLE t DROP a; UPDATE t SET id = 2, b = 5; ALTER TABLE t ALTER b SET NOT NULL; TRUNCATE t")
     database.command("alter", "--tables", "public.t,public.P q")
     assert database.changes("t") == [("r", {"id": 1, "a": "x"}), ("u", {"id": 1, "a": "y", "b": None}), ("d", {"id": 1, "b": 0}), ("c", {"id": 2, "b": 5}), ("t", None)]
@@ -67,9 +67,9 @@ def test_verifies_tls_and_is_managed_by_apply(broker, service, cli, database):
     database.sql("CREATE TABLE t (id int PRIMARY KEY)")
     (service.secrets / "ca").write_text(database.server.certificate.read_text())
     named = database.url.replace("127.0.0.1", "localhost")
-    database.post("public.t", ca_secret="ca").rejected(50302, "TLS failed")
-    database.post("public.t", postgres=f"{named}?sslmode=verify-full").rejected(50302, "TLS failed")
-    database.post("public.t", password_secret="ca").rejected(50302, "password authentication failed")
+    database.post("public.t", ca_secret="ca").rejected(40002, "TLS failed")
+    database.post("public.t", postgres=f"{named}?sslmode=verify-full").rejected(40002, "TLS failed")
+    database.post("public.t", password_secret="ca").rejected(40002, "password authentication failed")
     database.post("public.t", postgres=named.replace("@", ":secret@")).rejected(40002, "--password-secret")
     database.post("public.T").rejected(40002, 'no table "public.T"')
     file, settings = broker.work / "cdc.yaml", {"postgres": named, "password_secret": "database", "ca_secret": "ca", "tables": ["public.t"]}

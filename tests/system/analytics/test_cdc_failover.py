@@ -2,17 +2,22 @@
 import pytest
 
 from system.analytics.captures import Database
+from system.analytics.mysql import MySql, MySqlDatabase
 from system.analytics.service import AnalyticsService
 
 
 @pytest.mark.slow
-def test_exactly_once_through_the_failure_of_each_node(cluster, database_server, cleanup):
+@pytest.mark.parametrize("flavor", ["postgres", "mysql"])
+def test_exactly_once_through_the_failure_of_each_node(cluster, request, cleanup, flavor):
     service = AnalyticsService(cluster.start()).start()
     cluster.cli.environment["TAILWATER_ANALYTICS_URL"] = service.url
-    database = Database(database_server, service, cluster.cli, cleanup)
-    insert = "INSERT INTO t SELECT FROM generate_series(1, 3000)"
+    if flavor == "postgres":
+        database, table = Database(request.getfixturevalue("database_server"), service, cluster.cli, cleanup), "public.t"
+    else:
+        database, table = MySqlDatabase(cleanup.enter_context(MySql.ready(flavor)), service, cluster.cli, cleanup), "t"
+    insert = "INSERT INTO t VALUES " + ",".join(["(DEFAULT)"] * 3000)
     database.sql(f"CREATE TABLE t (id serial PRIMARY KEY); {insert}")
-    database.capture("public.t", "--encoding", "schemaless-json")
+    database.capture(table, "--encoding", "schemaless-json")
     for node in cluster.nodes.values():
         database.sql(insert)
         node.kill()

@@ -73,7 +73,7 @@ def test_slot_advances_beside_busy_tables_and_a_paused_job_shows_what_it_retains
 ], ids=lambda it: it.split()[-1])
 def test_gap_stops_it_until_a_new_snapshot(database, accident, says):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, n int)")
-    database.capture("public.t")
+    database.capture("public.t", "--auto-snapshot")
     database.command("pause")
     wait_until("the slot is free", lambda: database.sql(f"SELECT active {SLOT}") == [(False,)])
     for statement in ["INSERT INTO t VALUES (1, 1)", *accident.format(f"tailwater_{database.name}").split(";")]:

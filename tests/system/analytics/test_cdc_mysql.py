@@ -40,6 +40,12 @@ def summary(database, table="t"):
     return " ".join(f"{op}{row['id'] if row else ''}" for op, row in database.changes(table))
 
 
+def prepare(database, xid, statements):
+    """Prepares an XA transaction that any session can complete."""
+    [(session,)] = database.sql(f"XA START '{xid}'; {statements}; XA END '{xid}'; XA PREPARE '{xid}'; SELECT connection_id()")
+    wait_until("the session has ended", lambda: session not in [it[0] for it in database.sql("SHOW PROCESSLIST")])
+
+
 def test_log_and_snapshot_give_the_same_values_over_tls(server, service, database):
     own = {"mysql": {"vector(2)": ("STRING_TO_VECTOR('[1.5,2]')",) * 2},
            "mariadb": {"uuid": ("'123e4567-e89b-12d3-a456-426655440000'", "'a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11'"), "inet6": ("'2001:db8::'", "'2001:db8:0:1:2:3:4:5'"), "inet4": ("'10.0.0.0'",) * 2}}
@@ -51,9 +57,9 @@ def test_log_and_snapshot_give_the_same_values_over_tls(server, service, databas
     database.create_types(types)
     database.sql("SET sql_mode = ''; ALTER TABLE types ADD twice bigint AS (`int` * 2), ADD " + ("INDEX ((`smallint` + 1))" if server.flavor == "mysql" else "UNIQUE (`text`, `int`, `time`)"))
     (service.secrets / "ca").write_text(server.certificate.read_text())
-    database.post(database.names("types"), ca_secret="ca").rejected(50302, "TLS failed")
-    database.post(database.names("types"), password_secret="ca").rejected(50302, "needs TLS" if server.flavor == "mysql" else "Access denied")
-    database.post(database.names("types"), password_secret=None).rejected(50302, "Access denied")
+    database.post(database.names("types"), ca_secret="ca").rejected(40002, "TLS failed")
+    database.post(database.names("types"), password_secret="ca").rejected(40002, "needs TLS" if server.flavor == "mysql" else "Access denied")
+    database.post(database.names("types"), password_secret=None).rejected(40002, "Access denied")
     database.url = database.url.replace("127.0.0.1", "localhost")
     database.capture("types", "--ca-secret", "ca", "--text-columns", database.names("types.bigint unsigned,types.date"))
     database.sql("DELETE FROM types")
@@ -72,7 +78,7 @@ def test_follows_columns_partitions_and_new_tables(database):
     database.sql("ALTER TABLE t ADD b int, MODIFY a text; UPDATE t SET a = 'y'; FLUSH LOGS; ALTER TABLE t DROP a; UPDATE t SET id = 2, b = 5; TRUNCATE t")
     source = database.wait(bool)["source"]
     assert source["retained_bytes"] > source["unread_bytes"] > 500
-    database.command("alter", "--tables", database.names("t,p"))
+    database.command("alter", "--tables", database.names("t,p"), "--auto-snapshot")
     database.command("resume")
     assert database.changes("t") == [("r", {"id": 1, "a": "x"}), ("u", {"id": 1, "a": "y", "b": None}), ("d", {"id": 1, "b": None}), ("c", {"id": 2, "b": 5}), ("t", None)]
     database.sql("UPDATE p SET id = 10 WHERE id = 2; ALTER TABLE p DROP PARTITION low; INSERT INTO t VALUES (3, 3); ALTER TABLE t ADD c int DEFAULT 7")
@@ -98,14 +104,14 @@ def test_continues_inside_a_snapshot_and_a_compressed_transaction(server, databa
 @pytest.mark.slow
 @pytest.mark.parametrize("statements, expected", [
     ("XA START 'x'; INSERT INTO t VALUES (2); XA END 'x'; XA PREPARE 'x'; XA COMMIT 'x'; XA START 'y'; DELETE FROM t WHERE id = 1; XA END 'y'; XA COMMIT 'y' ONE PHASE", "r1 c2 d1"),
-    ("XA START 'x'; INSERT INTO t VALUES (2); XA END 'x'; XA PREPARE 'x'; XA ROLLBACK 'x'", "r1 c2 t r1"),
+    ("XA START 'x'; INSERT INTO t VALUES (2); XA END 'x'; XA PREPARE 'x'; XA ROLLBACK 'x'", "r1"),
     ("BEGIN; INSERT INTO t VALUES (2); SAVEPOINT s; INSERT INTO t VALUES (3); ROLLBACK TO s; COMMIT", "r1 c2"),
     ("CREATE TABLE new (id int PRIMARY KEY) SELECT 2 id; RENAME TABLE t TO old, new TO t", "r1 t r2"),
     ("SET GLOBAL binlog_checksum = NONE; INSERT INTO t VALUES (2); SET GLOBAL binlog_checksum = CRC32; INSERT INTO t VALUES (3)", "r1 c2 c3"),
 ], ids=["xa", "xa-rollback", "savepoint", "swap", "checksum"])
 def test_topic_ends_equal_to_the_table(database, statements, expected):
     database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
-    database.capture("t")
+    database.capture("t", "--auto-snapshot")
     database.sql(statements)
     assert summary(database) == expected
 
@@ -122,7 +128,7 @@ def test_topic_ends_equal_to_the_table(database, statements, expected):
 ], ids=lambda it: it.split()[-1])
 def test_gap_stops_it_until_a_new_snapshot(database, accident, says):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, n int)")
-    database.capture("t")
+    database.capture("t", "--auto-snapshot")
     database.command("pause")
     wait_until("the log is not being read", lambda: "Binlog Dump" not in str(database.sql("SHOW PROCESSLIST")))
     database.sql(f"INSERT INTO t VALUES (1, 1); {accident}")
@@ -161,6 +167,7 @@ def test_continues_on_a_promoted_replica(service, cli, cleanup):
         database.sql("CREATE TABLE t (id int PRIMARY KEY, up int, FOREIGN KEY (up) REFERENCES t (id) ON DELETE CASCADE); FLUSH LOGS")
         database.capture("t")
         database.sql("SET gtid_next = 'AUTOMATIC:tag'; INSERT INTO t VALUES (1, NULL)")
+        prepare(database, "x", "INSERT INTO t VALUES (3, NULL)")
         assert summary(database) == "c1"
         database.command("alter", "--mysql", f"mysql://cdc@127.0.0.1:{primary.port}?sslmode=require")
         database.command("pause")
@@ -168,10 +175,10 @@ def test_continues_on_a_promoted_replica(service, cli, cleanup):
         replica.sql(f"CHANGE REPLICATION SOURCE TO SOURCE_HOST = '127.0.0.1', SOURCE_PORT = {primary.port}, SOURCE_USER = 'root', SOURCE_AUTO_POSITION = 1; START REPLICA")
         assert replica.sql(f"SELECT WAIT_FOR_EXECUTED_GTID_SET('{executed}', 60)") == [(0,)]
         primary.kill()
-        replica.sql("DELETE FROM t WHERE id = 1", database.name)
+        replica.sql("DELETE FROM t WHERE id = 1; XA COMMIT 'x'", database.name)
         database.command("alter", "--mysql", f"mysql://cdc@127.0.0.1:{replica.port}")
         database.command("resume")
-        assert sorted(summary(database).split()) == ["c1", "c2", "d1", "d2"]
+        assert sorted(summary(database).split()) == ["c1", "c2", "c3", "d1", "d2"]
 
 
 @pytest.mark.slow
@@ -249,3 +256,78 @@ def test_snapshot_is_consistent_among_overlapping_transactions_and_aborts_none(d
     first, second = database.changes("t"), database.changes("u")
     assert [op for op, _ in first] == [op for op, _ in second]
     assert sorted((row["id"],) for _, row in first) == database.sql("SELECT id FROM t ORDER BY id")
+
+
+@pytest.mark.slow
+def test_ddl_repeats_rows_only_on_request(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)")
+    database.capture("t")
+    database.check_ddl_repeats_rows_only_on_request()
+
+
+@pytest.mark.slow
+def test_xa_changes_appear_at_their_commit_across_snapshots_and_restarts(server, database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE u LIKE t")
+    prepare(database, "early", "INSERT INTO t VALUES (1)")
+    database.sql("XA COMMIT 'early'")
+    prepare(database, "early", "INSERT INTO t VALUES (2)")
+    prepare(database, "undone", "DELETE FROM t WHERE id = 1")
+    database.sql("FLUSH LOGS; FLUSH LOGS")
+    database.capture("t")
+    prepare(database, "late", "INSERT INTO t VALUES (3); INSERT INTO u VALUES (3)")
+    prepare(database, "held", "INSERT INTO t VALUES (4)")
+    prepare(database, "aborted", "INSERT INTO t VALUES (5)")
+    database.sql("INSERT INTO t VALUES (6); XA START 'empty'; SELECT * FROM t; XA END 'empty'; XA PREPARE 'empty'; XA COMMIT 'empty'")
+    assert summary(database) == "r1 c6"
+    database.sql("XA COMMIT 'held'; XA ROLLBACK 'undone'")
+    assert summary(database) == "r1 c6 c4"
+    database.command("alter", "--tables", database.names("t,u"))
+    assert summary(database, "u") == ""
+    server.restart()
+    database.sql("XA COMMIT 'late'; XA ROLLBACK 'aborted'; XA COMMIT 'early'")
+    database.wait(lambda status: status["records_written"] >= 6)
+    assert (summary(database), summary(database, "u")) == ("r1 c6 c4 c3 c2", "c3")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["XA PREPARE 'x'; XA COMMIT 'x'", "XA COMMIT 'x' ONE PHASE"], ids=["two-phases", "one-phase"])
+def test_xa_transaction_beyond_the_memory_limit_continues_in_its_middle(server, database, end):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, s longtext); CREATE TABLE padding (s longtext)")
+    database.capture("t")
+    compress = "SET binlog_transaction_compression = 1" if server.flavor == "mysql" else "SET GLOBAL log_bin_compress = 0"
+    padding = "INSERT INTO padding VALUES (REPEAT('x', 1000000)); " * 20
+    database.sql(f"{compress}; XA START 'x'; INSERT INTO t VALUES (1, ''); {padding}INSERT INTO t VALUES (2, REPEAT('x', 2000000)), (3, ''); XA END 'x'; {end}")
+    database.wait_for_failure("max.message.bytes")
+    database.command("alter", "--on-error", "skip")
+    assert summary(database) == "c1 c3"
+
+
+@pytest.mark.slow
+def test_xa_commit_of_purged_changes_stops_it(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY)")
+    prepare(database, "purged", "INSERT INTO t VALUES (1)")
+    database.sql("FLUSH LOGS")
+    wait_until("one file is left", lambda: len(database.sql("PURGE BINARY LOGS BEFORE '2037-01-01'; SHOW BINARY LOGS")) == 1)
+    database.capture("t")
+    database.sql("XA COMMIT 'purged'")
+    database.follow_advice("purged file")
+    assert summary(database) == "t r1"
+
+
+@pytest.mark.slow
+def test_snapshot_among_xa_transactions_has_each_committed_row_once(database):
+    def write(xid):
+        while not done.is_set():
+            for outcome in ("COMMIT", "ROLLBACK"):
+                database.sql(f"XA START '{xid}'; INSERT INTO t VALUES (); XA END '{xid}'; XA PREPARE '{xid}'; DO SLEEP(0.05); XA {outcome} '{xid}'")
+
+    database.sql("CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY)")
+    with ThreadPoolExecutor(6) as pool:
+        done = threading.Event()
+        writers = [pool.submit(write, it) for it in range(6)]
+        try:
+            database.capture("t", "--encoding", "schemaless-json")
+        finally:
+            done.set()
+    assert [it.exception() for it in writers] == [None] * 6
+    assert sorted((row["id"],) for _, row in database.changes("t")) == database.sql("SELECT id FROM t ORDER BY id")

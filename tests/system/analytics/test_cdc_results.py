@@ -66,7 +66,7 @@ def service(new_service, lakehouse):
 @pytest.mark.parametrize("is_paused", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_reads_a_table_again_after_a_change_that_is_not_logged(broker, database, is_paused, changes):
     database.sql(";".join(it[0].format(name) for name, it in changes.items()))
-    database.capture(",".join(f"public.{it}" for it in changes), "--encoding", "schemaless-json")
+    database.capture(",".join(f"public.{it}" for it in changes), "--encoding", "schemaless-json", "--auto-snapshot")
     if is_paused:
         database.command("pause")
         wait_until("the slot is free", lambda: database.sql("SELECT active FROM pg_replication_slots WHERE database = current_database()") == [(False,)])
@@ -84,15 +84,44 @@ def test_reads_a_table_again_after_a_change_that_is_not_logged(broker, database,
         assert list(rows.values()) == database.sql(f"SELECT to_json(t) FROM {name} t ORDER BY id")
 
 
+def test_ddl_repeats_rows_only_on_request(database):
+    database.sql(PLAIN.format("t"))
+    database.capture("public.t")
+    database.check_ddl_repeats_rows_only_on_request()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_ordinary_migrations_continue_and_a_truncated_partition_stops(database, is_paused):
+    changes = {it: (UNLOGGED_CHANGES | HIDDEN_CHANGES)[it] for it in "defaulted numbered readded backfilled inherited clustered constrained extended new_column emptied".split()}
+    changes["reloaded"] = PLAIN, "ALTER TABLE {0} ALTER v SET NOT NULL; COMMIT; TRUNCATE {0}", "t"
+    changes["unlimited"] = PLAIN + "; ALTER TABLE {0} ADD s varchar(3)", "ALTER TABLE {0} ALTER s TYPE text", ""
+    database.sql(";".join(it[0].format(name) for name, it in changes.items()))
+    database.capture(",".join(f"public.{it}" for it in changes))
+    if is_paused:
+        database.command("pause")
+        wait_until("the slot is free", lambda: database.sql("SELECT active FROM pg_replication_slots WHERE database = current_database()") == [(False,)])
+    database.sql(";".join(it[1].format(name) for name, it in changes.items()))
+    if is_paused:
+        database.command("resume")
+    for name, (_, _, operations) in changes.items():
+        assert "".join(op for op, _ in database.changes(name)[1:]) == operations.replace("r", "")
+        assert (f"in public.{name}," in database.warnings()) == ("r" in operations), name
+    database.sql("TRUNCATE emptied; INSERT INTO emptied VALUES (1)")
+    database.wait(lambda status: "truncated and filled" in str(status["source"]["warnings"]))
+    database.sql("TRUNCATE emptied; COMMIT; TRUNCATE emptied1")
+    database.wait_for_failure("a partition was truncated")
+
+
 @pytest.mark.parametrize("topic, says", [({"partitions": 2}, "several partitions"), pytest.param({"configs": {"cleanup.policy": "compact"}}, "is compacted", marks=pytest.mark.slow)])
 def test_truncate_needs_a_topic_that_can_hold_it(broker, cli, database, topic, says):
     broker.topic(name=database.topic("t"), **topic)
     database.sql(PARTITIONED.format("t"))
-    database.capture("public.t")
+    database.capture("public.t", "--auto-snapshot")
     cli.run("cdc", "snapshot", database.name, "--all", status=1, says=says)
     database.sql("TRUNCATE t1")
     database.wait_for_failure(says)
-    database.command("alter", "--on-error", "skip")
+    database.command("alter", "--on-error", "skip", "--auto-snapshot=false")
     database.sql("TRUNCATE t; INSERT INTO t VALUES (1, 2)")
     database.wait(lambda status: status["records_rejected"] == 1 and "a partition was truncated" in str(status["source"]["warnings"]))
     database.command("pause")
@@ -188,7 +217,7 @@ def test_merge_never_misreads_a_retyped_column(service, database, lake, encoding
     # With Avro, the registry rejects most of the later changes.
     cases = {f"t{index}": (Delta(lake), *it) for index, it in enumerate(cases[:5] if encoding == "avro" else cases)}
     database.sql(";".join(f"CREATE TABLE {name} AS SELECT 1 AS id, {it[1]} AS v; ALTER TABLE {name} ADD PRIMARY KEY (id)" for name, it in cases.items()))
-    database.capture(",".join(f"public.{it}" for it in cases), "--encoding", encoding)
+    database.capture(",".join(f"public.{it}" for it in cases), "--encoding", encoding, "--auto-snapshot")
     for name, (table, _, new, fits) in cases.items():
         lake.caught_up(lake.create(database.topic(name), [table], mode="merge"))
         database.sql(f"ALTER TABLE {name} ALTER v TYPE {new.split('::')[1]} USING {new}")

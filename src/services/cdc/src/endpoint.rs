@@ -19,6 +19,7 @@ pub(crate) struct UrlSyntax {
     pub(crate) has_database: bool,
 }
 
+#[derive(Clone)]
 pub(crate) struct Endpoint {
     pub(crate) host: String,
     pub(crate) port: u16,

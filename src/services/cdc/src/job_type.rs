@@ -149,7 +149,9 @@ impl ProcessorType for Captures {
                 }
         };
         if !old.map(settings).is_some_and(only_keeps_slot) {
-            self.with_database(spec, prepare).await?;
+            self.with_database(spec, prepare)
+                .await
+                .map_err(JobError::into_rejection)?;
         }
         Ok(Prepared::default())
     }

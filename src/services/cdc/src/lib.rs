@@ -23,5 +23,6 @@ mod transport;
 
 pub use job_type::{Captures, open};
 pub use postgres::{Connection as PostgresConnection, Database as PostgresDatabase};
+pub use transport::Transport;
 
 type Result<T, E = tailwater_jobs::JobError> = std::result::Result<T, E>;

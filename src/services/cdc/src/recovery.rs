@@ -9,6 +9,7 @@ use tailwater_client::Record;
 use tailwater_jobs::{JobError, Outputs};
 
 use crate::Result;
+use crate::job_type::settings;
 
 const POSITION_KEY: &[u8] = b"position";
 const STATE_KEY: &[u8] = b"tables";
@@ -31,6 +32,9 @@ pub(crate) struct Divergence {
     pub(crate) cause: String,
     /// Whether the topic may have keys that the table has lost, so that the snapshot must start with a TRUNCATE.
     pub(crate) removes_keys: bool,
+    /// Whether a routine operation, such as adding a column with a default, has caused it. That never stops a job.
+    #[serde(default)]
+    pub(crate) is_routine: bool,
 }
 
 impl Divergence {
@@ -38,8 +42,62 @@ impl Divergence {
         Self {
             cause: cause.into(),
             removes_keys,
+            is_routine: false,
         }
     }
+
+    pub(crate) fn routine(cause: impl Into<String>) -> Self {
+        Self {
+            is_routine: true,
+            ..Self::new(cause, false)
+        }
+    }
+
+    /// Returns whether the response to this one is also enough for `other`.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        (self.removes_keys || !other.removes_keys) && (!self.is_routine || other.is_routine)
+    }
+
+    /// Combines it with a table's earlier one, and keeps the more serious cause.
+    pub(crate) fn add_to(self, earlier: &mut Option<Self>) {
+        let severity = |it: &Self| (!it.is_routine, it.removes_keys);
+        let known = earlier.get_or_insert_with(|| self.clone());
+        let removes_keys = known.removes_keys || self.removes_keys;
+        if severity(&self) > severity(known) {
+            *known = self;
+        }
+        known.removes_keys = removes_keys;
+    }
+}
+
+/// Returns the warning about a table that has diverged for this `cause`.
+pub(crate) fn divergence_warning(spec: &JobSpec, table: &str, cause: &str) -> String {
+    format!(
+        "in {table}, {cause}, so older rows in its topic and lake tables may differ from the database; run `tailwater cdc snapshot {} {table}`",
+        spec.name
+    )
+}
+
+/// Fails if the divergence of any of these tables stops the job.
+pub(crate) fn check_divergences<'a>(
+    spec: &JobSpec,
+    tables: impl Iterator<Item = (&'a str, &'a Divergence)>,
+) -> Result<()> {
+    let may_stop = !settings(spec).auto_snapshot && spec.on_error != ErrorPolicy::Skip;
+    let found = Vec::from_iter(
+        tables
+            .filter(|it| may_stop && !it.1.is_routine)
+            .take(WARNINGS_MAX),
+    );
+    let Some((table, first)) = found.first() else {
+        return Ok(());
+    };
+    let names = Vec::from_iter(found.iter().map(|it| it.0)).join(" ");
+    Err(JobError::Fatal(format!(
+        "in {table}, {}, and the log does not have the resulting rows; to start again from the current rows, run `tailwater cdc snapshot {} {names}`. \
+         Or set --auto-snapshot to repeat the rows after all logged changes, or --on-error skip to accept the difference",
+        first.cause, spec.name
+    )))
 }
 
 pub(crate) fn gap<T>(cause: impl std::fmt::Display) -> Result<T> {

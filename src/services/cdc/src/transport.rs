@@ -2,10 +2,11 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs as _};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use rustls::{ClientConnection, StreamOwned};
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use socket2::{SockRef, TcpKeepalive};
 
 use crate::endpoint::Endpoint;
@@ -21,18 +22,24 @@ const READ_BYTES: usize = 64 << 10;
 trait ByteStream: Read + Write + Send {}
 impl<T: Read + Write + Send> ByteStream for T {}
 
-pub(crate) struct Transport {
+/// A blocking connection with time limits.
+pub struct Transport {
     /// The socket below `stream`, for its timeout.
     socket: TcpStream,
     stream: Box<dyn ByteStream>,
-    pub(crate) received: BytesMut,
+    /// The bytes that have arrived, and that the caller has not removed yet.
+    pub received: BytesMut,
     chunk: Vec<u8>,
 }
 
 impl Transport {
-    pub(crate) fn connect(endpoint: &Endpoint) -> io::Result<Self> {
+    /// Connects without TLS.
+    ///
+    /// # Errors
+    /// No address of the host accepts the connection in time.
+    pub fn connect(host: &str, port: u16) -> io::Result<Self> {
         let mut connected = Err(ErrorKind::AddrNotAvailable.into());
-        for address in (&*endpoint.host, endpoint.port).to_socket_addrs()? {
+        for address in (host, port).to_socket_addrs()? {
             connected = connected
                 .or_else(|_: io::Error| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
         }
@@ -63,25 +70,40 @@ impl Transport {
                 "it does not offer TLS; to connect without, add ?sslmode=disable to the URL",
             ));
         };
-        let name = endpoint.host.clone().try_into().map_err(io::Error::other)?;
-        let mut tls = ClientConnection::new(config, name).map_err(io::Error::other)?;
-        self.socket.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-        tls.complete_io(&mut self.socket).map_err(|error| {
+        self.handshake(&endpoint.host, config).map_err(|error| {
             io::Error::other(format!(
                 "TLS failed: {error}; check the host name and --ca-secret"
             ))
-        })?;
+        })
+    }
+
+    /// Switches to TLS.
+    ///
+    /// # Errors
+    /// The handshake fails or times out.
+    pub fn handshake(&mut self, host: &str, config: Arc<ClientConfig>) -> io::Result<()> {
+        let name = host.to_owned().try_into().map_err(io::Error::other)?;
+        let mut tls = ClientConnection::new(config, name).map_err(io::Error::other)?;
+        self.socket.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+        tls.complete_io(&mut self.socket)?;
         self.stream = Box::new(StreamOwned::new(tls, self.socket.try_clone()?));
         Ok(())
     }
 
-    pub(crate) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+    /// Sends all of `bytes`.
+    ///
+    /// # Errors
+    /// The connection has failed, or the server has stopped reading.
+    pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes)?;
         self.stream.flush()
     }
 
     /// Waits for more bytes. Returns false if the deadline has passed.
-    pub(crate) fn fill(&mut self, deadline: Instant) -> io::Result<bool> {
+    ///
+    /// # Errors
+    /// The connection has failed or is closed.
+    pub fn fill(&mut self, deadline: Instant) -> io::Result<bool> {
         let wait = deadline.saturating_duration_since(Instant::now());
         if wait.is_zero() {
             return Ok(false);

@@ -37,6 +37,15 @@ pub enum JobError {
 }
 
 impl JobError {
+    /// Makes a failed check of an external system a rejection, from which a client knows that the job is unchanged.
+    #[must_use]
+    pub fn into_rejection(self) -> Self {
+        match self {
+            Self::Unavailable(reason) => Self::Invalid(reason),
+            other => other,
+        }
+    }
+
     /// Returns whether a job stops after this error instead of retrying.
     pub(crate) fn is_permanent(&self) -> bool {
         matches!(self, Self::Invalid(_) | Self::Fatal(_))

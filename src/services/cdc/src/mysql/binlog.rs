@@ -19,7 +19,7 @@ use crate::transport::MESSAGE_BYTES_MAX;
 
 /// The server sends a heartbeat each second.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
-const FIRST_OFFSET: u32 = 4;
+pub(super) const FIRST_OFFSET: u32 = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// The user variables with which a replica states its abilities, by their old and new names.
 const REPLICA_SETTINGS: &str = "SET @master_binlog_checksum = 'CRC32', @source_binlog_checksum = 'CRC32', \

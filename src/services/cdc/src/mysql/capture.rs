@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use tailwater_analytics_api::{ErrorPolicy, JobStatus, SourceStatus};
+use tailwater_analytics_api::{JobStatus, SourceStatus};
 use tailwater_client::Record;
 use tailwater_jobs::{
     InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
@@ -23,16 +23,16 @@ use super::table::Origin;
 use super::table_map::TableMap;
 use super::tables::{TableState, Tables};
 use super::types::Cell;
+use super::xa::{Replayed, XaTransactions};
 use super::{server, setup};
 use crate::Result;
 use crate::endpoint::Endpoint;
 use crate::envelope::Change;
 use crate::job_type::settings;
-use crate::recovery::{Stage, StoredState, WARNINGS_MAX, gap};
+use crate::recovery::{Stage, StoredState, WARNINGS_MAX, divergence_warning, gap};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
-const PREPARED_MAX: usize = 1000;
 
 pub(crate) struct Capture {
     endpoint: Endpoint,
@@ -42,6 +42,7 @@ pub(crate) struct Capture {
     /// The described tables of the open transaction by their IDs, and the event that is being read.
     described: BTreeMap<u64, (String, Rc<TableMap>)>,
     rows: Option<Rows>,
+    xa: XaTransactions,
     snapshot: Option<Snapshot>,
     /// The time of the next attempt at a snapshot, and why the last one has failed.
     postponed: Option<(Instant, String)>,
@@ -54,11 +55,14 @@ pub(crate) struct Capture {
 impl Capture {
     pub(crate) fn new(context: &ProcessorContext) -> Result<Self> {
         let endpoint = server::endpoint(settings(&context.setup.spec), &context.setup.secrets)?;
+        let tables = Tables::new(context, Connection::open(&endpoint)?)?;
+        // The IDs that people assign are smaller.
+        let replica_id = context.setup.id.as_u128() as u32 | 1 << 31;
         Ok(Self {
-            tables: Tables::new(context, Connection::open(&endpoint)?)?,
+            xa: XaTransactions::new(endpoint.clone(), replica_id ^ 1, tables.collations.clone()),
+            tables,
             endpoint,
-            // The IDs that people assign are smaller.
-            replica_id: context.setup.id.as_u128() as u32 | 1 << 31,
+            replica_id,
             stream: None,
             described: BTreeMap::new(),
             rows: None,
@@ -116,17 +120,9 @@ impl Capture {
         };
         if snapshot.point.server != self.position.server {
             return Err(failed("connections reach different servers"));
-        } else if let Some((xid, _)) = self
-            .position
-            .prepared
-            .iter()
-            .find(|(_, names)| snapshot.tables.iter().any(|it| names.contains(&it.name)))
-        {
-            return Err(failed(format!(
-                "a snapshot must wait for the prepared XA transaction {xid}"
-            )));
         }
         (self.stream, self.rows) = (None, None);
+        self.xa.clear();
         let (transaction, point) = (
             Transaction::at(snapshot.micros),
             snapshot.point.coordinates.clone(),
@@ -182,7 +178,14 @@ impl Capture {
                     self.write(&mut stream, name, &change, index, outputs)?;
                     self.rows = Some(rows);
                 }
-            } else if let Some(message) = stream.next(deadline).map_err(failed)? {
+            } else if self.xa.is_replaying() {
+                self.replay(&mut stream, outputs, deadline)?;
+            } else if let Some(message) = stream.next(deadline).map_err(failed)?
+                && (matches!(message, Message::Idle)
+                    || self.position.gtids.is_some()
+                    || stream.binlog.coordinates > self.position.coordinates)
+                && let Some(message) = self.xa.filter(message, &stream, &mut self.position)?
+            {
                 self.apply(&mut stream, message, outputs)?;
             }
         }
@@ -210,7 +213,12 @@ impl Capture {
                 transaction: &stream.transaction,
                 file: &stream.binlog.coordinates.file,
                 offset: stream.event_offset,
-                row,
+                // All changes of an XA transaction have the offset of its commit.
+                row: if self.xa.is_replaying() {
+                    (count - 1).min(i32::MAX as u64) as u32
+                } else {
+                    row
+                },
                 snapshot: "false",
             };
             self.tables.write(&name, change, &origin, outputs)?;
@@ -228,7 +236,6 @@ impl Capture {
         let (position, transaction) = (&mut self.position, &mut stream.transaction);
         match message {
             Message::Idle => self.advance(&stream.binlog)?,
-            _ if position.gtids.is_none() && stream.binlog.coordinates <= position.coordinates => {}
             Message::Begin
                 if !position.changes.is_empty() && position.next_gtid != transaction.gtid =>
             {
@@ -255,19 +262,10 @@ impl Capture {
                     self.write(stream, name, &Change::Truncate, 0, outputs)?;
                 }
             }
-            Message::Rollback => transaction.changes.keys().for_each(|it| {
-                self.tables
-                    .diverge(it, "logged changes were rolled back", true)
-            }),
-            Message::Prepare(_) if position.prepared.len() >= PREPARED_MAX => {
-                return gap(format!("over {PREPARED_MAX} XA transactions are prepared"));
-            }
-            Message::Prepare(xid) => drop(
-                position
-                    .prepared
-                    .insert(xid, transaction.changes.keys().cloned().collect()),
-            ),
-            Message::Complete { xid, is_committed } => self.complete(&xid, is_committed),
+            Message::Rollback => self.tables.invalidate(
+                transaction.changes.keys().cloned().collect(),
+                "logged changes were rolled back",
+            )?,
             Message::End => {
                 match (&mut position.gtids, &transaction.gtid) {
                     (Some(set), Some(gtid)) => set.add(gtid).map_err(failed)?,
@@ -283,24 +281,28 @@ impl Capture {
                     stream.binlog.coordinates.file
                 ));
             }
-            Message::Other => {}
+            Message::Prepare(_) | Message::Complete { .. } | Message::Other => {}
         }
         Ok(())
     }
 
-    /// Applies the outcome of an XA transaction.
-    fn complete(&mut self, xid: &str, is_committed: bool) {
-        let (names, cause) = match self.position.prepared.remove(xid) {
-            Some(names) if !is_committed => (names, "a prepared XA transaction was rolled back"),
-            None if is_committed => (
-                self.tables.states.keys().cloned().collect(),
-                "an XA transaction from before the snapshot was committed",
-            ),
-            _ => return,
-        };
-        names
-            .iter()
-            .for_each(|it| self.tables.diverge(it, cause, true));
+    /// Continues with the XA transaction that the stream has just committed.
+    fn replay(
+        &mut self,
+        stream: &mut Stream,
+        outputs: &mut Outputs,
+        deadline: Instant,
+    ) -> Result<()> {
+        match self.xa.replay(stream, &mut self.position, deadline)? {
+            Replayed::Change(message) => self.apply(stream, message, outputs),
+            Replayed::Purged(xid) => {
+                let cause =
+                    format!("XA transaction {xid:.300} may have changed rows in a purged file");
+                self.tables
+                    .invalidate(self.tables.states.keys().cloned().collect(), &cause)
+            }
+            Replayed::Nothing => Ok(()),
+        }
     }
 
     /// Moves the position to a point between transactions.
@@ -345,12 +347,9 @@ impl Processor for Capture {
                     name.clone(),
                     TableState::new(cdc.snapshots.get(name).copied()),
                 );
-                self.position
-                    .prepared
-                    .values_mut()
-                    .for_each(|it| it.extend([name.clone()]));
             }
         }
+        self.tables.check_divergences()?;
         self.request_snapshot().map(|()| None)
     }
 
@@ -389,17 +388,10 @@ impl Processor for Capture {
             .update(&self.position, &self.tables.states, rejected > 0, outputs);
         status.records_rejected += rejected;
         status.warning = self.tables.warning.take().or(status.warning.take());
-        let Tables { spec, states, .. } = &self.tables;
-        let warnings = states
-            .iter()
-            .filter(|_| spec.on_error == ErrorPolicy::Skip)
-            .filter_map(|(name, it)| {
-                Some(format!(
-                    "in {name}, {}; run `tailwater cdc snapshot {} {name}`",
-                    it.divergence.as_ref()?.cause,
-                    spec.name
-                ))
-            });
+        let warnings = self
+            .tables
+            .divergences()
+            .map(|(name, it)| divergence_warning(&self.tables.spec, name, &it.cause));
         let waiting = (!unread.is_empty()).then(Default::default);
         let source = status.source.insert(SourceStatus {
             position: Some(self.stored.position.coordinates.packed()),

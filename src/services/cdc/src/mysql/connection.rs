@@ -113,7 +113,7 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn open(endpoint: &Endpoint) -> Result<Self> {
-        let opened = Transport::connect(endpoint).and_then(|transport| {
+        let opened = Transport::connect(&endpoint.host, endpoint.port).and_then(|transport| {
             let mut connection = Self {
                 transport,
                 codec: PacketCodec::default(),

@@ -3,7 +3,7 @@
 //! `setup` checks the `server` and its `catalog`. In the worker, `capture` alternates between a `snapshot` and the `stream`, which
 //! groups the `binlog`'s events into transactions and keeps a `position`. A `table_map` describes logged rows, and `values` gives
 //! them the text form that a snapshot's rows have. A `table` converts both by their `types`. `tables` keeps the state
-//! of each, and learns from `statements` what DDL does.
+//! of each, and learns from `statements` what DDL does. `xa` holds back the changes of XA transactions until they commit.
 
 mod binlog;
 mod capture;
@@ -20,6 +20,7 @@ mod table_map;
 mod tables;
 mod types;
 mod values;
+mod xa;
 
 pub(crate) use self::capture::Capture;
 pub(crate) use self::server::{endpoint, log_status};

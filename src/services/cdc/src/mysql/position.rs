@@ -1,6 +1,6 @@
 //! Points in the binary log.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 
 use mysql_common::packets::Sid;
@@ -107,8 +107,8 @@ pub(super) struct Position {
     /// The changes of each table that have been captured from the next transaction, and its GTID.
     pub(super) changes: BTreeMap<String, u64>,
     pub(super) next_gtid: Option<String>,
-    /// The captured tables of each XA transaction that is prepared. The log has its rows before its outcome.
-    pub(super) prepared: BTreeMap<String, BTreeSet<String>>,
+    /// The start of prepared XA transactions, by XID. The log is searched for those that are not here.
+    pub(super) prepared: BTreeMap<String, Coordinates>,
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ impl Variables {
         self.0.get(name).map_or("", String::as_str)
     }
 
-    fn identity(&self) -> String {
+    pub(super) fn identity(&self) -> String {
         format!("{}/{}", self.get("server_id"), self.get("server_uuid"))
     }
 
@@ -109,6 +109,17 @@ pub(super) fn current_position(connection: &mut Connection) -> Result<Position> 
     })
 }
 
+/// Returns whether commits must wait while a snapshot finds its point.
+///
+/// MariaDB reports that point by itself, but it logs an XA COMMIT before snapshots see the rows, which would then be lost.
+pub(super) fn needs_lock(connection: &mut Connection) -> Result<bool> {
+    if !connection.is_mariadb {
+        return Ok(true);
+    }
+    let [_, count] = connection.query_one("SHOW GLOBAL STATUS LIKE 'Com_xa_commit'")?;
+    Ok(count != "0")
+}
+
 /// Returns the end of each log file.
 pub(super) fn files(connection: &mut Connection) -> Result<Vec<Coordinates>> {
     connection
@@ -141,6 +152,7 @@ pub(super) fn locate(connection: &mut Connection, position: &mut Position) -> Re
         } else if !is_same {
             (position.server, position.coordinates, position.file_created) =
                 (variables.identity(), Coordinates::default(), None);
+            position.prepared.clear();
         } else if files.last() < Some(at) {
             return gap("the binary log has been reset");
         }

@@ -59,7 +59,7 @@ fn missing_grants(
             );
         }
     }
-    if !connection.is_mariadb && !may_lock(connection)? {
+    if server::needs_lock(connection)? && !may_lock(connection)? {
         grants.insert("RELOAD, PROCESS ON *.*".to_owned());
     }
     let [account] = connection.query_one("SELECT current_user()")?;

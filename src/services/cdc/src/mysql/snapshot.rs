@@ -72,11 +72,15 @@ impl Snapshot {
             setup::checked_table(&mut connection, it, allows_cascades).map(drop)
         })?;
         connection.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")?;
-        // MariaDB reports the point of a snapshot by itself.
-        let locked = (!connection.is_mariadb)
+        let locked = server::needs_lock(&mut connection)?
             .then(|| lock(endpoint))
             .transpose()?;
         connection.execute("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")?;
+        if locked.is_none() && server::needs_lock(&mut connection)? {
+            return Err(failed(
+                "an XA transaction was committed while the snapshot began",
+            ));
+        }
         let (point, mut order) = (server::current_position(&mut connection)?, Vec::new());
         // This keeps them from being altered. Empty tables are read first, so that the last table has the last row.
         for name in names.iter().rev() {

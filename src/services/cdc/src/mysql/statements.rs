@@ -92,6 +92,8 @@ fn strings_in(tokens: &[String]) -> Vec<String> {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Effect {
     None,
+    /// It has added a column, whose values in the existing rows the topic lacks.
+    FillColumn,
     /// It may have changed values outside the key.
     ChangeValues,
     /// It may have changed, added or removed any row.
@@ -299,6 +301,7 @@ impl Statement {
         match keeps_values {
             true => Effect::None,
             false if is_key => Effect::Rewrite,
+            false if starts("ADD") => Effect::FillColumn,
             false => Effect::ChangeValues,
         }
     }
@@ -322,7 +325,7 @@ mod tests {
             ignores_case: false,
             allows_cascades: false,
         };
-        let cases: [(Effect, &[&str]); 5] = [
+        let cases: [(Effect, &[&str]); 6] = [
             (
                 Effect::None,
                 &[
@@ -350,15 +353,20 @@ mod tests {
                 ],
             ),
             (
-                Effect::ChangeValues,
+                Effect::FillColumn,
                 &[
                     "ALTER TABLE t ADD n int DEFAULT 1",
                     "ALTER TABLE t DROP s, ADD s text",
-                    "ALTER TABLE t CHANGE s z text",
-                    "ALTER TABLE t MODIFY s int",
-                    "ALTER TABLE t MODIFY e enum('A')",
                     "ALTER TABLE t ADD (a int, s int)",
                     "ALTER TABLE t ADD at timestamp",
+                ],
+            ),
+            (
+                Effect::ChangeValues,
+                &[
+                    "ALTER TABLE t CHANGE s z text",
+                    "ALTER TABLE t ADD n int DEFAULT 1, MODIFY s int",
+                    "ALTER TABLE t MODIFY e enum('A')",
                 ],
             ),
             (

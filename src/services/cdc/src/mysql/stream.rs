@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::binlog::{Binlog, Event, inflate};
 use super::catalog::Collations;
 use super::connection::malformed;
+use super::position::Coordinates;
 use super::statements::Statement;
 use super::table_map::{TableMap, is_set};
 use super::types::{Cell, similar_encoding};
@@ -31,6 +32,8 @@ const UPDATE_ROWS_COMPRESSED: u8 = 167;
 const DELETE_ROWS_COMPRESSED: u8 = 168;
 /// The flag of its GTID event for a single statement.
 const STANDALONE: u8 = 1;
+/// The flag for the first phase of an XA transaction.
+const PREPARED_XA: u8 = 64;
 
 #[derive(Default)]
 pub(super) struct Transaction {
@@ -43,6 +46,10 @@ pub(super) struct Transaction {
     /// Whether it has an explicit end. Otherwise it is one statement.
     is_explicit: bool,
     xid: Option<String>,
+    /// Whether it has the changes of an XA transaction, which can still be rolled back.
+    pub(super) is_xa: bool,
+    /// The offset of its first event.
+    offset: u64,
 }
 
 impl Transaction {
@@ -51,6 +58,19 @@ impl Transaction {
         Self {
             commit_micros,
             ..Self::default()
+        }
+    }
+
+    /// Returns the message for its last event, unless that is a rollback.
+    fn end(&mut self, has_two_phases: bool) -> Message {
+        let xid = self.xid.take().unwrap_or_default();
+        match self.is_xa {
+            true if has_two_phases => Message::Prepare(xid),
+            true => Message::Complete {
+                xid,
+                is_committed: true,
+            },
+            false => Message::Other,
         }
     }
 }
@@ -134,7 +154,7 @@ pub(super) enum Message {
     Statement(Statement),
     /// Some logged rows of this transaction have been undone.
     Rollback,
-    /// The end of the first phase of an XA transaction, and the second phase.
+    /// The end of the first phase of an XA transaction, and its outcome. A commit in one phase has only the latter.
     Prepare(String),
     Complete {
         xid: String,
@@ -155,6 +175,8 @@ pub(super) struct Stream {
     pub(super) transaction: Transaction,
     /// The start of the last event.
     pub(super) event_offset: u64,
+    /// Its size, after MySQL's decompression.
+    pub(super) event_bytes: usize,
     collations: Collations,
     is_open: bool,
     is_ending: bool,
@@ -166,9 +188,18 @@ impl Stream {
             binlog,
             transaction: Transaction::default(),
             event_offset: 0,
+            event_bytes: 0,
             collations,
             is_open: false,
             is_ending: false,
+        }
+    }
+
+    /// Returns the start of the open transaction.
+    pub(super) fn transaction_start(&self) -> Coordinates {
+        Coordinates {
+            offset: self.transaction.offset,
+            ..self.binlog.coordinates.clone()
         }
     }
 
@@ -187,6 +218,7 @@ impl Stream {
 
     fn interpret(&mut self, event: Event) -> io::Result<Message> {
         use EventType as Type;
+        self.event_bytes = event.body.len();
         let rows = |operation| {
             Rows::new(&event, operation)
                 .map(Message::Rows)
@@ -201,6 +233,8 @@ impl Stream {
             Ok(Type::GTID_EVENT | Type::GTID_TAGGED_LOG_EVENT | Type::ANONYMOUS_GTID_EVENT)
             | Err(GTID) => {
                 (self.transaction, self.is_open) = (begin(&event)?, true);
+                let end = self.binlog.coordinates.offset;
+                self.transaction.offset = end.saturating_sub(event.header.event_size().into());
                 Ok(Message::Begin)
             }
             Ok(Type::QUERY_EVENT) | Err(QUERY_COMPRESSED) => self.query(&event),
@@ -220,12 +254,7 @@ impl Stream {
                 self.is_ending = true;
                 let has_two_phases =
                     kind == Type::XA_PREPARE_LOG_EVENT && event.body.first() == Some(&0);
-                Ok(self
-                    .transaction
-                    .xid
-                    .take()
-                    .filter(|_| has_two_phases)
-                    .map_or(Message::Other, Message::Prepare))
+                Ok(self.transaction.end(has_two_phases))
             }
             // A file ends inside a transaction if the server has crashed.
             Ok(Type::ROTATE_EVENT) if self.is_open => {
@@ -289,9 +318,14 @@ impl Stream {
             .unwrap_or_default();
         transaction.thread = Some(query.thread_id());
         transaction.is_explicit |= text == "BEGIN" || verb == "START";
-        self.is_ending = !transaction.is_explicit || text == "COMMIT" || text == "ROLLBACK";
+        transaction.is_xa |= verb == "START";
+        self.is_ending = !transaction.is_explicit
+            || [&*text, verb]
+                .iter()
+                .any(|it| matches!(*it, "COMMIT" | "ROLLBACK"));
         Ok(match (&*text, verb) {
-            ("BEGIN" | "COMMIT", _) => Message::Other,
+            ("BEGIN", _) => Message::Other,
+            ("COMMIT", _) => transaction.end(false),
             (_, "START" | "END") => {
                 transaction.xid = Some(xid.to_owned());
                 Message::Other
@@ -308,14 +342,14 @@ impl Stream {
 
 fn begin(event: &Event) -> io::Result<Transaction> {
     let server_id = event.header.server_id();
-    let (gtid, commit_micros, is_explicit) = match event.header.event_type() {
+    let (gtid, commit_micros, flags) = match event.header.event_type() {
         Ok(EventType::ANONYMOUS_GTID_EVENT) => (
             None,
             event
                 .parse::<AnonymousGtidEvent>()?
                 .0
                 .original_commit_timestamp(),
-            false,
+            STANDALONE,
         ),
         Ok(_) => {
             let id: GtidEvent = event.parse()?;
@@ -323,7 +357,7 @@ fn begin(event: &Event) -> io::Result<Transaction> {
             (
                 Some(format!("{}{tag}:{}", Uuid::from_bytes(id.sid()), id.gno())),
                 id.original_commit_timestamp(),
-                false,
+                STANDALONE,
             )
         }
         Err(_) => {
@@ -332,7 +366,7 @@ fn begin(event: &Event) -> io::Result<Transaction> {
             (
                 Some(format!("{domain}-{server_id}-{sequence}")),
                 u64::from(event.header.timestamp()) * 1_000_000,
-                flags & STANDALONE == 0,
+                flags,
             )
         }
     };
@@ -340,7 +374,8 @@ fn begin(event: &Event) -> io::Result<Transaction> {
         gtid,
         commit_micros: commit_micros.cast_signed(),
         server_id,
-        is_explicit,
+        is_explicit: flags & STANDALONE == 0,
+        is_xa: flags & PREPARED_XA != 0,
         ..Transaction::default()
     })
 }

@@ -20,7 +20,7 @@ use super::{binlog, setup};
 use crate::Result;
 use crate::envelope::{Change, Format};
 use crate::job_type::settings;
-use crate::recovery::{Divergence, Stage, gap, rejected};
+use crate::recovery::{Divergence, Stage, check_divergences, gap, rejected};
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct TableState {
@@ -97,11 +97,11 @@ impl Tables {
         self.states.get_mut(name).expect("the table is captured")
     }
 
-    /// Returns the tables that need a snapshot. With `--on-error skip`, a divergence is only a warning.
+    /// Returns the tables that need a snapshot.
     pub(super) fn unread(&self) -> Vec<String> {
         let is_unread = |it: &TableState| {
             it.stage != Stage::Streaming
-                || it.divergence.is_some() && self.spec.on_error != ErrorPolicy::Skip
+                || it.divergence.is_some() && settings(&self.spec).auto_snapshot
         };
         self.states
             .iter()
@@ -110,15 +110,35 @@ impl Tables {
             .collect()
     }
 
-    pub(super) fn diverge(&mut self, name: &str, cause: &str, removes_keys: bool) {
+    fn diverge(&mut self, name: &str, change: Divergence) {
         if let Some(state) = self
             .states
             .get_mut(name)
             .filter(|it| it.stage != Stage::Pending)
-            && (removes_keys || state.divergence.is_none())
         {
-            state.divergence = Some(Divergence::new(cause, removes_keys));
+            change.add_to(&mut state.divergence);
         }
+    }
+
+    /// Returns the tables that differ from their topics until a snapshot is requested.
+    pub(super) fn divergences(&self) -> impl Iterator<Item = (&str, &Divergence)> {
+        self.states
+            .iter()
+            .filter(|it| it.1.stage == Stage::Streaming && !settings(&self.spec).auto_snapshot)
+            .filter_map(|(name, it)| Some((name.as_str(), it.divergence.as_ref()?)))
+    }
+
+    /// Fails if a divergence stops the job.
+    pub(super) fn check_divergences(&self) -> Result<()> {
+        check_divergences(&self.spec, self.divergences())
+    }
+
+    /// Notes that any row of these tables may differ from their topics. Fails if that stops the job.
+    pub(super) fn invalidate(&mut self, names: Vec<String>, cause: &str) -> Result<()> {
+        for name in names {
+            self.diverge(&name, Divergence::new(cause, true));
+        }
+        self.check_divergences()
     }
 
     /// Sets the columns of a table's following changes.
@@ -217,14 +237,26 @@ impl Tables {
         for (name, effect) in effects {
             match effect {
                 // Reading all tables after each such statement would never end.
-                _ if is_unlogged && self.spec.on_error != ErrorPolicy::Skip => return gap(cause),
+                _ if is_unlogged
+                    && (self.spec.on_error != ErrorPolicy::Skip
+                        || settings(&self.spec).auto_snapshot) =>
+                {
+                    return gap(cause);
+                }
                 Effect::None if !is_unlogged => {}
                 Effect::Truncate => return Ok(Some(name)),
                 Effect::Remove => return gap(format!("table {name} has been dropped or renamed")),
-                _ => self.diverge(&name, &cause, effect != Effect::ChangeValues),
+                Effect::FillColumn => self.diverge(
+                    &name,
+                    Divergence::routine("a column was added with a default or an earlier name"),
+                ),
+                _ => self.diverge(
+                    &name,
+                    Divergence::new(&cause, effect != Effect::ChangeValues),
+                ),
             }
         }
-        Ok(None)
+        self.check_divergences().map(|()| None)
     }
 
     pub(super) fn write(

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use tailwater_analytics_api::{CdcSpec, ErrorPolicy, JobSpec, JobStatus, SourceStatus};
+use tailwater_analytics_api::{CdcSpec, JobSpec, JobStatus, SourceStatus};
 use tailwater_client::Record;
 use tailwater_jobs::{
     InputPartition, Inputs, JobError, Outputs, Processed, Processor, ProcessorContext,
@@ -122,9 +122,10 @@ impl Capture {
                 "publication {publication} has been dropped or changed"
             ));
         }
-        let (mut divergences, mut risks) = (Vec::new(), Vec::new());
-        for table in catalog::tables(&mut self.control, &self.spec)? {
-            let (name, job) = (table.name(), &self.spec.name);
+        let (tables, mut risks) = (catalog::tables(&mut self.control, &self.spec)?, Vec::new());
+        let end_lsn = slot::log_status(&mut self.control, &self.slot)?.end_lsn;
+        for table in tables {
+            let name = table.name();
             if self
                 .state
                 .tables
@@ -144,8 +145,7 @@ impl Capture {
             {
                 known.diverge(Divergence::new("a partition was attached", false));
             }
-            known.update(&table).or_else(gap)?;
-            divergences.extend(known.divergence.as_ref().map(|it| format!("in {name}, {it}, and PostgreSQL does not report how that changed existing rows; run `tailwater cdc snapshot {job} {name}`")));
+            known.update(&table, end_lsn).or_else(gap)?;
             risks.extend(
                 table
                     .generated
@@ -155,16 +155,18 @@ impl Capture {
             risks.extend(table.unprotected_arrays.as_ref().map(|it| format!("unless {name} has REPLICA IDENTITY FULL, an update can stop this job if an array exceeds 2 KB: {it}")));
             self.tables.insert(table.oid, table);
         }
-        self.status.warnings = divergences
-            .into_iter()
-            .chain(risks)
-            .take(WARNINGS_MAX)
-            .collect();
+        self.status.warnings = risks;
+        self.review()?;
         self.checked_lsn = self.status.end_position.unwrap_or_default();
         self.check_due = Instant::now()
             + (began.elapsed() * CHECK_INTERVAL_FACTOR)
                 .clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
         Ok(())
+    }
+
+    fn review(&mut self) -> Result<()> {
+        self.state
+            .review(&self.spec, self.position.unwrap_or_default().commit_lsn)
     }
 
     /// Returns the LSN up to which the topics are known to be complete, once there is no snapshot.
@@ -183,18 +185,15 @@ impl Capture {
 
     /// Starts a snapshot of the tables that need one, unless one is in progress.
     fn request_snapshot(&mut self) -> Result<()> {
+        self.review()?;
         if self.snapshot.is_some() {
             return Ok(());
         }
         let mut unread = VecDeque::new();
-        for (oid, known) in &mut self.state.tables {
-            if self.spec.on_error == ErrorPolicy::Skip
-                && let Some(change) = known.unlogged_change.take()
+        for (oid, known) in &self.state.tables {
+            if known.stage != Stage::Streaming
+                || known.unlogged_change.is_some() && settings(&self.spec).auto_snapshot
             {
-                // The check updates the warnings.
-                (known.divergence, self.check_due) = (Some(change.cause), Instant::now());
-            }
-            if known.stage != Stage::Streaming || known.unlogged_change.is_some() {
                 unread.push_back(self.tables[oid].clone());
             }
         }
@@ -255,7 +254,16 @@ impl Capture {
         let (is_truncate, rejected) = (matches!(change, Change::Truncate), self.writers.rejected);
         self.writers
             .write(oid, change, origin, only_removals, outputs)?;
+        if !is_truncate && self.tables[&oid].is_partitioned {
+            self.known(oid).note_partition_change(origin.transaction.id);
+        }
         self.known(oid).is_truncated = is_truncate && self.writers.rejected == rejected;
+        if self.known(oid).is_truncated
+            && !settings(&self.spec).auto_snapshot
+            && let Some(id) = origin.transaction.id
+        {
+            self.known(oid).note_truncate(id);
+        }
         Ok(())
     }
 
@@ -449,7 +457,7 @@ impl Capture {
         self.expect_in_layout(
             relation.oid,
             has_columns,
-            Divergence::new("a column may have been renamed", false),
+            Divergence::routine("a new column was dropped or renamed"),
         )?;
         let table = &self.tables[&relation.oid];
         // Without an identity, the database allows only inserts.
@@ -552,6 +560,12 @@ impl Processor for Capture {
         status.source = Some(SourceStatus {
             position: self.verified_lsn(),
             snapshot: self.snapshot.as_ref().map(Snapshot::progress),
+            warnings: self
+                .state
+                .warnings(&self.spec)
+                .chain(self.status.warnings.iter().cloned())
+                .take(WARNINGS_MAX)
+                .collect(),
             ..self.status.clone()
         });
         Ok(())

@@ -81,7 +81,7 @@ impl Connection {
     }
 
     fn connect(endpoint: &Endpoint) -> io::Result<Self> {
-        let mut transport = Transport::connect(endpoint)?;
+        let mut transport = Transport::connect(&endpoint.host, endpoint.port)?;
         if endpoint.tls.is_some() {
             let (mut request, deadline) = (BytesMut::new(), Instant::now() + CONNECT_TIMEOUT);
             frontend::ssl_request(&mut request);

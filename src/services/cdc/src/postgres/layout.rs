@@ -7,10 +7,19 @@ use serde::{Deserialize, Serialize};
 use super::user_types::used_by;
 use crate::recovery::Divergence;
 
+const TEXT_OID: u32 = 25;
+const VARCHAR_OID: u32 = 1043;
+
+/// A possible change of rows. If it has a transaction ID, it is none provided that the log has a TRUNCATE in that transaction.
+pub(super) type Finding = (Divergence, Option<u32>);
+
 /// How a table is stored. A file's number changes when it is truncated or rewritten, and is at first its table's OID.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Layout {
     file: u32,
+    /// The last transaction that has changed its entry in `pg_class`.
+    #[serde(default)]
+    xmin: u32,
     /// By their numbers, which are never reused.
     columns: BTreeMap<i16, ColumnVersion>,
     /// The highest number so far. `None` in the state of an earlier version.
@@ -41,6 +50,9 @@ struct ColumnVersion {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Partition {
     file: u32,
+    /// See [`Layout::xmin`].
+    #[serde(default)]
+    xmin: u32,
     /// The transaction that has made it a partition.
     link: u32,
     /// Whether it may have been a table of its own before.
@@ -63,7 +75,7 @@ impl Layout {
     pub(super) fn expression() -> String {
         let used = used_by("SELECT a.atttypid");
         format!("json_strip_nulls(json_build_object(
-            'file', c.relfilenode::int8, 'last_column', c.relnatts,
+            'file', c.relfilenode::int8, 'xmin', c.xmin::text::int8, 'last_column', c.relnatts,
             'generated', ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = c.oid AND NOT attisdropped AND attgenerated <> ''),
             'columns', (
                 SELECT coalesce(json_object_agg(attnum, json_build_object(
@@ -80,7 +92,7 @@ impl Layout {
             ),
             'partitions', (
                 SELECT coalesce(json_object_agg(l.oid, json_build_object(
-                    'file', coalesce(nullif(l.relfilenode, 0), l.oid)::int8, 'link', i.xmin::text::int8,
+                    'file', coalesce(nullif(l.relfilenode, 0), l.oid)::int8, 'xmin', l.xmin::text::int8, 'link', i.xmin::text::int8,
                     'attached', NOT EXISTS (
                         SELECT FROM pg_attribute a WHERE attrelid = l.oid AND attnum > 0 AND NOT attisdropped AND a.xmin = i.xmin AND a.cmin::text::int8 < i.cmin::text::int8
                     )
@@ -110,58 +122,77 @@ impl Layout {
         }
     }
 
-    /// Becomes `new`, but keeps dropped columns. Returns what may have changed existing rows in between.
-    pub(super) fn advance(&mut self, new: &Self, key: &[String]) -> Vec<Divergence> {
-        let is_intact = |(oid, now): (&u32, &Partition)| {
-            self.partitions.get(oid).map_or(now.file == *oid, |old| {
-                (old.file, old.link) == (now.file, now.link)
-            })
-        };
+    fn compare_partitions(&self, new: &Self) -> Vec<Finding> {
         let mut found = Vec::new();
-        if !self.partitions.keys().all(|it| new.has_partition(*it))
-            || !new.partitions.iter().all(is_intact)
+        if self
+            .partitions
+            .iter()
+            .any(|(oid, old)| new.partitions.get(oid).is_none_or(|it| it.link != old.link))
         {
-            found.push(Divergence::lost_partition());
+            found.push((Divergence::lost_partition(), None));
         }
+        for (oid, now) in &new.partitions {
+            if now.file != self.partitions.get(oid).map_or(*oid, |it| it.file) {
+                found.push((Divergence::lost_partition(), Some(now.xmin)));
+            }
+        }
+        found
+    }
+
+    fn compare_column(&self, new: &Self, number: i16, key: &[String]) -> Option<Finding> {
+        let (old, column) = (self.columns.get(&number), &new.columns[&number]);
+        let is_retyped = |old: &ColumnVersion| {
+            (old.type_oid, old.type_modifier) != (column.type_oid, column.type_modifier)
+                && (old.type_oid, column.type_oid) != (VARCHAR_OID, TEXT_OID)
+        };
+        let mut transaction = None;
+        let (change, is_routine) = match old {
+            Some(old) if old.name != column.name => ("has a new name", false),
+            Some(old) if is_retyped(old) => ("has a new type", false),
+            Some(old) if !old.labels.is_subset(&column.labels) => {
+                ("has a renamed enum label", false)
+            }
+            Some(old) if old.attributes.is_some() && old.attributes != column.attributes => {
+                ("has an altered composite type", false)
+            }
+            None if self.generated.contains(&number) => ("is no longer generated", true),
+            None if column.is_filled => ("was added with a default", true),
+            None if self.has_column(&column.name) => ("was dropped and added again", true),
+            // VACUUM FULL, CLUSTER and TRUNCATE alter no column.
+            _ if self.file != new.file && old.is_none_or(|it| it.xmin != column.xmin) => {
+                transaction = (new.xmin != column.xmin).then_some(new.xmin);
+                ("may have been rewritten", old.is_none())
+            }
+            // One may have been written under the name that another has now.
+            Some(old) if column.labels.len() > old.labels.len() + 1 => {
+                ("has several new enum labels", true)
+            }
+            _ => return None,
+        };
+        let divergence = Divergence {
+            cause: format!("column {} {change}", column.name),
+            removes_keys: key.contains(&column.name),
+            is_routine: is_routine && (old.is_some() || !key.contains(&column.name)),
+        };
+        Some((divergence, transaction))
+    }
+
+    /// Becomes `new`, but keeps dropped columns. Returns what may have changed existing rows in between.
+    pub(super) fn advance(&mut self, new: &Self, key: &[String]) -> Vec<Finding> {
+        let mut found = self.compare_partitions(new);
         // Its name is unknown, and a later column may have it.
         let is_dropped = |it| !new.columns.contains_key(&it) && !new.generated.contains(&it);
         if let Some((old, last)) = self.last_column.zip(new.last_column)
             && (old..=last).skip(1).any(is_dropped)
         {
-            found.push(Divergence::new("a column was added and dropped", false));
+            found.push((Divergence::routine("a column was added and dropped"), None));
         }
-        for (number, column) in &new.columns {
-            let change = match self.columns.get(number) {
-                Some(old) if old.name != column.name => "has a new name",
-                Some(old)
-                    if (old.type_oid, old.type_modifier)
-                        != (column.type_oid, column.type_modifier) =>
-                {
-                    "has a new type"
-                }
-                Some(old) if !old.labels.is_subset(&column.labels) => "has a renamed enum label",
-                // One may have been written under the name that another has now.
-                Some(old) if column.labels.len() > old.labels.len() + 1 => {
-                    "has several new enum labels"
-                }
-                Some(old) if old.attributes.is_some() && old.attributes != column.attributes => {
-                    "has an altered composite type"
-                }
-                None if self.generated.contains(number) => "is no longer generated",
-                None if column.is_filled => "was added with a default",
-                None if self.has_column(&column.name) => "was dropped and added again",
-                // VACUUM FULL, CLUSTER and TRUNCATE alter no column.
-                old if self.file != new.file && old.is_none_or(|it| it.xmin != column.xmin) => {
-                    "may have been rewritten"
-                }
-                _ => continue,
-            };
-            found.push(Divergence::new(
-                format!("column {} {change}", column.name),
-                key.contains(&column.name),
-            ));
-        }
-        (self.file, self.last_column) = (new.file, new.last_column);
+        found.extend(
+            new.columns
+                .keys()
+                .filter_map(|it| self.compare_column(new, *it, key)),
+        );
+        (self.file, self.xmin, self.last_column) = (new.file, new.xmin, new.last_column);
         self.generated.clone_from(&new.generated);
         self.partitions.clone_from(&new.partitions);
         self.columns.extend(new.columns.clone());

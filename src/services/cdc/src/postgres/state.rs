@@ -3,11 +3,26 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use tailwater_analytics_api::{ErrorPolicy, JobSpec};
 
 use super::catalog::TableInfo;
 use super::layout::Layout;
 use super::types::Parser;
-use crate::recovery::{Divergence, Stage};
+use crate::job_type::settings;
+use crate::recovery::{Divergence, Stage, check_divergences, divergence_warning};
+
+/// With more, the next one counts as a divergence at once.
+const SUSPICIONS_MAX: usize = 1000;
+/// The stream is rarely more than one TRUNCATE ahead of the catalog.
+const TRUNCATIONS_KEPT: usize = 8;
+
+/// A divergence, unless the log has a TRUNCATE of the table in this transaction, which has committed before this LSN.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct Suspicion {
+    transaction: u32,
+    lsn: u64,
+    change: Divergence,
+}
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct TableState {
@@ -28,6 +43,11 @@ pub(super) struct TableState {
     pub(super) layout: Option<Layout>,
     key: Vec<String>,
     membership: Option<String>,
+    #[serde(default)]
+    suspicions: Vec<Suspicion>,
+    /// The transactions of the last TRUNCATEs in its topic.
+    #[serde(default)]
+    truncations: Vec<u32>,
 }
 
 impl TableState {
@@ -43,11 +63,13 @@ impl TableState {
             layout: None,
             key: table.key.clone(),
             membership: table.membership.clone(),
+            suspicions: Vec::new(),
+            truncations: Vec::new(),
         }
     }
 
-    /// Compares it with the catalog. The error says what keeps the capture from continuing.
-    pub(super) fn update(&mut self, table: &TableInfo) -> Result<(), String> {
+    /// Compares it with the catalog, which was read before `lsn`. The error says what keeps the capture from continuing.
+    pub(super) fn update(&mut self, table: &TableInfo, lsn: u64) -> Result<(), String> {
         let name = &self.name;
         let is_same = table.membership.is_some() && table.membership == self.membership;
         if !is_same || !table.is_fully_published || !table.unlogged.is_empty() {
@@ -58,27 +80,68 @@ impl TableState {
             return Err(format!("the key of table {name} has changed"));
         }
         let layout = self.layout.get_or_insert_with(|| table.layout.clone());
-        layout
-            .advance(&table.layout, &self.key)
-            .into_iter()
-            .for_each(|it| self.diverge(it));
+        for (change, transaction) in layout.advance(&table.layout, &self.key) {
+            match transaction {
+                Some(id) if self.truncations.contains(&id) => {}
+                Some(transaction) if self.suspicions.len() < SUSPICIONS_MAX => {
+                    self.suspicions.push(Suspicion {
+                        transaction,
+                        lsn,
+                        change,
+                    });
+                    self.suspicions.dedup();
+                }
+                _ => self.diverge(change),
+            }
+        }
         Ok(())
     }
 
-    /// Returns whether the snapshot that an earlier change needs also makes up for this one.
+    /// Notes a logged TRUNCATE, which explains the new files of the table and its partitions.
+    pub(super) fn note_truncate(&mut self, transaction: u32) {
+        self.suspicions.retain(|it| it.transaction != transaction);
+        self.truncations.insert(0, transaction);
+        self.truncations.truncate(TRUNCATIONS_KEPT);
+    }
+
+    /// Notes a change in a partition. After a TRUNCATE in the same transaction, truncating the partition again leaves no trace.
+    pub(super) fn note_partition_change(&mut self, transaction: Option<u32>) {
+        if self.is_truncated && transaction.is_some_and(|it| self.truncations.contains(&it)) {
+            let cause = "one transaction has truncated and filled it, which would hide the TRUNCATE of a partition";
+            self.diverge(Divergence {
+                removes_keys: true,
+                ..Divergence::routine(cause)
+            });
+        }
+    }
+
+    /// Makes divergences of the suspicions that the log up to `lsn` has not explained.
+    fn confirm_suspicions(&mut self, lsn: u64) {
+        while self.suspicions.first().is_some_and(|it| it.lsn <= lsn) {
+            let suspicion = self.suspicions.remove(0);
+            self.diverge(suspicion.change);
+        }
+    }
+
+    /// Returns why its topic may differ from it, unless a snapshot is unfinished anyway.
+    fn open_divergence(&self) -> Option<&Divergence> {
+        self.unlogged_change
+            .as_ref()
+            .filter(|_| self.stage == Stage::Streaming)
+    }
+
+    /// Returns whether the response to an earlier change is also enough for this one.
     pub(super) fn covers(&self, change: &Divergence) -> bool {
         self.unlogged_change
             .as_ref()
-            .is_some_and(|it| it.removes_keys || !change.removes_keys)
+            .is_some_and(|it| it.covers(change))
     }
 
     /// Notes a change, unless an earlier one needs as much.
     pub(super) fn diverge(&mut self, mut change: Divergence) {
         // Repeated rows without a key would count twice.
         change.removes_keys |= self.key.is_empty();
-        if !self.covers(&change) {
-            self.unlogged_change = Some(change);
-        }
+        change.add_to(&mut self.unlogged_change);
     }
 
     /// Returns whether its next snapshot must start with a TRUNCATE.
@@ -103,4 +166,37 @@ pub(super) struct State {
     pub(super) server: Option<String>,
     /// By OID.
     pub(super) tables: BTreeMap<u32, TableState>,
+}
+
+impl State {
+    /// Applies the job's policy to the divergences, once the log has been captured up to `lsn`. Fails if one stops the job.
+    pub(super) fn review(&mut self, spec: &JobSpec, lsn: u64) -> crate::Result<()> {
+        for table in self.tables.values_mut() {
+            let is_read_again = settings(spec).auto_snapshot || table.stage != Stage::Streaming;
+            table.confirm_suspicions(if is_read_again { u64::MAX } else { lsn });
+            if spec.on_error == ErrorPolicy::Skip
+                && !settings(spec).auto_snapshot
+                && let Some(change) = table.unlogged_change.take()
+            {
+                table.divergence = Some(change.cause);
+            }
+        }
+        check_divergences(
+            spec,
+            self.tables
+                .values()
+                .filter_map(|it| Some((it.name.as_str(), it.open_divergence()?))),
+        )
+    }
+
+    /// Returns a warning for each table that differs from its topic until a snapshot is requested.
+    pub(super) fn warnings(&self, spec: &JobSpec) -> impl Iterator<Item = String> {
+        self.tables.values().filter_map(move |table| {
+            let open = table
+                .open_divergence()
+                .filter(|_| !settings(spec).auto_snapshot);
+            let cause = table.divergence.as_ref().or(open.map(|it| &it.cause))?;
+            Some(divergence_warning(spec, &table.name, cause))
+        })
+    }
 }

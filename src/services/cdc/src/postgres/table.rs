@@ -327,10 +327,19 @@ impl TableWriters {
         change: &Change<Tuple<'_>>,
     ) -> Option<Divergence> {
         let columns = &self.writers.get(&table.oid)?.columns;
-        tuples(change).flat_map(|it| columns.iter().zip(it))
-.filter(|(column, cell)| matches!(cell, Cell::Text(text) if !table.types.allows(column.type_oid, text, 0)))
-.map(|(Column { name, .. }, _)| Divergence::new(format!("the type of column {name} was altered"), table.key.contains(name)))
-.max_by_key(|it| it.removes_keys)
+        tuples(change)
+            .flat_map(|it| columns.iter().zip(it))
+            .filter(|(column, cell)| match cell {
+                Cell::Text(text) => !table.types.allows(column.type_oid, text, 0),
+                _ => false,
+            })
+            .map(|(Column { name, .. }, _)| {
+                Divergence::new(
+                    format!("the type of column {name} was altered"),
+                    table.key.contains(name),
+                )
+            })
+            .max_by_key(|it| it.removes_keys)
     }
 
     /// Adds all records of a change, or none. For `only_removals`, see [`TableEncoder::records`].
