@@ -30,8 +30,12 @@ pub(crate) const READ_FROM_DISK: &str = "bytes read from disk per byte";
 pub(crate) const BACKGROUND_SHARE: &str = "background load, share of its intended rate";
 pub(crate) const HOST_PAUSED: &str = "host paused, ms";
 pub(crate) const HOST_PAUSE_PERIOD: &str = "host pause period, ms";
+pub(crate) const CLIENT_CPUS: &str = "CPUs used by the load generator";
+pub(crate) const CONNECTIONS: &str = "open connections";
 /// The metrics that describe the conditions of a measurement, for which neither direction is better.
-pub(crate) const CONDITIONS: [&str; 4] = [
+pub(crate) const CONDITIONS: [&str; 6] = [
+    CLIENT_CPUS,
+    CONNECTIONS,
     READ_FROM_DISK,
     BACKGROUND_SHARE,
     HOST_PAUSED,

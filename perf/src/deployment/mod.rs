@@ -162,7 +162,10 @@ impl Deployment {
         }
         for (node, addr) in self.nodes.iter_mut().zip(&self.addrs) {
             node.process.retry(|| {
-                if self.system == System::Redis {
+                if matches!(
+                    self.system,
+                    System::Redis | System::Mosquitto | System::RabbitMq
+                ) {
                     return Ok(TcpStream::connect(addr).map(drop)?);
                 }
                 let live = BrokerClient::new(*addr).live_brokers()?;

@@ -88,6 +88,8 @@ impl NodePlan<'_> {
             System::Kafka | System::KafkaFsync => self.kafka()?,
             System::Discard => self.discard()?,
             System::Redis => self.redis(),
+            System::Mosquitto => self.peer("peers/mosquitto"),
+            System::RabbitMq => self.peer("peers/rabbitmq"),
         };
         let name = format!("{:?}-{}", self.system, self.id);
         Ok(Some(Node {
@@ -181,6 +183,15 @@ impl NodePlan<'_> {
         command.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]);
         command.args(["--appendonly", "yes", "--appendfsync", "always"]);
         command.arg("--dir").arg(&self.data_dir);
+        command
+    }
+
+    /// Returns the command for a script that takes a port and keeps its files in the current directory.
+    fn peer(&self, name: &str) -> Command {
+        let mut command = self.pinned(&script(name));
+        command
+            .arg(self.listeners.clients.port().to_string())
+            .current_dir(&self.data_dir);
         command
     }
 

@@ -18,6 +18,10 @@ pub(crate) enum System {
     Discard,
     /// Redis with `appendfsync always`.
     Redis,
+    /// Mosquitto without persistence.
+    Mosquitto,
+    /// RabbitMQ with the quorum queue `messages`.
+    RabbitMq,
     /// No server: the workload measures the machine itself.
     Host,
 }
@@ -41,6 +45,8 @@ impl System {
             Self::KafkaFsync => "Kafka with fsync",
             Self::Discard => "discard",
             Self::Redis => "Redis with fsync",
+            Self::Mosquitto => "Mosquitto in memory",
+            Self::RabbitMq => "RabbitMQ quorum queue",
             Self::Host => "no broker",
         }
     }

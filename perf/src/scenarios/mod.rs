@@ -55,6 +55,8 @@ pub(crate) enum Group {
     Analytics,
     /// Change data capture beside Debezium, and merging.
     Cdc,
+    /// The gateways, beside Mosquitto, RabbitMQ and Redis.
+    Gateways,
 }
 
 impl Group {
@@ -72,7 +74,7 @@ impl Group {
             Self::Cluster | Self::Tune => (3, 2500),
             Self::Parts | Self::Tls => (3, 2000),
             Self::Services | Self::Queues => (5, 2000),
-            Self::Analytics | Self::Cdc | Self::Summary => (3, 3000),
+            Self::Analytics | Self::Cdc | Self::Gateways | Self::Summary => (3, 3000),
             Self::Workloads | Self::Targets | Self::Disks | Self::Through => (3, 5000),
             Self::Shadow => (3, 10_000),
         };

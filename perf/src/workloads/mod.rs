@@ -9,6 +9,7 @@ pub(crate) mod cluster;
 mod consumer;
 pub(crate) mod disturbance;
 pub(crate) mod faults;
+pub(crate) mod gateways;
 pub(crate) mod groups;
 pub(crate) mod host;
 pub(crate) mod idle;

@@ -22,7 +22,7 @@ const BATCH_RECORDS: usize = 100;
 const VALUE: [u8; 100] = [b'v'; 100];
 
 /// Creates a group that starts at the beginning of a topic, and returns the topic's ID.
-fn create_group(
+pub(super) fn create_group(
     deployment: &Deployment,
     group: &str,
     topic: &str,

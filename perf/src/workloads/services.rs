@@ -203,7 +203,7 @@ fn receive_everywhere(
     Ok(times)
 }
 
-fn child_of(parent: u32) -> Result<u32> {
+pub(super) fn child_of(parent: u32) -> Result<u32> {
     fs::read_dir("/proc")?
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
         .find(|pid| machine::field(&format!("/proc/{pid}/status"), "PPid") == parent.to_string())

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use kafka_protocol::messages::DescribeClusterRequest;
+use kafka_protocol::messages::{DescribeClusterRequest, GroupId, HeartbeatRequest};
 use tailwater_security::{Numbered, Operation};
 
-use crate::client::metadata_request;
+use crate::client::{metadata_request, text};
 use crate::retry::retry;
 use crate::{Client, Error, ErrorCode, Runtime};
 
@@ -46,6 +46,25 @@ impl<R: Runtime> Client<R> {
         match topics.iter().find(|name| !all.contains_key(**name)) {
             Some(name) => Err(self.missing_from_response(name)),
             None => Ok(all),
+        }
+    }
+
+    /// Returns whether the user may join a group, whether or not it exists. Sends the heartbeat of a non-member, which
+    /// needs the same permission and changes nothing.
+    ///
+    /// # Errors
+    /// Fails if the coordinator does not respond.
+    pub async fn may_read_group(&mut self, group: &str) -> Result<bool, Error> {
+        let request = |_| HeartbeatRequest::default().with_group_id(GroupId(text(group)));
+        let sent = retry!(self, |client| {
+            let response = client.request_coordinator(group, 3, request).await?;
+            Error::check(response.error_code, None, || format!("group {group}"))
+        })
+        .await;
+        match sent.as_ref().err().and_then(Error::error_code) {
+            Some(ErrorCode::GroupAuthorizationFailed) => Ok(false),
+            Some(ErrorCode::UnknownMemberId | ErrorCode::GroupIdNotFound) => Ok(true),
+            _ => sent.map(|()| true),
         }
     }
 

@@ -49,6 +49,8 @@ pub struct ShareRecord {
     pub record: Record,
     /// The broker that holds the lock, and the topic's ID.
     source: (i32, Uuid),
+    /// The number of the fetch that acquired it.
+    fetch: u64,
 }
 
 type PartitionId = (Uuid, i32);
@@ -60,6 +62,9 @@ struct Session<R: Runtime> {
     connection: Connection<R::Stream>,
     epoch: i32,
     partitions: BTreeSet<PartitionId>,
+    /// The number of its first fetch, and of the last fetch before a failed acknowledgement in each partition.
+    first_fetch: u64,
+    failed_after: BTreeMap<PartitionId, u64>,
 }
 
 /// A consumer that shares a topic's records with the other members of its group, like a worker on a queue.
@@ -79,6 +84,8 @@ struct Session<R: Runtime> {
 /// # }
 /// ```
 pub struct ShareConsumer<R: Runtime> {
+    /// The approximate memory for the records of one poll, 256 MiB by default. Further acquired records are released.
+    pub poll_bytes_max: usize,
     client: Client<R>,
     /// The next heartbeat, with the member's ID and epoch.
     heartbeat: m::ShareGroupHeartbeatRequest,
@@ -86,6 +93,9 @@ pub struct ShareConsumer<R: Runtime> {
     /// The leader of the last fetch, and the number of fetches since the last with records.
     last_leader: i32,
     empty_fetches: usize,
+    fetches: u64,
+    lock_duration: Duration,
+    whole_topic: Option<Uuid>,
     assigned: Vec<m::TopicIdPartitions>,
     names: BTreeMap<Uuid, Arc<str>>,
     sessions: BTreeMap<i32, Session<R>>,
@@ -135,6 +145,7 @@ impl<R: Runtime> ShareConsumer<R> {
     pub fn with_member_id(client: Client<R>, group: &str, topics: &[&str], member: &str) -> Self {
         let names = topics.iter().map(|name| Arc::from(*name)).collect();
         Self {
+            poll_bytes_max: DECODED_BYTES_MAX,
             client,
             heartbeat: m::ShareGroupHeartbeatRequest {
                 group_id: group.into(),
@@ -145,6 +156,9 @@ impl<R: Runtime> ShareConsumer<R> {
             heartbeat_due: Duration::ZERO,
             last_leader: -1,
             empty_fetches: 0,
+            fetches: 0,
+            lock_duration: Duration::ZERO,
+            whole_topic: None,
             assigned: Vec::new(),
             names: BTreeMap::new(),
             sessions: BTreeMap::new(),
@@ -168,11 +182,11 @@ impl<R: Runtime> ShareConsumer<R> {
             (self.client.runtime.now() + wait, Backoff::new(&self.client));
         loop {
             Box::pin(self.commit()).await?;
-            match Box::pin(self.fetch(records_max)).await {
+            match Box::pin(self.fetch(records_max, FETCH_WAIT)).await {
                 Err(error) if self.received.is_empty() => {
                     backoff.wait(&mut self.client, error).await?
                 }
-                Ok(()) if self.received.is_empty() && self.client.runtime.now() < deadline => {
+                Ok(_) if self.received.is_empty() && self.client.runtime.now() < deadline => {
                     backoff = Backoff::new(&self.client)
                 }
                 _ => {
@@ -180,6 +194,52 @@ impl<R: Runtime> ShareConsumer<R> {
                 }
             }
         }
+    }
+
+    /// Asks each leader at most once, for at most `wait` or half a second, and returns the first records. Unlike
+    /// [`poll`](Self::poll), it neither commits nor retries. If `records_max` is 0, it only sends a heartbeat that is due.
+    ///
+    /// # Errors
+    /// A request has failed. The consumer remains usable, and continues with the next leader.
+    pub async fn poll_once(
+        &mut self,
+        records_max: usize,
+        wait: Duration,
+    ) -> Result<Vec<ShareRecord>, Error> {
+        for asked in 1_usize.. {
+            let leaders = match records_max {
+                0 => Box::pin(self.send_due_heartbeat()).await.map(|()| 0),
+                _ => Box::pin(self.fetch(records_max, wait)).await,
+            };
+            let leaders = leaders.inspect_err(|error| self.client.invalidate(error));
+            if !self.received.is_empty() || asked >= leaders? {
+                break;
+            }
+        }
+        Ok(std::mem::take(&mut self.received))
+    }
+
+    /// Makes a consumer of one topic fetch all its partitions, not only the assigned ones, so that a member that stops
+    /// fetching delays no records. Polls fail with `UnknownTopicId` if the topic is recreated.
+    pub fn read_whole_topic(&mut self, topic_id: Uuid) {
+        self.whole_topic = Some(topic_id);
+    }
+
+    /// Returns the duration of the locks that the last fetch reported, or zero before the first.
+    pub fn lock_duration(&self) -> Duration {
+        self.lock_duration
+    }
+
+    /// Returns whether a record's session has ended, or an acknowledgement in its partition has failed since it was fetched.
+    ///
+    /// Acknowledging such a record can fail the commit of its whole partition. Right after a commit, `false` means that
+    /// the record's acknowledgement has succeeded.
+    pub fn is_lock_lost(&self, record: &ShareRecord) -> bool {
+        let partition = (record.source.1, record.partition);
+        self.sessions.get(&record.source.0).is_none_or(|session| {
+            let failed_after = session.failed_after.get(&partition);
+            record.fetch < session.first_fetch || failed_after.is_some_and(|it| record.fetch <= *it)
+        })
     }
 
     /// Returns whether the group has given this member any partition.
@@ -228,6 +288,13 @@ impl<R: Runtime> ShareConsumer<R> {
         })
     }
 
+    async fn send_due_heartbeat(&mut self) -> Result<(), Error> {
+        if self.client.runtime.now() >= self.heartbeat_due {
+            self.send_heartbeat().await?;
+        }
+        Ok(())
+    }
+
     async fn send_heartbeat(&mut self) -> Result<(), Error> {
         let request = &self.heartbeat;
         let response = self
@@ -243,6 +310,10 @@ impl<R: Runtime> ShareConsumer<R> {
         .map(|it| it.code());
         if request.member_epoch <= 0 || !removed.contains(&response.error_code) {
             self.check(response.error_code, &response.error_message)?;
+        }
+        if self.whole_topic.is_some() {
+            // An added partition need not change this member's assignment.
+            self.client.clear_cache();
         }
         self.heartbeat.member_epoch = response.member_epoch.max(0);
         self.heartbeat_due = self.client.runtime.now()
@@ -263,12 +334,15 @@ impl<R: Runtime> ShareConsumer<R> {
         for name in self.heartbeat.subscribed_topic_names.iter().flatten() {
             let topic = self.client.topic(name).await?;
             self.names.insert(topic.id, name.clone());
-            for index in self
-                .assigned
-                .iter()
-                .filter(|it| it.topic_id == topic.id)
-                .flat_map(|it| &it.partitions)
-            {
+            if self.whole_topic.is_some_and(|id| id != topic.id) {
+                self.check(ErrorCode::UnknownTopicId.code(), &None)?;
+            }
+            let assigned = self.assigned.iter().filter(|it| it.topic_id == topic.id);
+            let indexes: Vec<&i32> = match self.whole_topic {
+                Some(_) => topic.partitions.iter().map(|it| &it.index).collect(),
+                None => assigned.flat_map(|it| &it.partitions).collect(),
+            };
+            for index in indexes {
                 match topic.partition(*index).and_then(|it| it.leader) {
                     Some(leader) => {
                         _ = leaders
@@ -283,11 +357,9 @@ impl<R: Runtime> ShareConsumer<R> {
         Ok(leaders)
     }
 
-    /// Fetches from the next leader.
-    async fn fetch(&mut self, records_max: usize) -> Result<(), Error> {
-        if self.client.runtime.now() >= self.heartbeat_due {
-            self.send_heartbeat().await?;
-        }
+    /// Fetches from the next leader, and returns the number of leaders.
+    async fn fetch(&mut self, records_max: usize, wait_max: Duration) -> Result<usize, Error> {
+        self.send_due_heartbeat().await?;
         let leaders = self.leaders().await?;
         let Some((&node, partitions)) = leaders
             .iter()
@@ -295,8 +367,9 @@ impl<R: Runtime> ShareConsumer<R> {
             .or(leaders.first_key_value())
         else {
             self.client.runtime.sleep(FETCH_WAIT).await;
-            return Ok(());
+            return Ok(0);
         };
+        self.fetches += 1;
         (self.last_leader, self.empty_fetches) = (node, self.empty_fetches + 1);
         let wait = match leaders.len() {
             1 => FETCH_WAIT,
@@ -304,9 +377,10 @@ impl<R: Runtime> ShareConsumer<R> {
             count => TURN_WAIT / count as u32,
         };
         let session = self
-            .send_fetch(node, partitions.clone(), records_max, wait)
+            .send_fetch(node, partitions.clone(), records_max, wait.min(wait_max))
             .await?;
-        self.receive(node, session).await
+        self.receive(node, session).await?;
+        Ok(leaders.len())
     }
 
     async fn send_fetch(
@@ -322,6 +396,8 @@ impl<R: Runtime> ShareConsumer<R> {
                 connection: self.client.take_connection(node).await?,
                 epoch: 0,
                 partitions: BTreeSet::new(),
+                first_fetch: self.fetches,
+                failed_after: BTreeMap::new(),
             },
         };
         if session
@@ -381,6 +457,8 @@ impl<R: Runtime> ShareConsumer<R> {
             .0;
         self.check(response.error_code, &response.error_message)?;
         self.sessions.insert(node, session);
+        self.lock_duration =
+            Duration::from_millis(response.acquisition_lock_timeout_ms.max(0) as u64);
         let mut result = Ok(());
         for topic in response.responses {
             for partition in topic.partitions {
@@ -409,14 +487,14 @@ impl<R: Runtime> ShareConsumer<R> {
             return Ok(());
         };
         self.empty_fetches = 0;
+        let used: usize = self.received.iter().map(|it| it.record.bytes()).sum();
+        let bytes_left = self.poll_bytes_max.saturating_sub(used);
         let (records, unread) =
-            select_records(&batches, &offsets, DECODED_BYTES_MAX).map_err(|error| {
-                Error::Records {
-                    topic: topic.to_string(),
-                    partition,
-                    offset,
-                    error,
-                }
+            select_records(&batches, &offsets, bytes_left).map_err(|error| Error::Records {
+                topic: topic.to_string(),
+                partition,
+                offset,
+                error,
             })?;
         for record in records {
             self.received.push(ShareRecord {
@@ -425,6 +503,7 @@ impl<R: Runtime> ShareConsumer<R> {
                 delivery_count: counts.remove(&record.offset).unwrap_or(1),
                 record,
                 source,
+                fetch: self.fetches,
             });
         }
         // What was read and has no record is a gap, which has type 0.
@@ -469,6 +548,12 @@ impl<R: Runtime> ShareConsumer<R> {
         let response = session.connection.call(VERSION, &Flexible(request)).await?;
         self.check(response.error_code, &response.error_message)?;
         session.epoch = session.epoch % i32::MAX + 1;
+        for topic in &response.responses {
+            for failed in topic.partitions.iter().filter(|it| it.error_code != 0) {
+                let partition = (topic.topic_id, failed.partition_index);
+                session.failed_after.insert(partition, self.fetches);
+            }
+        }
         self.sessions.insert(node, session);
         response
             .responses

@@ -21,9 +21,11 @@ pub const CLUSTER_NAME: &str = "kafka-cluster";
 
 /// The topics whose records the services trust. Whoever can change them can act as other users, so an ACL on `topic:*`
 /// allows that only to a principal that may also create ACLs. Kafka has no such exception.
-const SERVICE_TOPICS: [&str; 2] = ["_schemas", "_tailwater_jobs"];
+const SERVICE_TOPICS: [&str; 3] = ["_schemas", "_tailwater_jobs", "_tailwater_mqtt"];
 /// Whoever can use this ID can fence the registry's writes, so the same applies to `transactional-id:*`.
 const REGISTRY_TRANSACTIONAL_ID: &str = "tailwater-registry-_schemas";
+/// The prefix of the MQTT gateways' transactional IDs, which are protected likewise.
+const MQTT_TRANSACTIONAL_PREFIX: &str = "tailwater-mqtt.";
 
 /// Returns whether a resource belongs to the services. That includes the topics whose names collide with theirs.
 fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
@@ -33,7 +35,9 @@ fn belongs_to_services(resource: ResourceType, name: &str) -> bool {
     };
     match resource {
         ResourceType::Topic => SERVICE_TOPICS.iter().any(|it| unified().eq(it.bytes())),
-        ResourceType::TransactionalId => name == REGISTRY_TRANSACTIONAL_ID,
+        ResourceType::TransactionalId => {
+            name == REGISTRY_TRANSACTIONAL_ID || name.starts_with(MQTT_TRANSACTIONAL_PREFIX)
+        }
         _ => false,
     }
 }

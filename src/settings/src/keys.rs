@@ -199,6 +199,12 @@ const LEADING_KEYS: &[Key] = &[
         doc: "Addresses of the proxies in front of the services, including the console. Each must name its clients with X-Forwarded-For or the PROXY protocol. Limits on failed sign-ins and the audit log then use the client's address.",
     },
     Key {
+        name: "services-routes",
+        shape: "FILTER=TOPIC,...",
+        default: Some("#=messages"),
+        doc: "Kafka topics for the names of MQTT topics and Redis channels, such as sensors/#=sensors,#=messages. The first MQTT topic filter that matches applies, and the name becomes the record's key.",
+    },
+    Key {
         name: "services-registry-url",
         shape: "URL",
         default: None,

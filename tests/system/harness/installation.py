@@ -12,6 +12,8 @@ from system.harness.stores import Azurite, SeaweedFs
 CACHE = SCRATCH / "system"
 VENV, MYSQL = CACHE / "python", CACHE / "mysql-9.6"
 REQUIREMENTS, SERVICES = TESTS / "system/requirements.txt", TESTS / "system/services"
+GRPCURL = CACHE / "grpcurl-1.9.3"
+RABBITMQ = CACHE / "rabbitmq-4.2"
 GUESTS, RUST_WASM = TESTS / "system/analytics/guests", "rust-wasm-1.96"
 
 
@@ -43,6 +45,7 @@ def node(directory):
 def go(directory):
     run("go", "build", "-buildvcs=false", "-o", directory / "client", ".", cwd=SERVICES / "go")
     run("go", "build", "-buildvcs=false", "-o", directory / "postgres", "./postgres", cwd=SERVICES / "go")
+    run("go", "build", "-buildvcs=false", "-o", directory / "amqp", "./amqp", cwd=SERVICES / "go")
 
 
 def guests(directory):
@@ -62,12 +65,25 @@ def mysql(directory):
         run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "mysql-server=9.6")
 
 
+def grpcurl(directory):
+    if shutil.which("micromamba"):
+        run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "grpcurl=1.9.3")
+    else:
+        run("env", f"GOBIN={directory / 'env/bin'}", "go", "install", "github.com/fullstorydev/grpcurl/cmd/grpcurl@v1.9.3")
+
+
+def rabbitmq(directory):
+    """Only slow tests need it, so `RabbitMq` installs it at its first start. Without micromamba, it must be in the PATH."""
+    if shutil.which("micromamba"):
+        run("micromamba", "create", "-qy", "-p", directory / "env", "-c", "conda-forge", "rabbitmq-server=4.2")
+
+
 def jar(artifact):
     return lambda directory: run("mvn", "-q", "-B", "dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={directory}")
 
 
 def install():
-    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "chromium", "psql", "postgresql", "mariadb-install-db", "my_print_defaults", "openssl", "curl", "ip", "unshare")
+    run(TESTS / "tools", "venv", "java", "mvn", "node", "npm", "go", "chromium", "psql", "postgresql", "mariadb-install-db", "my_print_defaults", "mosquitto", "mosquitto_pub", "redis-server", "cc", "pkg-config", "libssl-dev", "python3-dev", "openssl", "curl", "ip", "unshare")
     run(TESTS / "clients/run", "install")
     once(VENV.name, [REQUIREMENTS], python)
     once("node", [SERVICES / "node/package-lock.json"], node)
@@ -75,6 +91,7 @@ def install():
     once("guests", GUESTS.iterdir(), guests)
     once(RUST_WASM, [], rust_wasm)
     once(MYSQL.name, [], mysql)
+    once(GRPCURL.name, [], grpcurl)
     once("tpch-1.2", [], jar("io.trino.tpch:tpch:1.2"))
     once("jdbc-42.7.15", [], jar("org.postgresql:postgresql:42.7.15"))
     SeaweedFs.install()

@@ -67,6 +67,7 @@ pub(crate) fn table(settings: &Settings) -> Vec<Scenario> {
         Group::Shadow => &[services::mirroring],
         Group::Services => &[services::registry_and_http],
         Group::Cdc => &[services::captures],
+        Group::Gateways => &[services::protocol_gateways],
         Group::Analytics => &[services::sql_and_search, services::transforms_and_views],
     };
     let mut table = Table::new(settings);

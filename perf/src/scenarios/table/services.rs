@@ -1,7 +1,8 @@
 //! The scenarios of mirroring and the services.
 
 use super::*;
-use crate::workloads::{cdc, processing, services};
+use crate::deployment::System::{Mosquitto, RabbitMq};
+use crate::workloads::{cdc, gateways, processing, services};
 
 /// The deployment of these scenarios is the source of the mirror.
 pub(super) fn mirroring(t: &mut Table<'_>) {
@@ -115,4 +116,37 @@ pub(super) fn captures(t: &mut Table<'_>) {
     t.row("transaction/capture", |it| cdc::transaction(it, "capture"))
         .target(metric(RESIDENT).at_most(f64::from(256 << 20) / 1e6));
     t.row("merge", cdc::merge);
+}
+
+pub(super) fn protocol_gateways(t: &mut Table<'_>) {
+    t.defaults().fresh().placement(Shared);
+    t.row("latency/native", gateways::native_latency);
+    for protocol in ["mqtt", "amqp", "redis", "grpc", "graphql"] {
+        t.row(format!("latency/{protocol}"), move |it| {
+            gateways::latency(it, protocol)
+        })
+        .target(metric(P50).over("latency/native").at_most(2.0));
+    }
+    let rate_over = |system| metric(RECORD_RATE).over_system(system);
+    for workload in ["publish", "deliver"] {
+        t.row(format!("mqtt/{workload}"), move |it| {
+            gateways::throughput(it, "mqtt", workload, 1000, 1)
+        })
+        .target(rate_over(Mosquitto).at_least(0.7));
+    }
+    t.row("mqtt/idle", gateways::idle_connections)
+        .target(metric(gateways::CONNECTION_MEMORY).at_most(20.0))
+        .target(metric(gateways::RECONNECT).over_system(Mosquitto));
+    for workload in ["publish", "deliver"] {
+        t.row(format!("amqp/{workload}"), move |it| {
+            gateways::throughput(it, "amqp", workload, 4, 500)
+        })
+        .target(rate_over(RabbitMq).at_least(1.0));
+    }
+    for (id, depth) in [("redis/xadd", 1), ("redis/pipelined", 32)] {
+        t.row(id, move |it| {
+            gateways::throughput(it, "redis", "publish", 50, depth)
+        })
+        .target(rate_over(Redis));
+    }
 }

@@ -1,4 +1,4 @@
-//! The Kafka user with which the schema registry and the jobs of a `--secure` broker use their own topics.
+//! The Kafka user with which the schema registry, the jobs and the MQTT gateway of a `--secure` broker use their topics.
 
 use std::path::Path;
 use std::{fs, io};
@@ -17,8 +17,11 @@ const TOPIC_OPERATIONS: &[Operation] = &[
     Operation::DescribeConfigs,
 ];
 
-/// What each service may do.
-const GRANTS: [(&str, ResourceType, &str, &[Operation]); 4] = [
+/// The prefix of the MQTT gateway's transactional IDs and groups.
+const MQTT_PREFIX: &str = "tailwater-mqtt.";
+
+/// What each service may do. The MQTT gateway also gets the topics of its routes.
+const GRANTS: [(&str, ResourceType, &str, &[Operation]); 7] = [
     (
         "registry",
         ResourceType::Topic,
@@ -43,6 +46,24 @@ const GRANTS: [(&str, ResourceType, &str, &[Operation]); 4] = [
         "*",
         &[Operation::CreateTokens],
     ),
+    (
+        "mqtt",
+        ResourceType::Topic,
+        "_tailwater_mqtt",
+        TOPIC_OPERATIONS,
+    ),
+    (
+        "mqtt",
+        ResourceType::TransactionalId,
+        MQTT_PREFIX,
+        &[Operation::Write],
+    ),
+    (
+        "mqtt",
+        ResourceType::Group,
+        MQTT_PREFIX,
+        &[Operation::Read, Operation::Delete, Operation::AlterConfigs],
+    ),
 ];
 
 /// Enables delegation tokens, which jobs log in with, and gives credentials to the enabled services that have none. Returns
@@ -65,7 +86,13 @@ pub(super) fn prepare(
         enabled.split(',').any(|name| name.trim() == service)
             && !settings.is_set(&format!("{service}-client-config"))
     };
-    let grants = Vec::from_iter(GRANTS.into_iter().filter(|grant| needs_user(grant.0)));
+    let routes = settings.value("services-routes");
+    let routes = routes.map_or("", |(routes, _)| routes).to_owned();
+    let mut grants = GRANTS.to_vec();
+    for (_, topic) in routes.split(',').filter_map(|route| route.rsplit_once('=')) {
+        grants.push(("mqtt", ResourceType::Topic, topic.trim(), TOPIC_OPERATIONS));
+    }
+    grants.retain(|grant| needs_user(grant.0));
     if grants.is_empty() {
         return Ok(None);
     }
@@ -80,7 +107,10 @@ pub(super) fn prepare(
         settings.put(&key, file.display().to_string(), source());
         acls.extend(operations.iter().map(|&operation| Acl {
             resource,
-            pattern: NamePattern::Literal,
+            pattern: match name {
+                MQTT_PREFIX => NamePattern::Prefixed,
+                _ => NamePattern::Literal,
+            },
             name: name.into(),
             principal: format!("User:{USER}").into(),
             host: "*".into(),

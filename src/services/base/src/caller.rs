@@ -9,7 +9,7 @@ use tailwater_security::Operation;
 use tailwater_security::tls::Secret;
 
 use crate::login::Login;
-use crate::logins::Logins;
+use crate::logins::{Logins, UNKNOWN_OWNER};
 use crate::{LoginId, PooledClient, ServiceError, limit_key};
 
 /// The authenticated sender of a request, and its access to Kafka. An extension of every request to a path that is not
@@ -46,6 +46,31 @@ impl Caller {
         match self.login.authorization {
             Some(_) => self.login.principal.clone(),
             None => limit_key(self.address).to_string(),
+        }
+    }
+
+    /// Returns the owner of what the caller stores: like [`Caller::name`], but a delegation token's owner if it is known.
+    #[must_use]
+    pub fn owner(&self) -> &str {
+        match self.login.principal.as_str() {
+            UNKNOWN_OWNER => self.name(),
+            principal => principal,
+        }
+    }
+
+    /// Returns this caller with a private login, which does not count against the limit on logins. Nothing closes its
+    /// idle clients, so use it only with [`Caller::connect`] and the audit log.
+    #[must_use]
+    pub fn detach(&self) -> Self {
+        let (shared, interval) = (&self.login, self.logins.verify_interval);
+        let name = shared.name.clone();
+        let mut login = Login::new(shared.id, name, shared.kafka.clone(), interval);
+        login.principal.clone_from(&shared.principal);
+        login.authorization.clone_from(&shared.authorization);
+        login.expires_ms = shared.expires_ms;
+        Self {
+            login: Arc::new(login),
+            ..self.clone()
         }
     }
 

@@ -52,6 +52,7 @@ struct CountedConnection {
     address: Mutex<IpAddr>,
     open: Gauge,
     is_active: AtomicBool,
+    is_kept_open: AtomicBool,
     /// Since when the connection has had nothing to do, or `None` while it is busy.
     idle_since: Mutex<Option<Instant>>,
     evicted: Notify,
@@ -92,6 +93,7 @@ impl ConnectionTable {
             address: address.into(),
             open: self.open.clone(),
             is_active: AtomicBool::new(false),
+            is_kept_open: AtomicBool::new(false),
             idle_since: Mutex::new(Some(Instant::now())),
             evicted: Notify::new(),
             by_user: Arc::clone(&self.by_user),
@@ -205,7 +207,8 @@ impl ConnectionPermit {
         }
     }
 
-    fn assign_to(&self, principal: String) -> Result<(), ServiceError> {
+    /// Counts the connection in the share of a [`Caller::principal`]. Fails like [`Self::assign`].
+    pub fn assign_to(&self, principal: String) -> Result<(), ServiceError> {
         let mut user = lock(&self.0.user);
         *user = None;
         let permit = self.0.by_user.try_acquire(principal);
@@ -223,8 +226,14 @@ impl ConnectionPermit {
         self.0.is_active.store(true, Ordering::Relaxed);
     }
 
+    /// Turns the idle timeout off, for a protocol whose clients may stay silent.
+    pub fn keep_open(&self) {
+        self.0.is_kept_open.store(true, Ordering::Relaxed);
+    }
+
     pub(crate) fn take_active(&self) -> bool {
         self.0.is_active.swap(false, Ordering::Relaxed)
+            || self.0.is_kept_open.load(Ordering::Relaxed)
     }
 }
 

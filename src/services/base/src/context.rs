@@ -6,16 +6,20 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, header};
-use futures_util::future::select_ok;
+use futures_util::future::{BoxFuture, select_ok};
 use prometheus_client::registry::Metric;
 use tailwater_client::{Address, Config};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::clients::{ClientTable, ConnectedClient};
 use crate::connector::{Connector, DISCOVERY_INTERVAL, KnownBrokers};
+use crate::login::{Login, LoginId};
 use crate::logins::{ConnectionAuth, Logins};
 use crate::metrics::Metrics;
 use crate::pipeline::Pipeline;
+use crate::server::Transport;
+use crate::socket::{Socket, SocketHandler};
 use crate::{
     AuditLog, Caller, ConnectionLimits, HostCheck, ServiceError, TrustedProxies, credentials, lock,
     server, supported_mechanisms,
@@ -43,6 +47,8 @@ pub struct ServiceConfig {
     pub allowed_origins: Vec<String>,
     /// The audit log.
     pub audit: AuditLog,
+    /// Whether the service lists its clients at `GET /clients`, and has metrics for them.
+    pub is_gateway: bool,
 }
 
 /// The limits and public paths of one service.
@@ -55,6 +61,7 @@ pub struct ServerOptions {
     /// Maximum size of a request body. Larger ones get status 413.
     pub body_bytes_max: usize,
     /// The exact paths that need no authentication. Their requests have no [`Caller`](crate::Caller) and no body.
+    /// `ws:/PATH` is public only for upgrades, after which the service authenticates the client.
     pub public_paths: &'static [&'static str],
 }
 
@@ -84,6 +91,8 @@ impl Timeouts {
 pub struct ServiceContext {
     pub(crate) logins: Arc<Logins>,
     pub(crate) metrics: Metrics,
+    pub(crate) clients: Arc<ClientTable>,
+    pub(crate) is_gateway: bool,
     pub(crate) host_check: HostCheck,
     pub(crate) allowed_origins: Vec<String>,
     tls: Option<Arc<rustls::ServerConfig>>,
@@ -114,8 +123,14 @@ impl ServiceContext {
         );
         let kafka = client_config(name, config.kafka);
         let logins = Logins::new(name, Connector::new(kafka), mechanisms, config.audit);
+        let (metrics, clients) = (Metrics::new(&logins), Arc::<ClientTable>::default());
+        if config.is_gateway {
+            clients.register_metrics(&mut lock(&metrics.registry));
+        }
         Ok(Arc::new(Self {
-            metrics: Metrics::new(&logins),
+            metrics,
+            clients,
+            is_gateway: config.is_gateway,
             logins: Arc::new(logins),
             host_check,
             allowed_origins: config.allowed_origins,
@@ -163,15 +178,48 @@ impl ServiceContext {
     ) -> Result<Caller, ServiceError> {
         let authorization = credentials::from_password(user, password, &self.logins.mechanisms)?;
         let headers = HeaderMap::from_iter([(header::AUTHORIZATION, authorization)]);
+        self.authenticate_headers(&headers, address, &ConnectionAuth::default())
+            .await
+    }
+
+    /// Authenticates a request by its `Authorization` header. All requests of a connection share `connection`.
+    ///
+    /// # Errors
+    /// Same as [`Self::authenticate`].
+    pub async fn authenticate_headers(
+        &self,
+        headers: &HeaderMap,
+        address: IpAddr,
+        connection: &ConnectionAuth,
+    ) -> Result<Caller, ServiceError> {
         let login = self
             .logins
-            .authenticate(&headers, address, &ConnectionAuth::default())
+            .authenticate(headers, address, connection)
             .await?;
         Ok(Caller {
             login,
             logins: Arc::clone(&self.logins),
             address,
         })
+    }
+
+    /// Adds an authenticated client of a gateway to `GET /clients`, until the result is dropped.
+    #[must_use]
+    pub fn register_client(&self, user: &str, address: IpAddr, id: &str) -> ConnectedClient {
+        self.clients.insert(user, address, id)
+    }
+
+    /// Returns the service itself as a caller, with the credentials of `identity`. It is never revoked.
+    #[must_use]
+    pub fn own_caller(&self, identity: &Config) -> Caller {
+        let (logins, mut kafka) = (Arc::clone(&self.logins), self.logins.kafka.clone());
+        kafka.config.sasl.clone_from(&identity.sasl);
+        let (id, name) = (LoginId([u8::MAX; 32]), logins.service.to_owned());
+        Caller {
+            login: Arc::new(Login::new(id, name, kafka, logins.verify_interval)),
+            logins,
+            address: IpAddr::from([0_u8; 4]),
+        }
     }
 
     /// Exports a metric as `tailwater_<service>_<name>`. A counter's name gets the suffix `_total`.
@@ -185,7 +233,7 @@ impl ServiceContext {
     }
 
     /// Returns why the service is not ready.
-    pub(crate) async fn unready(&self) -> Option<String> {
+    pub async fn unready(&self) -> Option<String> {
         if let Some(reason) = lock(&self.unready).clone() {
             return Some(reason);
         }
@@ -217,17 +265,51 @@ impl ServiceContext {
         options: ServerOptions,
         shutdown: impl Future<Output = ()> + Send + 'static,
     ) {
-        Box::pin(self.serve_with(listener, router, options, Timeouts::DEFAULT, shutdown)).await;
+        self.serve_with(
+            listener,
+            router,
+            options,
+            Timeouts::DEFAULT,
+            None,
+            Box::pin(shutdown),
+        )
+        .await;
     }
 
-    pub(crate) async fn serve_with(
+    /// Serves a protocol in which the client speaks first. Connections that begin with `GET /` are served as by
+    /// [`Self::serve`], and the same limits apply to both kinds.
+    ///
+    /// A handler's future is dropped when its connection is evicted, and half a second after `shutdown` completes.
+    pub async fn serve_protocol<F: Future<Output = ()> + Send + 'static>(
+        self: Arc<Self>,
+        listener: TcpListener,
+        router: Router,
+        options: ServerOptions,
+        handler: impl Fn(Socket) -> F + Send + Sync + 'static,
+        shutdown: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let handler: SocketHandler = Arc::new(move |socket| Box::pin(handler(socket)));
+        self.serve_with(
+            listener,
+            router,
+            options,
+            Timeouts::DEFAULT,
+            Some(handler),
+            Box::pin(shutdown),
+        )
+        .await;
+    }
+
+    /// Returns a boxed future, so that the server is compiled once instead of in each service.
+    pub(crate) fn serve_with(
         self: Arc<Self>,
         listener: TcpListener,
         router: Router,
         options: ServerOptions,
         timeouts: Timeouts,
-        shutdown: impl Future<Output = ()>,
-    ) {
+        other_protocol: Option<SocketHandler>,
+        shutdown: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, ()> {
         let limits = ConnectionLimits {
             connections_max: options.connections_max,
             connections_per_address_max: options.connections_per_address_max,
@@ -237,24 +319,32 @@ impl ServiceContext {
             idle_timeout: timeouts.idle,
         };
         let pipeline = Arc::new(Pipeline::new(Arc::clone(&self), router, options, timeouts));
-        let new_handler = || {
+        let new_handler = move || {
             let (pipeline, connection) =
                 (Arc::clone(&pipeline), Arc::new(ConnectionAuth::default()));
             move |request| Box::pin(Arc::clone(&pipeline).handle(Arc::clone(&connection), request))
         };
-        let expire = async {
-            loop {
-                sleep(EXPIRE_INTERVAL).await;
-                self.logins.expire(Instant::now());
-            }
+        let transport = Transport {
+            tls: self.tls.clone(),
+            proxies: self.trusted_proxies.clone(),
+            other_protocol,
         };
-        let (tls, open) = (self.tls.clone(), self.metrics.connections.clone());
-        tokio::select! {
-            () = server::accept(listener, tls, &self.trusted_proxies, limits, open, new_handler, shutdown) => {}
-            () = expire => {}
-            // With SASL the service has no credentials, so only its callers' clients discover brokers.
-            () = self.discover_brokers(), if self.logins.mechanisms.is_empty() => {}
-        }
+        let open = self.metrics.connections.clone();
+        let served = server::accept(listener, transport, limits, open, new_handler, shutdown);
+        Box::pin(async move {
+            let expire = async {
+                loop {
+                    sleep(EXPIRE_INTERVAL).await;
+                    self.logins.expire(Instant::now());
+                }
+            };
+            tokio::select! {
+                () = served => {}
+                () = expire => {}
+                // With SASL the service has no credentials, so only its callers' clients discover brokers.
+                () = self.discover_brokers(), if self.logins.mechanisms.is_empty() => {}
+            }
+        })
     }
 
     /// Keeps the known brokers current while there are no requests.

@@ -20,6 +20,7 @@
 //!     trusted_proxies: Default::default(),
 //!     allowed_origins: Vec::new(),
 //!     audit: AuditLog::default(),
+//!     is_gateway: false,
 //! };
 //! let options = ServerOptions {
 //!     connections_max: 1024,
@@ -40,6 +41,7 @@ mod audit;
 mod body;
 mod budget;
 mod caller;
+mod clients;
 mod connections;
 mod connector;
 mod context;
@@ -58,6 +60,7 @@ mod proxies;
 mod quota;
 mod server;
 mod sign_in_queue;
+mod socket;
 mod state_topic;
 #[cfg(test)]
 mod tests;
@@ -70,17 +73,20 @@ pub use attempts::{SignInAttempts, SignInSource};
 pub use audit::AuditLog;
 pub use budget::{Budget, with_permit};
 pub use caller::Caller;
+pub use clients::{ClientDescription, ClientList, ConnectedClient};
 pub use connections::{ConnectionPermit, ConnectionTable, limit_key};
 pub use connector::KnownBrokers;
 pub use context::{ServerOptions, ServiceConfig, ServiceContext, client_config};
 pub use credentials::{BEARER, sasl_credentials, supported_mechanisms, token_subject};
 pub use error::{ServiceError, error_response};
 pub use login::LoginId;
+pub use logins::ConnectionAuth;
 pub use memory::{
     MemoryReservation, admit_request, is_memory_short, reserve_memory, set_memory_limit,
 };
 pub use metrics::GaugeGuard;
 pub use origin::{HostCheck, header_text, is_same_origin};
+pub use permissions::is_legal_topic_name;
 pub use pool::{ClientPool, PooledClient};
 pub use process::{
     ProcessPool, WorkerChannel, WorkerExit, WorkerProcess, WorkerReceiver, WorkerSender,
@@ -88,6 +94,7 @@ pub use process::{
 pub use proxies::TrustedProxies;
 pub use quota::{Quota, QuotaPermit};
 pub use server::{ConnectionLimits, Peer, serve_router};
+pub use socket::{ClientStream, Socket};
 pub use state_topic::create_state_topic;
 pub use workers::{Cancellation, WorkerPool};
 

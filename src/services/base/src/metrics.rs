@@ -59,7 +59,7 @@ impl Metrics {
         );
         registry.register(
             "connections",
-            "Open HTTP connections",
+            "Open connections",
             metrics.connections.clone(),
         );
         registry.register(

@@ -47,7 +47,9 @@ pub(crate) struct Permissions {
     client: tokio::sync::Mutex<ClientSlot>,
 }
 
-fn is_legal_topic_name(name: &str) -> bool {
+/// Returns whether Kafka accepts `name` for a topic.
+#[must_use]
+pub fn is_legal_topic_name(name: &str) -> bool {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     (1..=249).contains(&name.len()) && name != "." && name != ".." && name.bytes().all(is_legal)
 }

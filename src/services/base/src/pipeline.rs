@@ -8,11 +8,12 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Router, middleware};
+use axum::{Extension, Json, Router, middleware};
 use futures_util::FutureExt as _;
 use hyper::body::Incoming;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
+use tailwater_security::Operation;
 use tokio::time::{Instant, timeout};
 
 use crate::context::Timeouts;
@@ -100,6 +101,14 @@ impl Pipeline {
         origin::cross_origin(headers, &self.context.allowed_origins)
     }
 
+    fn is_public(&self, parts: &Parts) -> bool {
+        let is_upgrade = parts.method == Method::GET && parts.headers.contains_key(header::UPGRADE);
+        let mut paths = self.options.public_paths.iter();
+        paths.any(|it| {
+            it.strip_prefix("ws:").filter(|_| is_upgrade).unwrap_or(it) == parts.uri.path()
+        })
+    }
+
     async fn respond(
         &self,
         connection: &ConnectionAuth,
@@ -126,25 +135,21 @@ impl Pipeline {
                 });
             }
             // Without a body, so that unauthenticated clients cannot use up the memory budget.
-            _ if self.options.public_paths.contains(&path) => {
+            _ if self.is_public(&parts) => {
                 return self.route(parts, Body::empty()).await;
             }
             _ => {}
         }
         let &Peer(address) = parts.extensions.get().ok_or(ServiceError::Internal)?;
-        let login = context
-            .logins
-            .authenticate(&parts.headers, address, connection)
+        let caller = context
+            .authenticate_headers(&parts.headers, address, connection)
             .await?;
         if is_get && path == "/metrics" {
             return labelled(context.metrics.response()?);
         }
-        let logins = Arc::clone(&context.logins);
-        let caller = Caller {
-            login,
-            logins,
-            address,
-        };
+        if is_get && path == "/clients" && context.is_gateway {
+            return labelled(Box::pin(self.list_clients(&caller, &parts.uri)).await?);
+        }
         let user = caller.principal();
         if let Some(permit) = parts.extensions.get::<ConnectionPermit>() {
             permit.assign(&caller)?;
@@ -159,6 +164,26 @@ impl Pipeline {
         let (bytes, _permit) = read.map_err(|_| ServiceError::BodyTimedOut)??;
         *body = Body::empty();
         self.route(parts, Body::from(bytes)).await
+    }
+
+    async fn list_clients(&self, caller: &Caller, uri: &Uri) -> Result<Response, ServiceError> {
+        if !caller
+            .cluster_operations()
+            .await?
+            .contains(&Operation::Describe)
+        {
+            caller.audit_denial("Describe", "Cluster", "kafka-cluster");
+            let message = "listing clients requires the Describe permission on the cluster";
+            return Ok(error_response(StatusCode::FORBIDDEN, 40301, message));
+        }
+        let mut query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+        let (_, search) = query.find(|(name, _)| name == "search").unwrap_or_default();
+        Ok(Json(
+            self.context
+                .clients
+                .list(self.context.logins.service, &search),
+        )
+        .into_response())
     }
 
     async fn route(&self, parts: Parts, body: Body) -> Result<Response, ServiceError> {

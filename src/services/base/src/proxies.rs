@@ -81,7 +81,7 @@ impl TrustedProxies {
     /// That client can have forged those before it.
     ///
     /// Removes the header, unless no proxy is trusted. [`SignInSource`](crate::SignInSource) then uses it as a hint.
-    pub(crate) fn client_of_request(&self, headers: &mut HeaderMap, peer: IpAddr) -> IpAddr {
+    pub fn client_of_request(&self, headers: &mut HeaderMap, peer: IpAddr) -> IpAddr {
         if self.0.is_empty() {
             static WARNING: Once = Once::new();
             if headers.contains_key(FORWARDED_FOR) {

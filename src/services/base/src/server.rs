@@ -1,4 +1,4 @@
-//! The HTTP server: accepting connections, TLS, and the limits of each connection.
+//! The server: accepting connections, TLS, HTTP, and the limits of each connection.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -17,7 +17,7 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::io::{AsyncRead, AsyncWrite};
+use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -25,10 +25,12 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::TrustedProxies;
+use crate::socket::{ClientStream, Socket, SocketHandler};
 use crate::timed_stream::TimedStream;
 use crate::{ConnectionPermit, ConnectionTable};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const KEEPALIVE_IDLE: Duration = Duration::from_mins(5);
 /// Size of the request buffer. Longer headers get status 431.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 /// Delay after a failed accept, for example when out of file descriptors.
@@ -71,10 +73,14 @@ pub async fn serve_router(
         let service = TowerToHyperService::new(router.clone());
         move |request| service.call(request).map(|Ok(response)| response)
     };
+    let transport = Transport {
+        tls,
+        proxies,
+        other_protocol: None,
+    };
     accept(
         listener,
-        tls,
-        &proxies,
+        transport,
         limits,
         Gauge::default(),
         new_handler,
@@ -83,11 +89,18 @@ pub async fn serve_router(
     .await;
 }
 
+/// What a listener's connections may begin with, besides an HTTP request.
+#[derive(Clone)]
+pub(crate) struct Transport {
+    pub(crate) tls: Option<Arc<rustls::ServerConfig>>,
+    pub(crate) proxies: TrustedProxies,
+    pub(crate) other_protocol: Option<SocketHandler>,
+}
+
 /// Serves each connection with a handler from `new_handler`, until `shutdown` completes. `open` counts the connections.
 pub(crate) async fn accept<H, F>(
     listener: TcpListener,
-    tls: Option<Arc<rustls::ServerConfig>>,
-    proxies: &TrustedProxies,
+    transport: Transport,
     limits: ConnectionLimits,
     open: Gauge,
     new_handler: impl Fn() -> H,
@@ -112,29 +125,28 @@ pub(crate) async fn accept<H, F>(
         let (stream, client) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::debug!(%error, "failed to accept an HTTP connection");
+                tracing::debug!(%error, "failed to accept a connection");
                 sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
         let peer = Peer(client.ip().to_canonical());
         let Some(permit) = table.admit(peer.0) else {
-            tracing::debug!(%client, "HTTP connection rejected at the connection limit");
+            tracing::debug!(%client, "connection rejected at the connection limit");
             continue;
         };
         let connection = Connection {
             peer,
-            proxies: proxies.clone(),
+            transport: transport.clone(),
             permit: permit.clone(),
             limits,
             stopping: stopping.subscribe(),
         };
-        let tls = tls.clone().map(TlsAcceptor::from);
-        let served = Box::pin(connection.open(stream, tls, new_handler()));
+        let served = Box::pin(connection.open(stream, new_handler()));
         connections.spawn(async move {
             tokio::select! {
                 () = served => {}
-                () = permit.evicted() => tracing::debug!(%client, "idle HTTP connection evicted"),
+                () = permit.evicted() => tracing::debug!(%client, "idle connection evicted"),
             }
         });
     }
@@ -145,9 +157,21 @@ pub(crate) async fn accept<H, F>(
     }
 }
 
+/// Makes the kernel close a connection whose peer has vanished, which [`ConnectionPermit::keep_open`] relies on.
+fn enable_keepalive(stream: &TcpStream) -> rustix::io::Result<()> {
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    sockopt::set_socket_keepalive(stream, true)
+}
+
+async fn handshake(tls: TlsAcceptor, stream: TimedStream) -> std::io::Result<ClientStream> {
+    timeout(HANDSHAKE_TIMEOUT, tls.accept(stream))
+        .await?
+        .map(ClientStream::new)
+}
+
 struct Connection {
     peer: Peer,
-    proxies: TrustedProxies,
+    transport: Transport,
     permit: ConnectionPermit,
     limits: ConnectionLimits,
     /// Closed at shutdown.
@@ -158,36 +182,56 @@ impl Connection {
     async fn open<F: Future<Output = Response> + Send + 'static>(
         mut self,
         mut stream: TcpStream,
-        tls: Option<TlsAcceptor>,
         handler: impl Fn(Request<Incoming>) -> F + Send + Sync,
     ) {
         // Without it, streamed events are only delayed.
         let _ = stream.set_nodelay(true);
-        let client = self.proxies.client_of_connection(&mut stream, self.peer.0);
+        let client = self
+            .transport
+            .proxies
+            .client_of_connection(&mut stream, self.peer.0);
         match timeout(self.limits.header_timeout, client).await {
             Ok(Ok(client)) if self.permit.set_client(client).is_ok() => self.peer = Peer(client),
             Ok(Err(error)) => return tracing::debug!(%error, "cannot read a PROXY header"),
             _ => return,
         }
-        let stream = TimedStream::new(stream, &self.limits, self.permit.clone());
-        let Some(tls) = tls else {
-            return self.serve(stream, handler).await;
-        };
-        match timeout(HANDSHAKE_TIMEOUT, Box::pin(tls.accept(stream))).await {
-            Ok(Ok(stream)) => Box::pin(self.serve(Box::new(stream), handler)).await,
-            Ok(Err(error)) => tracing::debug!(%error, "HTTPS handshake failed"),
-            Err(_) => tracing::debug!("HTTPS handshake timed out"),
+        if let Err(error) = enable_keepalive(&stream) {
+            tracing::debug!(%error, "cannot enable TCP keepalive");
         }
+        let stream = TimedStream::new(stream, &self.limits, self.permit.clone());
+        let mut stream = match self.transport.tls.clone().map(TlsAcceptor::from) {
+            None => ClientStream::new(stream),
+            Some(tls) => match Box::pin(handshake(tls, stream)).await {
+                Ok(stream) => stream,
+                Err(error) => return tracing::debug!(%error, "TLS handshake failed"),
+            },
+        };
+        if let Some(serve) = &self.transport.other_protocol {
+            match timeout(self.limits.header_timeout, stream.is_http()).await {
+                Ok(Ok(true)) => {}
+                Ok(Ok(false)) => {
+                    let (address, permit) = (self.peer.0, self.permit);
+                    return serve(Socket {
+                        stream,
+                        address,
+                        permit,
+                    })
+                    .await;
+                }
+                _ => return,
+            }
+        }
+        Box::pin(self.serve(stream, handler)).await;
     }
 
     async fn serve<F: Future<Output = Response> + Send + 'static>(
         self,
-        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        stream: ClientStream,
         handler: impl Fn(Request<Incoming>) -> F + Send + Sync,
     ) {
         let Self {
             peer,
-            proxies,
+            transport,
             permit,
             limits,
             mut stopping,
@@ -195,7 +239,9 @@ impl Connection {
         let request_started = Notify::new();
         let service = service_fn(|mut request: Request<Incoming>| {
             request_started.notify_one();
-            let client = proxies.client_of_request(request.headers_mut(), peer.0);
+            let client = transport
+                .proxies
+                .client_of_request(request.headers_mut(), peer.0);
             if let Err(error) = permit.set_client(client) {
                 return std::future::ready(Err(error)).left_future();
             }

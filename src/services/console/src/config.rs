@@ -21,6 +21,8 @@ pub struct ConsoleConfig {
     pub registry: Option<tailwater_schema::RegistryClient>,
     /// The analytics service, for queries, jobs and search. It is also called with each user's credentials.
     pub analytics: Option<tailwater_analytics_api::AnalyticsClient>,
+    /// The URL and the client of each gateway, which is also called with each user's credentials.
+    pub gateways: Vec<(String, tailwater_schema::rest::RestClient)>,
     /// The certificate for HTTPS, or `None` for plain HTTP.
     pub tls: Option<Arc<rustls::ServerConfig>>,
     /// Further names to accept in the `Host` header, such as that of a reverse proxy.

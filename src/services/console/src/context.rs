@@ -10,7 +10,8 @@ use tailwater_client::{Client, Consumer, Tokio};
 use tailwater_schema::RegistryClient;
 use tailwater_schema::rest::authorization;
 use tailwater_service::{
-    HostCheck, PooledClient, Quota, QuotaPermit, SignInAttempts, WorkerPool, supported_mechanisms,
+    Budget, HostCheck, PooledClient, Quota, QuotaPermit, SignInAttempts, WorkerPool,
+    supported_mechanisms,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
@@ -28,6 +29,9 @@ const REQUESTS_MAX: usize = 32;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed for all the queries of one page or change.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum sign-ins at the broker, in total and from one address. Others wait.
+const SIGN_INS_MAX: usize = 64;
+const SIGN_INS_PER_ADDRESS_MAX: usize = 16;
 /// Maximum running record scans. Each holds one poll's records.
 const RUNNING_SCANS_MAX: usize = 4;
 /// Maximum running and waiting scans, in total and of one user. Further ones are rejected, because each also counts
@@ -59,6 +63,8 @@ pub(crate) struct Console {
     pub(crate) cookie_name: String,
     pub(crate) sessions: Sessions,
     pub(crate) sign_in_attempts: SignInAttempts,
+    /// The sign-ins that the broker is checking, by address. They take nothing from the users who have signed in.
+    pub(crate) sign_ins: Budget,
     pub(crate) admin_apis: AdminApis,
     pub(crate) history: History,
     pub(crate) host_check: HostCheck,
@@ -92,6 +98,7 @@ impl Console {
             mechanisms,
             cookie_name: format!("tailwater_session_{}", address.port()),
             sign_in_attempts: SignInAttempts::default(),
+            sign_ins: Budget::with_share(SIGN_INS_MAX, SIGN_INS_PER_ADDRESS_MAX),
             admin_apis: AdminApis::new(&config.admin),
             history: History::new(),
             host_check,
@@ -259,6 +266,7 @@ pub(crate) mod tests {
             discovery: None,
             registry: None,
             analytics: None,
+            gateways: Vec::new(),
             tls: None,
             host_names: Vec::new(),
             trusted_proxies: Default::default(),

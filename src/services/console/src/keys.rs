@@ -48,4 +48,10 @@ pub(crate) const KEYS: &[Key] = &[
         default: None,
         doc: "Admin APIs of all brokers, as HOST:PORT or https://HOST:PORT, from which the console reads latency and metrics. It sends them admin-token. Default: the addresses that the brokers report.",
     },
+    Key {
+        name: "console-gateways",
+        shape: "URL,...",
+        default: None,
+        doc: "Gateways whose clients the console shows, as http://HOST:PORT or https://HOST:PORT, whatever their protocol. Default: those in the console's process.",
+    },
 ];

@@ -17,6 +17,7 @@
 //!     discovery: None,
 //!     registry: None,
 //!     analytics: None,
+//!     gateways: Vec::new(),
 //!     tls: None,
 //!     host_names: Vec::new(),
 //!     trusted_proxies: Default::default(),

@@ -64,6 +64,10 @@ impl Service for ConsoleService {
                 own.admin
             };
             let analytics = context.peers.analytics.map(|url| url.analytics_client());
+            let gateways = context.peers.gateways.into_iter();
+            let gateways: Result<_, String> = gateways
+                .map(|it| Ok((it.url.clone(), it.gateway_client()?)))
+                .collect();
             let config = ConsoleConfig {
                 kafka: context.service.kafka,
                 sasl_mechanisms: context.service.sasl_mechanisms,
@@ -71,6 +75,7 @@ impl Service for ConsoleService {
                 discovery,
                 registry: context.registry,
                 analytics: analytics.transpose().map_err(io::Error::other)?,
+                gateways: gateways.map_err(io::Error::other)?,
                 tls: context.service.tls,
                 host_names: context.service.host_names,
                 trusted_proxies: context.service.trusted_proxies,

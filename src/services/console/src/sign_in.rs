@@ -10,7 +10,9 @@ use bytes::Bytes;
 use maud::html;
 use tailwater_client::SaslCredentials;
 use tailwater_security::escape;
-use tailwater_service::{BEARER, Peer, SignInSource, header_text, sasl_credentials, token_subject};
+use tailwater_service::{
+    BEARER, Peer, SignInSource, header_text, limit_key, sasl_credentials, token_subject,
+};
 use tokio::time::Instant;
 
 use crate::context::Console;
@@ -51,8 +53,11 @@ pub(crate) async fn submit(
         .count(source, &user, Instant::now());
     drop(turn);
     let session = Session::new(Some((user.clone(), credentials)));
-    // The pool of a new session is empty, so the broker checks the credentials.
-    if let Err(error) = console.limited(Box::pin(console.client(&session))).await {
+    let _checking = console
+        .sign_ins
+        .acquire(&limit_key(client).to_string(), 1)
+        .await;
+    if let Err(error) = console.connect(&session).await.map_err(ConsoleError::from) {
         let reason = escape::one_line(&error.to_string());
         tracing::warn!(user, %client, reason, "console sign-in failed");
         return match error.is_authentication_failure() {

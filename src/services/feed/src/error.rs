@@ -76,13 +76,17 @@ impl FeedError {
         }
     }
 
-    pub(crate) fn is_unknown_topic(&self) -> bool {
+    /// Returns whether the topic does not exist.
+    #[must_use]
+    pub fn is_unknown_topic(&self) -> bool {
         matches!(self, Self::UnknownTopic(_))
             || self.has_code(ErrorCode::UnknownTopicOrPartition)
             || self.has_code(ErrorCode::UnknownTopicId)
     }
 
-    pub(crate) fn is_out_of_range(&self) -> bool {
+    /// Returns whether an offset is no longer, or not yet, in the log.
+    #[must_use]
+    pub fn is_out_of_range(&self) -> bool {
         self.has_code(ErrorCode::OffsetOutOfRange)
     }
 

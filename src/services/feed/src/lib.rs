@@ -15,12 +15,15 @@
 //! # }
 //! ```
 
+pub mod api;
 mod error;
 mod feed;
 mod feeds;
 mod position;
+mod raw;
 mod render;
 mod ring;
+mod routes;
 mod send;
 mod subscriber;
 mod subscription;
@@ -31,11 +34,13 @@ use std::time::Duration;
 pub use error::FeedError;
 pub use feeds::Feeds;
 pub use position::Position;
+pub use raw::RawFormat;
 pub use render::{Page, Render};
+pub use routes::{Routes, is_valid_filter, is_valid_name, matches};
 pub use send::{Outcome, Outgoing, send_records};
 pub use subscriber::{BATCH_BYTES, Event, Subscriber};
 pub use subscription::{Start, Subscription};
-pub use topic::describe;
+pub use topic::{create_topic, describe, ensure_topic};
 
 /// The pause after a transient error.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(500);

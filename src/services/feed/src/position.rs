@@ -15,6 +15,25 @@ pub struct Position {
     pub(crate) offsets: Vec<i64>,
 }
 
+impl Position {
+    /// Returns the topic's ID.
+    #[must_use]
+    pub fn topic_id(&self) -> u128 {
+        self.topic_id
+    }
+
+    /// Returns the next offset in each partition.
+    #[must_use]
+    pub fn offsets(&self) -> &[i64] {
+        &self.offsets
+    }
+
+    /// Returns the offsets, to choose another starting point. They must not become negative.
+    pub fn offsets_mut(&mut self) -> &mut [i64] {
+        &mut self.offsets
+    }
+}
+
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", self.topic_id)?;

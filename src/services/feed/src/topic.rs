@@ -1,11 +1,17 @@
 //! Topic lookups.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use tailwater_client::{Client, Error, Tokio, Topic};
+use tailwater_client::{Client, Error, ErrorCode, NewTopic, Tokio, Topic};
+use tokio::time::{Instant, sleep};
 
 use crate::FeedError;
 use crate::position::PARTITIONS_MAX;
+
+/// The time that a broker gets to learn of a new topic, and the interval at which it is asked.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
+const PROPAGATION_POLL: Duration = Duration::from_millis(20);
 
 /// Returns a topic's current metadata.
 ///
@@ -17,6 +23,49 @@ pub async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topi
     let topic = topic.ok_or_else(|| FeedError::UnknownTopic(name.into()))?;
     Error::check(topic.error, None, || format!("topic {name}"))?;
     Ok(topic)
+}
+
+/// Returns a topic's current metadata. If it is missing, creates it with the broker's defaults first.
+///
+/// # Errors
+/// Fails like [`describe`], or if the user may not create the topic.
+pub async fn ensure_topic(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topic>, FeedError> {
+    match describe(client, name).await {
+        Err(error) if error.is_unknown_topic() => Box::pin(create_topic(client, name, None)).await,
+        described => described,
+    }
+}
+
+/// Creates a topic unless it exists, and waits for its metadata. Without `partitions`, the broker's default applies.
+///
+/// # Errors
+/// Same as [`ensure_topic`].
+pub async fn create_topic(
+    client: &mut Client<Tokio>,
+    name: &str,
+    partitions: Option<i32>,
+) -> Result<Arc<Topic>, FeedError> {
+    let topic = NewTopic {
+        name: name.to_owned(),
+        partitions,
+        replicas: None,
+        configs: Vec::new(),
+    };
+    match Box::pin(client.create_topic(&topic, false)).await {
+        Err(error) if error.error_code() != Some(ErrorCode::TopicAlreadyExists) => {
+            return Err(error.into());
+        }
+        _ => {}
+    }
+    let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+    loop {
+        match describe(client, name).await {
+            Err(error) if error.is_unknown_topic() && Instant::now() < deadline => {
+                sleep(PROPAGATION_POLL).await
+            }
+            described => return described,
+        }
+    }
 }
 
 /// Checks that a topic is the one with this ID, and can be streamed.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::AnalyticsClient;
 use tailwater_client::Config;
 use tailwater_schema::RegistryClient;
+use tailwater_schema::rest::RestClient;
 use tailwater_security::tls::{ClientAuth, ClientTls, Keystore, Secret, ServerTls};
 use tailwater_settings::client::client_config;
 use tailwater_terminal::to_message;
@@ -40,6 +41,8 @@ pub struct Peers {
     pub registry: Option<ServiceUrl>,
     /// The analytics service.
     pub analytics: Option<ServiceUrl>,
+    /// The gateways, if this process has a console.
+    pub gateways: Vec<ServiceUrl>,
 }
 
 /// The settings of a service's HTTP listener.
@@ -96,13 +99,6 @@ pub enum Trust {
 }
 
 impl Endpoint {
-    pub(crate) fn scheme(&self) -> &'static str {
-        match self.certificate {
-            Some(_) => "https",
-            None => "http",
-        }
-    }
-
     /// Loads the certificate. The error is a message for the user, about the key `PREFIX-tls-cert`.
     pub(crate) fn load_tls(
         &self,
@@ -136,6 +132,21 @@ impl ServiceUrl {
     /// Builds a client of the analytics service. The error is a message for the user.
     pub fn analytics_client(&self) -> Result<AnalyticsClient, String> {
         AnalyticsClient::new(&self.url, self.trust.truststore().as_ref()).map_err(to_message)
+    }
+
+    /// Builds a client of a gateway's HTTP endpoints. The error is a message for the user.
+    pub fn gateway_client(&self) -> Result<RestClient, String> {
+        RestClient::new(
+            &self.url,
+            self.trust.truststore().as_ref(),
+            "application/json",
+        )
+        .map_err(|_| {
+            format!(
+                "invalid URL or truststore for {}: expected http://HOST:PORT or https://HOST:PORT",
+                self.url
+            )
+        })
     }
 
     /// Builds a client of the registry. The error is a message for the user.

@@ -15,8 +15,8 @@ use crate::environment::inherited_variables;
 use crate::handoff::Handoff;
 use crate::parent::{ParentBroker, broker_trust, choose_listener};
 use crate::settings::{
-    KafkaSecurity, audit_log, bind, configured_url, connectable, endpoint, is_loopback, key_prefix,
-    local_url, memory_limit, validate,
+    KafkaSecurity, audit_log, bind, checked_url, configured_url, connectable, endpoint,
+    is_loopback, key_prefix, local_url, memory_limit, validate,
 };
 use crate::{Catalog, Service, Supervisor, ValidationContext};
 
@@ -131,7 +131,7 @@ impl ServicesPlan {
         let mut added = Vec::new();
         for service in services {
             if plan.add(*service, &context, security)? {
-                added.push(service);
+                added.push(*service);
             }
         }
         plan.handoff.peers.registry =
@@ -142,6 +142,9 @@ impl ServicesPlan {
             security,
             ServiceUrl::analytics_client,
         )?;
+        if added.iter().any(|service| service.name() == "console") {
+            plan.handoff.peers.gateways = plan.gateways(&added, settings, security)?;
+        }
         if added.iter().any(|service| service.is_audited()) {
             plan.handoff.audit_log = audit_log(settings)?;
         }
@@ -163,7 +166,13 @@ impl ServicesPlan {
             return Ok(false);
         };
         let (name, settings) = (service.name(), context.settings);
-        let mut listeners = vec![(name, name, enabled.endpoint.scheme())];
+        let (plain, secure) = service.gateway_scheme().unwrap_or(("http", "https"));
+        let scheme = if enabled.endpoint.certificate.is_some() {
+            secure
+        } else {
+            plain
+        };
+        let mut listeners = vec![(name, name, scheme)];
         for extra in service.extra_listeners() {
             if !matches!(settings.value(extra.key), Some(("none", _))) {
                 endpoint(extra.key, key_prefix(service), settings, security)?;
@@ -204,6 +213,36 @@ impl ServicesPlan {
             }
             (configured, _) => Ok(configured),
         }
+    }
+
+    /// Returns the gateways in `console-gateways`, or else those among the `added` services.
+    fn gateways(
+        &self,
+        added: &[&dyn Service],
+        settings: &Settings,
+        security: &KafkaSecurity,
+    ) -> Result<Vec<ServiceUrl>, String> {
+        let key = "console-gateways";
+        if let Some((urls, _)) = settings.value(key) {
+            let check = |url: &str| {
+                checked_url(
+                    "gateway",
+                    key,
+                    url.trim(),
+                    settings,
+                    security,
+                    ServiceUrl::gateway_client,
+                )
+            };
+            return urls.split(',').map(check).collect();
+        }
+        let local = added.iter().zip(&self.handoff.services);
+        local
+            .filter(|(service, _)| service.gateway_scheme().is_some())
+            .map(|(service, enabled)| {
+                local_url(settings, enabled, &self.handoff.listeners[service.name()])
+            })
+            .collect()
     }
 
     /// Returns the name and URL of each listener.

@@ -202,6 +202,7 @@ fn start(
             .expect("the settings were validated"),
         allowed_origins: enabled.allowed_origins,
         audit: shared.audit.clone(),
+        is_gateway: service.gateway_scheme().is_some(),
     };
     Ok(Box::pin(async move {
         let mut extra_listeners = BTreeMap::new();

@@ -38,6 +38,11 @@ pub trait Service: Sync {
         &[]
     }
 
+    /// Returns the schemes of a gateway's URL, without and with TLS. The console shows a gateway's clients.
+    fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
+        None
+    }
+
     /// Returns whether the service writes to the services' audit log.
     fn is_audited(&self) -> bool {
         true

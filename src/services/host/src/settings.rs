@@ -193,9 +193,20 @@ pub(crate) fn configured_url<T>(
     client: fn(&ServiceUrl) -> Result<T, String>,
 ) -> Result<Option<ServiceUrl>, String> {
     let key = format!("services-{name}-url");
-    let Some((url, _)) = settings.value(&key) else {
-        return Ok(None);
-    };
+    let url = settings.value(&key);
+    url.map(|(url, _)| checked_url(name, &key, url, settings, security, client))
+        .transpose()
+}
+
+/// Checks that `client` accepts a URL from the setting `key`, and that passwords may be sent there.
+pub(crate) fn checked_url<T>(
+    name: &str,
+    key: &str,
+    url: &str,
+    settings: &Settings,
+    security: &KafkaSecurity,
+    client: fn(&ServiceUrl) -> Result<T, String>,
+) -> Result<ServiceUrl, String> {
     let service = ServiceUrl {
         url: url.to_owned(),
         trust: services_ca(settings).unwrap_or(Trust::System),
@@ -209,9 +220,9 @@ pub(crate) fn configured_url<T>(
             "users' passwords would reach the {name} service unencrypted: use https://, or accept the risk with \
              --services-allow-insecure"
         );
-        return Err(settings.reject(&key, reason).to_string());
+        return Err(settings.reject(key, reason).to_string());
     }
-    Ok(Some(service))
+    Ok(service)
 }
 
 /// Returns the URL of a service in this process, with a host name and a truststore that accept its certificate.

@@ -11,16 +11,13 @@
 //! # }
 //! ```
 
-mod error;
 mod groups;
 mod idempotency;
 mod keys;
-mod metadata;
 mod metrics;
 mod openapi;
 mod produce;
 mod read;
-mod render;
 mod request;
 mod routes;
 mod service;

@@ -1,15 +1,11 @@
 //! The metrics of the stateless API and the live streams.
 
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::gauge::Gauge;
 use tailwater_service::ServiceContext;
 
 /// Handles to the metrics, whose meanings are in [`Metrics::register`].
 #[derive(Clone)]
 pub(crate) struct Metrics {
-    pub(crate) subscribers: Gauge,
-    pub(crate) shared_fetches: Gauge,
-    pub(crate) fallback_fetches: Counter,
     pub(crate) produced_records: Counter,
     pub(crate) read_records: Counter,
     pub(crate) streamed_records: Counter,
@@ -19,20 +15,12 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     pub(crate) fn register(context: &ServiceContext) -> Self {
-        let gauge = |name, help| {
-            let gauge = Gauge::default();
-            context.register_metric(name, help, gauge.clone());
-            gauge
-        };
         let counter = |name, help| {
             let counter = Counter::default();
             context.register_metric(name, help, counter.clone());
             counter
         };
         Self {
-            subscribers: gauge("subscribers", "Open live streams"),
-            shared_fetches: gauge("shared_fetches", "Fetches that subscribers share"),
-            fallback_fetches: counter("fallback_fetches", "Fetches for a single subscriber"),
             produced_records: counter("produced_records", "Records written through /v1"),
             read_records: counter("read_records", "Records returned by reads through /v1"),
             streamed_records: counter("streamed_records", "Records sent to subscribers"),

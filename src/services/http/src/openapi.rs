@@ -4,11 +4,12 @@ use std::sync::LazyLock;
 
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
+use tailwater_feed::api::error::ApiError;
+use tailwater_feed::api::write::BATCH_RECORDS_MAX;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Content, Ref, RefOr, ResponseBuilder, Schema};
 use utoipa::{Modify, OpenApi};
 
-use crate::error::ApiError;
 use crate::{groups, produce, read, stream, topics};
 
 pub(crate) const PATH: &str = "/v1/openapi.json";
@@ -92,7 +93,7 @@ impl Modify for SharedParts {
             for content in bodies.flat_map(|body| body.content.values_mut()) {
                 if let Some(RefOr::T(Schema::Array(batch))) = &mut content.schema {
                     batch.min_items = Some(1);
-                    batch.max_items = Some(produce::BATCH_RECORDS_MAX);
+                    batch.max_items = Some(BATCH_RECORDS_MAX);
                 }
             }
             // An empty body is an empty value.

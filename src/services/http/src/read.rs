@@ -1,26 +1,21 @@
 //! Reading one partition by offset or time.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use tailwater_client::{Consumer, OffsetQuery, Record, Tokio};
+use tailwater_client::Fetched;
+use tailwater_feed::api::error::ApiError;
+use tailwater_feed::api::read::{ReadRange, read};
+use tailwater_feed::api::render::{RenderedRecord, Renderer, RequestedEncoding};
 use tailwater_service::{Caller, with_permit};
-use tokio::time::Instant;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::error::ApiError;
-use crate::metadata::{check_partition, describe};
-use crate::render::{RenderedRecord, Renderer, RequestedEncoding};
-use crate::request::{Audit, Params, TopicPath, check_range};
+use crate::request::{Params, TopicPath};
 use crate::state::HttpState;
-
-/// The most fetches for one read. More are needed only to skip aborted transactions.
-const FETCHES_MAX: usize = 64;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -69,22 +64,22 @@ pub(crate) async fn read_records(
     TopicPath { topic }: TopicPath,
     Params(params): Params<ReadParams>,
 ) -> Result<Response, ApiError> {
-    check_range("partition", params.partition, 0..=i32::MAX)?;
-    check_range("offset", params.offset, 0..=i64::MAX)?;
-    check_range("timestamp", params.timestamp, 0..=i64::MAX)?;
-    check_range("limit", params.limit, 1..=1000)?;
-    check_range("wait_ms", params.wait_ms, 0..=20_000)?;
     let permit = state.readers.try_acquire(caller.principal());
     let permit = permit.ok_or_else(|| ApiError::limit("reads in progress"))?;
     let partition = params.partition.unwrap_or(0);
-    let fetched = Box::pin(fetch(&caller, &topic, partition, &params)).await;
-    let (mut records, mut next_offset, end_offset) =
-        Audit::topic(&caller, "Read", &topic).access(fetched)?;
-    let limit = params.limit.unwrap_or(100);
-    if let Some(first_excluded) = records.get(limit) {
-        next_offset = first_excluded.offset;
-        records.truncate(limit);
-    }
+    let range = ReadRange {
+        partition,
+        offset: params.offset,
+        timestamp: params.timestamp,
+        limit: params.limit,
+        wait_ms: params.wait_ms,
+    };
+    let Fetched {
+        records,
+        next_offset,
+        end_offset,
+        ..
+    } = read(&caller, &topic, &range).await?;
     let renderer = Renderer {
         principal: caller.principal(),
         registry: state.registry(&caller),
@@ -98,43 +93,4 @@ pub(crate) async fn read_records(
     let body = [br#"{"records":["#, &page.bytes[..], tail.as_bytes()].concat();
     let body = with_permit(body, permit);
     Ok(([(CONTENT_TYPE, "application/json")], body).into_response())
-}
-
-/// Returns the records, the offset after them, and the partition's end offset.
-async fn fetch(
-    caller: &Caller,
-    topic: &Arc<str>,
-    partition: i32,
-    params: &ReadParams,
-) -> Result<(Vec<Record>, i64, i64), ApiError> {
-    let mut client = caller.connect().await?;
-    let count = describe(&mut client, topic).await?.partitions.len();
-    check_partition(topic, partition, count)?;
-    let query = |at| [(Arc::clone(topic), partition, at)];
-    // The end comes first: if no record is at or after the time, one that is written meanwhile must not be skipped.
-    let mut end = client.offsets_or_end(&query(OffsetQuery::Latest)).await?[0];
-    let mut next = match params.offset {
-        Some(offset) => offset,
-        None => {
-            let at = params.timestamp.map(OffsetQuery::At);
-            let at = query(at.unwrap_or(OffsetQuery::Earliest));
-            client.offsets(&at).await?[0].unwrap_or(end)
-        }
-    };
-    let mut consumer = Consumer::<Tokio>::new(client);
-    consumer.poll_bytes_max = 1 << 20;
-    consumer.assign(topic, partition, next);
-    let deadline = Instant::now() + Duration::from_millis(params.wait_ms.unwrap_or(0));
-    for _ in 0..FETCHES_MAX {
-        let wait = deadline.saturating_duration_since(Instant::now());
-        if let Some(fetched) = consumer.poll(wait).await?.pop() {
-            (next, end) = (fetched.next_offset, fetched.end_offset);
-            if !fetched.records.is_empty() {
-                return Ok((fetched.records, next, end));
-            }
-        } else if wait.is_zero() {
-            break;
-        }
-    }
-    Ok((Vec::new(), next, end))
 }

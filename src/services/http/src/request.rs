@@ -1,19 +1,15 @@
-//! Extractors and checks whose rejections are [`ApiError`]s.
+//! Extractors whose rejections are [`ApiError`]s.
 
-use std::fmt::Display;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
-use axum::http::StatusCode;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use tailwater_service::Caller;
+use tailwater_feed::api::check::{check_group_id, check_topic_name};
+use tailwater_feed::api::error::ApiError;
 use utoipa::IntoParams;
-
-use crate::error::ApiError;
 
 /// The topic in the request's path.
 #[derive(IntoParams)]
@@ -50,7 +46,7 @@ impl<S: Send + Sync> FromRequestParts<S> for GroupPath {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         let Path(group) = Path::<String>::from_request_parts(parts, state).await?;
-        check_range("the group ID's length", group.chars().count(), 1..=1024)?;
+        check_group_id(&group)?;
         Ok(Self { group })
     }
 }
@@ -99,79 +95,5 @@ impl<S: Send + Sync> FromRequest<S> for RawBody {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         Ok(Self(Bytes::from_request(request, state).await?))
-    }
-}
-
-pub(crate) fn check_topic_name(name: &str) -> Result<(), ApiError> {
-    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if matches!(name, "" | "." | "..") || name.len() > 249 || !name.bytes().all(is_legal) {
-        return Err(ApiError::bad_request(
-            "a topic name has 1 to 249 ASCII letters, digits, '.', '_' or '-', and is not '.' or '..'",
-        ));
-    }
-    Ok(())
-}
-
-/// Checks a value, or an optional value if it is present.
-pub(crate) fn check_range<T: PartialOrd + Display>(
-    name: &str,
-    value: impl Into<Option<T>>,
-    range: RangeInclusive<T>,
-) -> Result<(), ApiError> {
-    match value.into() {
-        Some(value) if !range.contains(&value) => Err(ApiError::bad_request(format!(
-            "{name} is {value}, but must be from {} to {}",
-            range.start(),
-            range.end()
-        ))),
-        _ => Ok(()),
-    }
-}
-
-/// An operation on a resource, as the audit log names it.
-pub(crate) struct Audit<'a> {
-    caller: &'a Caller,
-    operation: &'a str,
-    resource_type: &'a str,
-    resource: &'a str,
-}
-
-impl<'a> Audit<'a> {
-    pub(crate) fn topic(caller: &'a Caller, operation: &'a str, resource: &'a str) -> Self {
-        Self {
-            caller,
-            operation,
-            resource_type: "Topic",
-            resource,
-        }
-    }
-
-    pub(crate) fn group(caller: &'a Caller, operation: &'a str, resource: &'a str) -> Self {
-        Self {
-            resource_type: "Group",
-            ..Self::topic(caller, operation, resource)
-        }
-    }
-
-    /// Logs the result if it is a denial.
-    pub(crate) fn access<T>(&self, result: Result<T, impl Into<ApiError>>) -> Result<T, ApiError> {
-        result.map_err(Into::into).inspect_err(|error: &ApiError| {
-            if error.status() == StatusCode::FORBIDDEN {
-                self.caller
-                    .audit_denial(self.operation, self.resource_type, self.resource);
-            }
-        })
-    }
-
-    /// Logs the result if it is a denial or a completed change.
-    pub(crate) fn change(
-        &self,
-        result: Result<(), impl Into<ApiError>>,
-        details: serde_json::Value,
-    ) -> Result<(), ApiError> {
-        self.access(result)?;
-        self.caller
-            .audit_change(self.operation, self.resource_type, self.resource, details);
-        Ok(())
     }
 }

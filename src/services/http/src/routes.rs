@@ -5,8 +5,8 @@ use std::sync::Arc;
 use axum::Router;
 use axum::http::Method;
 use axum::routing::{get, post, put};
+use tailwater_feed::api::error::{ApiError, METHOD_NOT_ALLOWED, UNKNOWN_PATH};
 
-use crate::error::{ApiError, METHOD_NOT_ALLOWED, UNKNOWN_PATH};
 use crate::state::HttpState;
 use crate::stream::{sse, websocket};
 use crate::{groups, openapi, produce, read, topics};

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use tailwater_feed::api::own_clients;
+use tailwater_feed::api::streams::Streams;
 use tailwater_schema::RegistryClient;
 use tailwater_service::{Caller, Quota, ServiceContext};
 
 use crate::idempotency::Idempotency;
 use crate::metrics::Metrics;
-use crate::stream::Streams;
 
-const READERS_MAX: usize = 256;
-const USER_READERS_MAX: usize = 64;
+const WEBSOCKET_BYTES_MAX: usize = 512 << 20;
 
 /// The state of one instance of the service.
 pub(crate) struct HttpState {
@@ -19,6 +19,7 @@ pub(crate) struct HttpState {
     pub(crate) readers: Quota<String>,
     pub(crate) idempotency: Idempotency,
     pub(crate) streams: Arc<Streams>,
+    pub(crate) websocket_memory: Quota<String>,
     registry: Option<RegistryClient>,
 }
 
@@ -26,9 +27,10 @@ impl HttpState {
     pub(crate) fn new(context: &ServiceContext, registry: Option<RegistryClient>) -> Self {
         let metrics = Metrics::register(context);
         Self {
-            readers: Quota::new(READERS_MAX, USER_READERS_MAX),
+            readers: own_clients(),
             idempotency: Idempotency::new(metrics.clone()),
-            streams: Arc::new(Streams::new(metrics.clone())),
+            streams: Streams::new(context),
+            websocket_memory: Quota::new(WEBSOCKET_BYTES_MAX, WEBSOCKET_BYTES_MAX / 2),
             metrics,
             registry,
         }

@@ -37,6 +37,7 @@ impl Setup {
             trusted_proxies: Default::default(),
             allowed_origins: vec!["https://app.example".to_owned()],
             audit: AuditLog::default(),
+            is_gateway: false,
         };
         let name = async |Extension(caller): Extension<Caller>| caller.name().to_owned();
         let length = async |body: Bytes| body.len().to_string();
@@ -71,7 +72,8 @@ impl Setup {
             self.router,
             self.options,
             self.timeouts,
-            shutdown,
+            None,
+            Box::pin(shutdown),
         ));
         Service {
             context,

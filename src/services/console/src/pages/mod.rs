@@ -2,6 +2,7 @@
 
 mod brokers;
 mod connectors;
+mod gateways;
 mod groups;
 mod jobs;
 mod latency;
@@ -91,6 +92,7 @@ async fn content(cx: &mut Context) -> Result<Page> {
         "/schema" => Box::pin(schemas::detail(cx)).await,
         "/groups" => Box::pin(groups::list(cx)).await,
         "/group" => Box::pin(groups::detail(cx)).await,
+        "/gateways" => Box::pin(gateways::page(cx)).await,
         "/brokers" => Box::pin(brokers::list(cx)).await,
         "/broker" => Box::pin(brokers::detail(cx)).await,
         "/latency" => Box::pin(latency::page(cx)).await,

@@ -11,7 +11,7 @@ use crate::location::Location;
 use crate::session::Session;
 
 /// The label, paths and icon outline of each navigation entry. The first path is the link's target.
-const SECTIONS: [(&str, &[&str], &str); 16] = [
+const SECTIONS: [(&str, &[&str], &str); 17] = [
     (
         "Overview",
         &["/"],
@@ -64,6 +64,11 @@ const SECTIONS: [(&str, &[&str], &str); 16] = [
         "Indexes",
         &["/indexes", "/index"],
         "M4 10a6 6 0 1 0 12 0 6 6 0 0 0-12 0M14.5 14.5L19 19",
+    ),
+    (
+        "Gateways",
+        &["/gateways"],
+        "M3 5h4l5 6-5 6H3M3 11h16M16 8l3 3-3 3",
     ),
     (
         "Brokers",

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
 use tailwater_client::Record;
+use tailwater_feed::api::error::ApiError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::error::ApiError;
 use crate::produce::Written;
 
 /// The time for which a key is remembered: the documented 15 minutes, and a margin for clock skew and the write itself.

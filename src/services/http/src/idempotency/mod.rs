@@ -15,13 +15,13 @@ use std::time::Duration;
 
 use ring::digest::{Context, SHA256};
 use tailwater_feed::Outgoing;
+use tailwater_feed::api::error::{ApiError, UNAVAILABLE};
 use tailwater_service::{Caller, Quota, QuotaPermit, lock, token_subject};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::index::{Digest, MarkerIndex};
 use self::writer::Writer;
-use crate::error::{ApiError, UNAVAILABLE};
 use crate::metrics::Metrics;
 use crate::produce::Written;
 
@@ -213,7 +213,7 @@ fn marker_topic(user: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::request::check_topic_name;
+    use tailwater_feed::api::check::check_topic_name;
 
     #[test]
     fn every_user_has_a_distinct_legal_marker_topic() {

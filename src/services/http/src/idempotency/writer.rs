@@ -9,13 +9,13 @@ use tailwater_client::{
     TransactionConfig, TransactionalProducer,
 };
 use tailwater_feed::Outgoing;
+use tailwater_feed::api::error::{ApiError, KEY_REUSED, REJECTED, UNAVAILABLE, UNKNOWN_TOPIC};
+use tailwater_feed::api::metadata::{describe, describe_new};
 use tailwater_service::Caller;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::index::{Marker, MarkerIndex, RETENTION_MS};
 use super::{KeyedRequest, Outcome, PARTITIONS, marker_topic, timed_out};
-use crate::error::{ApiError, KEY_REUSED, REJECTED, UNAVAILABLE, UNKNOWN_TOPIC};
-use crate::metadata::{describe, describe_new};
 use crate::metrics::Metrics;
 use crate::produce::Written;
 

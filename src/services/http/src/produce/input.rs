@@ -10,34 +10,17 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tailwater_client::{Header, Record};
 use tailwater_feed::Outgoing;
+use tailwater_feed::api::check::check_range;
+use tailwater_feed::api::error::{ApiError, SCHEMA_MISMATCH, TOO_LARGE};
+use tailwater_feed::api::write::{BATCH_RECORDS_MAX, RECORD_HEADERS_MAX, outgoing};
 use tailwater_schema::{EncodeOptions, RegistryClient, subject_name};
 use tailwater_service::{Cancellation, WorkerPool};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::BODY_BYTES_MAX;
-use crate::error::{ApiError, SCHEMA_MISMATCH, TOO_LARGE};
-use crate::request::{RawBody, check_range};
+use crate::request::RawBody;
 
 const HEADER_PREFIX: &str = "kafka-header-";
-pub(crate) const BATCH_RECORDS_MAX: usize = 1000;
-const RECORD_HEADERS_MAX: usize = 100;
-
-/// Checks the partition and timestamp that a request gives for a record.
-fn outgoing(
-    partition: Option<i32>,
-    timestamp: Option<i64>,
-    record: Record,
-) -> Result<Outgoing, ApiError> {
-    check_range("partition", partition, 0..=i32::MAX)?;
-    check_range("timestamp", timestamp, 1..=i64::MAX)?;
-    // The producer replaces 0 with the current time.
-    let timestamp = timestamp.unwrap_or(0);
-    let record = Record {
-        timestamp,
-        ..record
-    };
-    Ok(Outgoing { partition, record })
-}
 
 /// The encoding of a key in the query.
 #[derive(Clone, Copy, Deserialize, ToSchema)]

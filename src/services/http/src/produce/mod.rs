@@ -11,16 +11,16 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use serde::Serialize;
 use tailwater_client::{Delivery, Error, RecordMetadata};
-use tailwater_feed::{Outcome, Outgoing, send_records};
+use tailwater_feed::Outgoing;
+use tailwater_feed::api::audit::Audit;
+use tailwater_feed::api::error::ApiError;
+use tailwater_feed::api::write;
 use tailwater_service::{Caller, WorkerPool};
 use utoipa::{IntoParams, ToSchema};
 
-pub(crate) use self::input::BATCH_RECORDS_MAX;
 use self::input::{BatchRecord, RecordParams, SchemaParams, parse_batch, record_headers};
-use crate::error::{ApiError, UNAVAILABLE};
 use crate::idempotency::{KeyedRequest, digest};
-use crate::metadata::prepare_write;
-use crate::request::{Audit, Params, RawBody, TopicPath};
+use crate::request::{Params, RawBody, TopicPath};
 use crate::state::HttpState;
 
 /// The size up to which a batch is parsed on the calling task.
@@ -136,18 +136,10 @@ impl Submission {
             );
             records = Box::pin(encoded).await?;
         }
-        let highest = records.iter().filter_map(|it| it.partition).max();
-        prepare_write(caller, topic, highest.unwrap_or(0)).await?;
+        write::prepare(caller, topic, &records).await?;
         let Some(key) = key else {
-            let outcomes = send_records(&state.readers, caller, topic, &records).await?;
-            let results: Vec<_> = outcomes.into_iter().map(to_result).collect();
-            // A denial concerns the whole request.
-            if let Some(Err(error)) = results.first()
-                && error.status() == StatusCode::FORBIDDEN
-                && results.iter().all(Result::is_err)
-            {
-                return Err(error.clone());
-            }
+            let results = write::send(&state.readers, caller, topic, &records).await?;
+            let results = Vec::from_iter(results.into_iter().map(|it| it.map(Written::from)));
             let written = results.iter().flatten().count();
             state.metrics.produced_records.inc_by(written as u64);
             return Ok((results, false));
@@ -162,14 +154,6 @@ impl Submission {
         let results = outcome.written.into_iter().map(Ok).collect();
         Ok((results, outcome.is_replay))
     }
-}
-
-fn to_result(outcome: Outcome) -> Result<Written, ApiError> {
-    outcome.map(Written::from).map_err(|error| match error {
-        // The partition exists, but the producer does not know of it yet.
-        Error::Usage(message) => ApiError::new(UNAVAILABLE, message),
-        error => error.into(),
-    })
 }
 
 fn respond(status: StatusCode, body: impl Serialize, is_replay: bool) -> Response {

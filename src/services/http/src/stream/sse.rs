@@ -11,12 +11,12 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use serde_json::json;
+use tailwater_feed::api::error::ApiError;
 use tailwater_feed::{BATCH_BYTES, Event};
 use tailwater_service::Caller;
 use tokio::time::timeout;
 
 use super::{KEEP_ALIVE_INTERVAL, StreamParams, open};
-use crate::error::ApiError;
 use crate::request::{Params, TopicPath};
 use crate::state::HttpState;
 

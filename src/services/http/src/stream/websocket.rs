@@ -13,11 +13,11 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use serde_json::json;
 use tailwater_feed::Event;
+use tailwater_feed::api::error::ApiError;
 use tailwater_service::{Caller, ConnectionPermit, QuotaPermit};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
-use super::{Events, KEEP_ALIVE_INTERVAL, StreamParams, Streams, open};
-use crate::error::ApiError;
+use super::{Events, KEEP_ALIVE_INTERVAL, StreamParams, open};
 use crate::request::{Params, TopicPath};
 use crate::state::HttpState;
 
@@ -46,7 +46,7 @@ pub(crate) async fn stream_websocket(
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let upgrade = upgrade.map_err(|rejection| ApiError::bad_request(rejection.body_text()))?;
-    let (streams, user) = (Arc::clone(&state.streams), caller.principal());
+    let user = caller.principal();
     let events = open(&state, caller, topic, &params, &headers).await?;
     let upgrade = upgrade
         .protocols([SUBPROTOCOL])
@@ -57,7 +57,7 @@ pub(crate) async fn stream_websocket(
     Ok(upgrade.on_upgrade(|socket| async move {
         let mut session = Session {
             socket,
-            streams,
+            state,
             user,
             reserved: None,
         };
@@ -71,7 +71,7 @@ pub(crate) async fn stream_websocket(
 /// One WebSocket connection.
 struct Session {
     socket: WebSocket,
-    streams: Arc<Streams>,
+    state: Arc<HttpState>,
     user: String,
     /// The memory for the largest message so far: the socket's write buffer copies each message and never shrinks.
     reserved: Option<QuotaPermit<String>>,
@@ -127,7 +127,7 @@ impl Session {
         let reserved = self.reserved.as_ref().map_or(0, QuotaPermit::units);
         if bytes > reserved.max(UNRESERVED_BYTES) {
             self.reserved = None;
-            let memory = &self.streams.websocket_memory;
+            let memory = &self.state.websocket_memory;
             let permit = memory.try_acquire_many(self.user.clone(), bytes);
             self.reserved =
                 Some(permit.ok_or_else(|| ApiError::limit("large WebSocket messages"))?);

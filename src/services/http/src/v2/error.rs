@@ -3,11 +3,11 @@
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use tailwater_client::{Error as KafkaError, ErrorCode};
+use tailwater_feed::api::error::ApiError;
 use tailwater_schema::RegistryError;
 use tailwater_service::{ServiceError, error_response};
 
 use super::format::Format;
-use crate::error::ApiError;
 
 const UNAUTHORIZED: i32 = 40301;
 const KAFKA_ERROR: i32 = 50002;

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 use tailwater_client::{Error as KafkaError, ErrorCode, Record};
+use tailwater_feed::api::metadata::prepare_write;
 use tailwater_feed::{Outcome, Outgoing, send_records};
 use tailwater_schema::{
     EncodeOptions, RegisteredSchema, RegistryClient, Schema, SchemaSource, SchemaType, UnionStyle,
@@ -27,7 +28,6 @@ use super::format::Format;
 use super::json_response;
 use super::metadata::{check_topic_name, find_topic};
 use super::request::{List, PathParams, RequestBody, parse};
-use crate::metadata::prepare_write;
 use crate::state::HttpState;
 
 /// The maximum size of a request's encoded records. A schema's defaults can make them far larger than the body.

@@ -20,6 +20,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tailwater_client::{Committed, OffsetQuery, Position};
+use tailwater_feed::api::error::ApiError;
 use tailwater_service::{Caller, Quota, WorkerPool, with_permit};
 use tokio::time::Instant;
 
@@ -31,7 +32,6 @@ use self::table::{InstanceKey, InstanceTable, SharedInstance};
 use super::error::ProxyError;
 use super::json_response;
 use super::request::{List, PathParams, RequestBody};
-use crate::error::ApiError;
 use crate::state::HttpState;
 
 const READ_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);

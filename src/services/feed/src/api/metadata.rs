@@ -10,7 +10,7 @@ use tailwater_client::{Client, Error, Tokio, Topic, topic_name};
 use tailwater_service::{Caller, lock};
 use tokio::time::{Instant, sleep};
 
-use crate::error::{ApiError, UNKNOWN_PARTITION, UNKNOWN_TOPIC};
+use super::error::{ApiError, UNKNOWN_PARTITION, UNKNOWN_TOPIC};
 
 /// The time for which a producer trusts that a topic exists.
 const CACHE_TTL: Duration = Duration::from_secs(2);
@@ -19,18 +19,12 @@ const CACHED_TOPICS_MAX: usize = 1024;
 const CREATION_WAIT: Duration = Duration::from_secs(2);
 
 /// Returns a topic's current metadata.
-pub(crate) async fn describe(
-    client: &mut Client<Tokio>,
-    name: &str,
-) -> Result<Arc<Topic>, ApiError> {
-    Ok(tailwater_feed::describe(client, name).await?)
+pub async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topic>, ApiError> {
+    Ok(crate::describe(client, name).await?)
 }
 
 /// Like [`describe`], but waits for a topic that is being created.
-pub(crate) async fn describe_new(
-    client: &mut Client<Tokio>,
-    name: &str,
-) -> Result<Arc<Topic>, ApiError> {
+pub async fn describe_new(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topic>, ApiError> {
     let deadline = Instant::now() + CREATION_WAIT;
     loop {
         match describe(client, name).await {
@@ -45,7 +39,7 @@ pub(crate) async fn describe_new(
     }
 }
 
-pub(crate) fn check_partition(topic: &str, partition: i32, count: usize) -> Result<(), ApiError> {
+pub(super) fn check_partition(topic: &str, partition: i32, count: usize) -> Result<(), ApiError> {
     match usize::try_from(partition) {
         Ok(index) if index < count => Ok(()),
         _ => Err(ApiError::new(
@@ -60,7 +54,7 @@ pub(crate) fn check_partition(topic: &str, partition: i32, count: usize) -> Resu
 struct WritableTopics(Mutex<HashMap<Arc<str>, (usize, Instant)>>);
 
 /// Checks that a topic and a partition exist, and lets the broker create the topic as for a native producer.
-pub(crate) async fn prepare_write(
+pub async fn prepare_write(
     caller: &Caller,
     topic: &Arc<str>,
     partition: i32,
@@ -83,7 +77,7 @@ pub(crate) async fn prepare_write(
 }
 
 /// Makes the caller's next write look the topic up again.
-pub(crate) fn forget(caller: &Caller, topic: &str) {
+pub(super) fn forget(caller: &Caller, topic: &str) {
     lock(&caller.state(WritableTopics::default).0).remove(topic);
 }
 

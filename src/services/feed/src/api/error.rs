@@ -5,64 +5,93 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tailwater_client::{Error, ErrorCode};
-use tailwater_feed::FeedError;
 use tailwater_schema::RegistryError;
 use tailwater_service::{ServiceError, error_response};
 use utoipa::ToSchema;
 
-pub(crate) const BAD_REQUEST: i32 = 40001;
-pub(crate) const UNAUTHENTICATED: i32 = 40101;
-pub(crate) const DENIED: i32 = 40301;
-pub(crate) const UNKNOWN_PATH: i32 = 40400;
-pub(crate) const UNKNOWN_TOPIC: i32 = 40401;
-pub(crate) const UNKNOWN_PARTITION: i32 = 40402;
-pub(crate) const UNKNOWN_GROUP: i32 = 40403;
-pub(crate) const UNKNOWN_SCHEMA: i32 = 40404;
-pub(crate) const METHOD_NOT_ALLOWED: i32 = 40501;
-pub(crate) const CONFLICT: i32 = 40901;
-pub(crate) const TOPIC_RECREATED: i32 = 41001;
-pub(crate) const OUT_OF_RANGE: i32 = 41002;
-pub(crate) const TOO_LARGE: i32 = 41301;
-pub(crate) const REJECTED: i32 = 42201;
-pub(crate) const SCHEMA_MISMATCH: i32 = 42202;
-pub(crate) const KEY_REUSED: i32 = 42203;
-pub(crate) const LIMIT_REACHED: i32 = 42901;
-pub(crate) const UNAVAILABLE: i32 = 50302;
-pub(crate) const REGISTRY_UNAVAILABLE: i32 = 50303;
+use crate::FeedError;
+
+/// The request is malformed.
+pub const BAD_REQUEST: i32 = 40001;
+/// The credentials are missing or invalid.
+pub const UNAUTHENTICATED: i32 = 40101;
+/// An ACL denies the operation.
+pub const DENIED: i32 = 40301;
+/// No route has this path.
+pub const UNKNOWN_PATH: i32 = 40400;
+/// The topic does not exist.
+pub const UNKNOWN_TOPIC: i32 = 40401;
+/// The partition does not exist.
+pub const UNKNOWN_PARTITION: i32 = 40402;
+/// The group does not exist.
+pub const UNKNOWN_GROUP: i32 = 40403;
+/// The registry has no such schema.
+pub const UNKNOWN_SCHEMA: i32 = 40404;
+/// The route does not support the HTTP method.
+pub const METHOD_NOT_ALLOWED: i32 = 40501;
+/// The resource exists, or its state forbids the change.
+pub const CONFLICT: i32 = 40901;
+/// The position has another topic ID.
+pub const TOPIC_RECREATED: i32 = 41001;
+/// The offset is not in the log.
+pub const OUT_OF_RANGE: i32 = 41002;
+/// The request or a record exceeds a size limit.
+pub const TOO_LARGE: i32 = 41301;
+/// The request is well-formed but not acceptable.
+pub const REJECTED: i32 = 42201;
+/// The record does not match its schema.
+pub const SCHEMA_MISMATCH: i32 = 42202;
+/// The idempotency key belongs to a different request.
+pub const KEY_REUSED: i32 = 42203;
+/// A quota is used up for now.
+pub const LIMIT_REACHED: i32 = 42901;
+/// The brokers are unavailable. A write may have taken effect.
+pub const UNAVAILABLE: i32 = 50302;
+/// The schema registry is unavailable.
+pub const REGISTRY_UNAVAILABLE: i32 = 50303;
 
 /// An error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct ApiError {
+pub struct ApiError {
     /// The HTTP status, followed by two digits for the cause.
-    pub(crate) error_code: i32,
+    pub error_code: i32,
     /// A description of the failure.
-    pub(crate) message: String,
+    pub message: String,
 }
 
 impl ApiError {
-    pub(crate) fn new(error_code: i32, message: impl Into<String>) -> Self {
+    /// Creates an error with one of this module's codes.
+    pub fn new(error_code: i32, message: impl Into<String>) -> Self {
         Self {
             error_code,
             message: message.into(),
         }
     }
 
-    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
+    /// Creates a [`BAD_REQUEST`] error.
+    pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(BAD_REQUEST, message)
     }
 
-    pub(crate) fn limit(what: &str) -> Self {
+    /// Creates a [`LIMIT_REACHED`] error. `what` is a plural noun.
+    pub fn limit(what: &str) -> Self {
         Self::new(LIMIT_REACHED, format!("too many {what}; retry later"))
     }
 
-    pub(crate) fn status(&self) -> StatusCode {
+    /// Creates the error that ends a stream after [`tailwater_service::Caller::revoked`].
+    pub fn revoked() -> Self {
+        Self::new(UNAUTHENTICATED, "the credentials are no longer valid")
+    }
+
+    /// Returns the HTTP status.
+    pub fn status(&self) -> StatusCode {
         let status = u16::try_from(self.error_code / 100).unwrap_or_default();
         StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 
     /// Returns whether the same request may succeed later.
-    pub(crate) fn is_transient(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         matches!(self.status().as_u16(), 429 | 503 | 504)
     }
 }

@@ -10,12 +10,12 @@ use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use tailwater_client::{Fetched, Header, Record};
-use tailwater_feed::{FeedError, Page, Render};
 use tailwater_schema::{RegistryClient, RegistryError, schema_id_header};
 use tailwater_service::WorkerPool;
 use utoipa::ToSchema;
 
-use crate::error::ApiError;
+use super::error::ApiError;
+use crate::{FeedError, Page, Render};
 
 /// The size above which a record's contents are omitted.
 const RECORD_BYTES_MAX: usize = 4 << 20;
@@ -31,52 +31,73 @@ const UNKNOWN_SCHEMAS_MAX: usize = 16;
 /// The requested format of keys or values. `auto` tries the registry, JSON, text and Base64; `text` tries the last two.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum RequestedEncoding {
+pub enum RequestedEncoding {
+    /// Decoded with its schema, or else JSON, text or Base64.
     #[default]
     Auto,
+    /// Text, or else Base64.
     Text,
+    /// Always Base64.
     Base64,
 }
 
 /// The format of a rendered key or value. `none` is a null, and `omitted` belongs to a record over 4 MiB.
-#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
-enum Encoding {
+pub enum Encoding {
+    /// Null.
     None,
+    /// Left out.
     Omitted,
+    /// Converted to JSON with its schema.
     Schema,
+    /// JSON without white space.
     Json,
+    /// A string.
     Text,
+    /// A string in Base64.
     Base64,
 }
 
 /// A record.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct RenderedRecord {
-    partition: i32,
-    offset: i64,
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct RenderedRecord {
+    /// The partition's index.
+    pub partition: i32,
+    /// The offset.
+    pub offset: i64,
     /// Unix milliseconds, or -1.
-    timestamp: i64,
+    pub timestamp: i64,
+    /// The key.
     #[schema(value_type = Value)]
-    key: Box<RawValue>,
-    key_encoding: Encoding,
+    pub key: Box<RawValue>,
+    /// The key's format.
+    pub key_encoding: Encoding,
+    /// The schema with which the key was decoded.
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_schema_id: Option<i32>,
+    pub key_schema_id: Option<i32>,
+    /// The value.
     #[schema(value_type = Value)]
-    value: Box<RawValue>,
-    value_encoding: Encoding,
+    pub value: Box<RawValue>,
+    /// The value's format.
+    pub value_encoding: Encoding,
+    /// The schema with which the value was decoded.
     #[serde(skip_serializing_if = "Option::is_none")]
-    value_schema_id: Option<i32>,
-    headers: Vec<RenderedHeader>,
+    pub value_schema_id: Option<i32>,
+    /// The headers, in order.
+    pub headers: Vec<RenderedHeader>,
 }
 
 /// A record header.
-#[derive(Serialize, ToSchema)]
-struct RenderedHeader {
-    key: String,
+#[derive(Serialize, Deserialize, ToSchema)]
+pub struct RenderedHeader {
+    /// The key.
+    pub key: String,
+    /// The value.
     #[schema(value_type = Option<String>)]
-    value: Box<RawValue>,
-    encoding: Encoding,
+    pub value: Box<RawValue>,
+    /// The value's format.
+    pub encoding: Encoding,
 }
 
 /// A rendered key or value.
@@ -151,11 +172,15 @@ type UnknownSchemas = HashSet<Vec<u8>>;
 
 /// The settings with which one caller's records are rendered.
 #[derive(Clone)]
-pub(crate) struct Renderer {
-    pub(crate) principal: String,
-    pub(crate) registry: Option<Arc<RegistryClient>>,
-    pub(crate) keys: RequestedEncoding,
-    pub(crate) values: RequestedEncoding,
+pub struct Renderer {
+    /// The principal whose worker threads are used.
+    pub principal: String,
+    /// The registry client with the caller's credentials.
+    pub registry: Option<Arc<RegistryClient>>,
+    /// The format of keys.
+    pub keys: RequestedEncoding,
+    /// The format of values.
+    pub values: RequestedEncoding,
 }
 
 impl Render for Renderer {
@@ -181,7 +206,7 @@ impl Renderer {
     ///
     /// # Errors
     /// Fails while the registry is needed and unavailable, so that an outage does not change a record's encoding.
-    pub(crate) async fn render(
+    pub async fn render(
         &self,
         partition: i32,
         records: Vec<Record>,
@@ -316,7 +341,8 @@ fn render_header(header: &Header) -> RenderedHeader {
     }
 }
 
-fn record_bytes(record: &Record) -> usize {
+/// Returns the memory that a record occupies.
+pub fn record_bytes(record: &Record) -> usize {
     let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
     let header_bytes =
         |header: &Header| size_of::<Header>() + header.key.len() + len(&header.value);

@@ -1,0 +1,101 @@
+//! The state that all connections share, and the state that the links of one connection share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use tailwater_feed::Feeds;
+use tailwater_service::{
+    Caller, ConnectedClient, MemoryReservation, Quota, ServiceContext, reserve_memory,
+};
+use tokio::sync::{mpsc, watch};
+
+use crate::error::{Failure, Result};
+use crate::worker::{LinkId, WorkerEvent};
+
+const LINKS_MAX: usize = 16_384;
+const USER_LINKS_MAX: usize = 4096;
+const OWN_CLIENTS_MAX: usize = 1024;
+const USER_OWN_CLIENTS_MAX: usize = 256;
+
+/// One instance of the gateway.
+pub(crate) struct Gateway {
+    pub(crate) context: Arc<ServiceContext>,
+    pub(crate) idle_timeout: Duration,
+    pub(crate) is_stopping: watch::Sender<bool>,
+    pub(crate) feeds: Arc<Feeds>,
+    pub(crate) links: Quota<String>,
+    /// The receivers on queues, and the senders that resend records. Each has Kafka connections of its own.
+    pub(crate) queue_receivers: Quota<String>,
+    pub(crate) resends: Quota<String>,
+    pub(crate) open_links: Gauge,
+    pub(crate) rejected_messages: Counter,
+    pub(crate) failed_settlements: Counter,
+}
+
+impl Gateway {
+    pub(crate) fn new(context: Arc<ServiceContext>, idle_timeout: Duration) -> Self {
+        let gauge = |name, help| {
+            let gauge = Gauge::default();
+            context.register_metric(name, help, gauge.clone());
+            gauge
+        };
+        let counter = |name, help| {
+            let counter = Counter::default();
+            context.register_metric(name, help, counter.clone());
+            counter
+        };
+        Self {
+            idle_timeout,
+            is_stopping: watch::Sender::new(false),
+            feeds: Feeds::new(
+                gauge("shared_fetches", "Fetches that stream receivers share"),
+                counter("fallback_fetches", "Fetches for a single stream receiver"),
+            ),
+            links: Quota::new(LINKS_MAX, USER_LINKS_MAX),
+            queue_receivers: Quota::new(OWN_CLIENTS_MAX, USER_OWN_CLIENTS_MAX),
+            resends: Quota::new(OWN_CLIENTS_MAX, USER_OWN_CLIENTS_MAX),
+            open_links: gauge("links", "Attached links"),
+            rejected_messages: counter(
+                "rejected_messages",
+                "Received messages that were not accepted",
+            ),
+            failed_settlements: counter(
+                "failed_settlements",
+                "Outcomes of queue messages that could not be stored",
+            ),
+            context,
+        }
+    }
+}
+
+/// An authenticated client.
+pub(crate) struct Peer {
+    pub(crate) gateway: Arc<Gateway>,
+    pub(crate) caller: Caller,
+    pub(crate) principal: String,
+    pub(crate) client: ConnectedClient,
+    /// The events of the workers. Their number is bounded, because each answers something that the connection has sent.
+    pub(crate) events: mpsc::UnboundedSender<(LinkId, WorkerEvent)>,
+}
+
+impl Peer {
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<MemoryReservation> {
+        let reserved = reserve_memory(&self.principal, bytes);
+        reserved.map_err(|_| Failure::limit("memory for one user (an eighth of --services-memory)"))
+    }
+
+    /// Changes a reservation to `bytes`.
+    pub(crate) fn resize(
+        &self,
+        reservation: &mut Option<MemoryReservation>,
+        bytes: usize,
+    ) -> Result<()> {
+        reservation.take_if(|it| it.units() != bytes);
+        if reservation.is_none() {
+            *reservation = Some(self.reserve(bytes)?);
+        }
+        Ok(())
+    }
+}

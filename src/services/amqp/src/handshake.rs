@@ -1,0 +1,177 @@
+//! The start of a connection: version negotiation (AMQP 1.0, 2.2), SASL (5.3) and the open frames.
+
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use bytes::{BufMut, BytesMut};
+use fe2o3_amqp_types::performatives::{ChannelMax, MaxFrameSize, Open};
+use fe2o3_amqp_types::sasl::{SaslChallenge, SaslCode, SaslMechanisms, SaslOutcome};
+use serde::Serialize;
+use serde_amqp::primitives::{Array, Symbol};
+use tailwater_service::{Caller, ClientStream, ServiceContext, ServiceError};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::codec::frame::{FRAME_BYTES_MAX, Frame, FrameType, Output};
+use crate::codec::value::Value;
+use crate::error::Result;
+use crate::protocol::CHANNEL_MAX;
+
+const AMQP_HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
+const SASL_HEADER: &[u8] = b"AMQP\x03\x01\x00\x00";
+
+/// A socket with its buffers.
+pub(crate) struct Transport {
+    pub(crate) stream: ClientStream,
+    pub(crate) input: BytesMut,
+    pub(crate) output: Output,
+}
+
+/// Returns the first fields of a SASL frame of the given type.
+fn sasl_fields<'a>(mut body: &'a [u8], code: u8, name: &str) -> io::Result<[Value<'a>; 2]> {
+    let list = Value::read(&mut body).and_then(|it| it.one_of(&[(code, name, ())]));
+    list.and_then(|it| it.1.fields()).map_err(io::Error::other)
+}
+
+/// Returns the user and the password of a PLAIN response (RFC 4616), unless it asks to act as another user.
+pub(crate) fn plain_credentials(response: &[u8]) -> Option<(&str, &str)> {
+    let (acts_as, rest) = str::from_utf8(response).ok()?.split_once('\0')?;
+    rest.split_once('\0')
+        .filter(|(user, _)| acts_as.is_empty() || acts_as == *user)
+}
+
+impl Transport {
+    pub(crate) async fn flush(&mut self) -> io::Result<()> {
+        self.stream.write_all_buf(&mut self.output.bytes).await?;
+        self.stream.flush().await
+    }
+
+    async fn read_more(&mut self) -> io::Result<()> {
+        self.flush().await?;
+        match self.stream.read_buf(&mut self.input).await? {
+            0 => Err(io::ErrorKind::UnexpectedEof.into()),
+            _ => Ok(()),
+        }
+    }
+
+    async fn read_header(&mut self) -> io::Result<BytesMut> {
+        while self.input.len() < AMQP_HEADER.len() {
+            self.read_more().await?;
+        }
+        Ok(self.input.split_to(AMQP_HEADER.len()))
+    }
+
+    /// Returns the next frame, or the error in its header.
+    async fn read_frame(&mut self, frame_type: FrameType) -> io::Result<Result<Frame>> {
+        loop {
+            match Frame::take(&mut self.input, frame_type).transpose() {
+                Some(frame) => return Ok(frame),
+                None => self.read_more().await?,
+            }
+        }
+    }
+
+    /// Authenticates the client and sends the gateway's open frame. Returns the client's first frame.
+    ///
+    /// # Errors
+    /// The socket must be flushed and closed.
+    pub(crate) async fn handshake(
+        &mut self,
+        context: &ServiceContext,
+        address: IpAddr,
+        idle_timeout: Duration,
+    ) -> io::Result<(Caller, Result<Frame>)> {
+        let (mut header, mut caller) = (self.read_header().await?, None);
+        if header == SASL_HEADER {
+            caller = Some(self.authenticate(context, address).await?);
+            header = self.read_header().await?;
+        } else if !context.requires_credentials() {
+            caller = Some(Box::pin(context.authenticate("", "", address)).await?);
+        }
+        // The response to an unsupported header, such as that of AMQP 0-9-1, is a supported one.
+        self.output.bytes.put_slice(if caller.is_some() {
+            AMQP_HEADER
+        } else {
+            SASL_HEADER
+        });
+        let caller = caller.filter(|_| header == AMQP_HEADER);
+        let caller = caller
+            .ok_or_else(|| io::Error::other("the client does not use AMQP 1.0, or skips SASL"))?;
+        let frame = self.read_frame(FrameType::Amqp).await?;
+        let open = Open {
+            container_id: "tailwater".to_owned(),
+            hostname: None,
+            max_frame_size: MaxFrameSize(FRAME_BYTES_MAX as u32),
+            channel_max: ChannelMax(CHANNEL_MAX),
+            // Half of the real limit, as 2.4.5 recommends.
+            idle_time_out: Some((idle_timeout / 2).as_millis() as u32),
+            outgoing_locales: None,
+            incoming_locales: None,
+            offered_capabilities: Some(Array::from(vec![Symbol::new("ANONYMOUS-RELAY")])),
+            desired_capabilities: None,
+            properties: None,
+        };
+        self.output.send(0, &open);
+        Ok((caller, frame))
+    }
+
+    async fn exchange_sasl(&mut self, request: impl Serialize) -> io::Result<Frame> {
+        self.output.send_frame(FrameType::Sasl, 0, &request, &[]);
+        self.read_frame(FrameType::Sasl)
+            .await?
+            .map_err(io::Error::other)
+    }
+
+    async fn authenticate(
+        &mut self,
+        context: &ServiceContext,
+        address: IpAddr,
+    ) -> io::Result<Caller> {
+        let mut offered = vec![Symbol::new("PLAIN")];
+        offered.extend((!context.requires_credentials()).then(|| Symbol::new("ANONYMOUS")));
+        self.output.bytes.put_slice(SASL_HEADER);
+        let init = self
+            .exchange_sasl(SaslMechanisms {
+                sasl_server_mechanisms: Array::from(offered),
+            })
+            .await?;
+        let [mechanism, response] = sasl_fields(&init.body, 0x41, "amqp:sasl-init:list")?;
+        let second;
+        let credentials = match mechanism.data {
+            b"PLAIN" if response.data.is_empty() => {
+                second = self
+                    .exchange_sasl(SaslChallenge {
+                        challenge: Vec::new().into(),
+                    })
+                    .await?;
+                plain_credentials(
+                    sasl_fields(&second.body, 0x43, "amqp:sasl-response:list")?[0].data,
+                )
+            }
+            b"PLAIN" => plain_credentials(response.data),
+            b"ANONYMOUS" if !context.requires_credentials() => Some(("", "")),
+            _ => None,
+        };
+        let result = match credentials {
+            Some((user, password)) => Box::pin(context.authenticate(user, password, address)).await,
+            None => Err(ServiceError::Unauthenticated(
+                "the mechanism or its response is invalid",
+            )),
+        };
+        let code = match &result {
+            Ok(_) => SaslCode::Ok,
+            Err(ServiceError::Unauthenticated(_)) => SaslCode::Auth,
+            Err(_) => SaslCode::SysTemp,
+        };
+        self.output.send_frame(
+            FrameType::Sasl,
+            0,
+            &SaslOutcome {
+                code,
+                additional_data: None,
+            },
+            &[],
+        );
+        Ok(result?)
+    }
+}

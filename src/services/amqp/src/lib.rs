@@ -1,0 +1,83 @@
+//! The AMQP 1.0 gateway. `docs/amqp.md` describes its behaviour.
+//!
+//! Each connection is a task in `server`. After the `handshake`, it passes frames from `codec` to the state machines in
+//! `protocol`. Each link has a `worker`, which makes the Kafka requests for its `terminus` with the client's credentials.
+//! `message` converts between messages and records.
+
+mod codec;
+mod error;
+mod fuzzing;
+mod gateway;
+mod handshake;
+mod keys;
+mod message;
+mod protocol;
+mod server;
+mod terminus;
+mod worker;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tailwater_service::{ServerOptions, ServiceContext};
+use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
+use tailwater_settings::{Key, duration};
+
+#[doc(hidden)]
+pub use crate::fuzzing::{FUZZ_SEEDS, check_decoders};
+use crate::gateway::Gateway;
+
+const OPTIONS: ServerOptions = ServerOptions {
+    connections_max: 10_000,
+    connections_per_address_max: 4096,
+    body_bytes_max: 0,
+    public_paths: &[],
+};
+
+/// The service `amqp`.
+#[derive(Debug)]
+pub struct AmqpService;
+
+impl Service for AmqpService {
+    fn name(&self) -> &'static str {
+        "amqp"
+    }
+
+    fn keys(&self) -> &'static [Key] {
+        keys::KEYS
+    }
+
+    fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
+        Some(("amqp", "amqps"))
+    }
+
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+        let parse = |text: &str| duration(text, Duration::from_secs(1), Duration::from_hours(24));
+        let idle_timeout = context.settings.parse("amqp-idle-timeout", parse);
+        Ok(Some(json!(
+            idle_timeout.map_err(|error| error.to_string())?
+        )))
+    }
+
+    fn run(&self, run: RunContext) -> BoxFuture<io::Result<()>> {
+        Box::pin(async move {
+            let context = ServiceContext::new("amqp", run.service, run.listener.local_addr()?)?;
+            let gateway = Arc::new(Gateway::new(
+                Arc::clone(&context),
+                serde_json::from_value(run.settings)?,
+            ));
+            let (is_stopping, shutdown) = (gateway.is_stopping.clone(), run.shutdown);
+            let shutdown = async move {
+                shutdown.await;
+                is_stopping.send_replace(true);
+            };
+            let handler = move |socket| server::serve(Arc::clone(&gateway), socket);
+            context
+                .serve_protocol(run.listener, Default::default(), OPTIONS, handler, shutdown)
+                .await;
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,63 @@
+//! Typed properties as header values. They are text where possible, so that other protocols can read them.
+
+use bytes::{Buf, Bytes};
+use uuid::Uuid;
+
+use crate::codec::value::{
+    BINARY, DOUBLE, FALSE, FLOAT, INTEGER_TYPES, STRING, SYMBOL, TRUE, UUID, Value, put_fixed,
+    put_variable,
+};
+
+/// Returns the type name and the header value of a value that is valid and not null.
+pub(super) fn to_header(value: Value<'_>) -> (&'static str, Bytes) {
+    if let Some((name, number)) = value.typed_integer() {
+        return (name, number.to_string().into());
+    }
+    let mut data = value.data;
+    match value.kind() {
+        STRING => ("string", Bytes::copy_from_slice(data)),
+        SYMBOL => ("symbol", Bytes::copy_from_slice(data)),
+        BINARY => ("binary", Bytes::copy_from_slice(data)),
+        FLOAT => ("float", format!("{:?}", data.get_f32()).into()),
+        DOUBLE => ("double", format!("{:?}", data.get_f64()).into()),
+        UUID => ("uuid", Uuid::from_u128(data.get_u128()).to_string().into()),
+        _ => match value.flag() {
+            Ok(flag) => ("boolean", flag.to_string().into()),
+            Err(_) => ("encoded", Bytes::copy_from_slice(value.encoded)),
+        },
+    }
+}
+
+/// Appends a header value as the named type. Returns `None`, and appends nothing, if it is not of that type.
+pub(super) fn put_typed(out: &mut Vec<u8>, type_name: &str, bytes: &[u8]) -> Option<()> {
+    let text = || str::from_utf8(bytes).ok();
+    match type_name {
+        "string" => put_variable(out, STRING, text()?.as_bytes()),
+        "symbol" => put_variable(out, SYMBOL, bytes.is_ascii().then_some(bytes)?),
+        "binary" => put_variable(out, BINARY, bytes),
+        "float" => put_fixed(out, FLOAT, &text()?.parse::<f32>().ok()?.to_be_bytes()),
+        "double" => put_fixed(out, DOUBLE, &text()?.parse::<f64>().ok()?.to_be_bytes()),
+        "uuid" => put_fixed(out, UUID, text()?.parse::<Uuid>().ok()?.as_bytes()),
+        "boolean" => out.push(if text()?.parse::<bool>().ok()? {
+            TRUE
+        } else {
+            FALSE
+        }),
+        "encoded" => out.extend_from_slice(Value::parse(bytes, 1)?.encoded),
+        _ => {
+            let of = INTEGER_TYPES.iter().find(|it| it.name == type_name)?;
+            let values = 1_i128 << (8 * of.bytes);
+            let least = if of.is_signed { -values / 2 } else { 0 };
+            let number = text()?
+                .parse::<i128>()
+                .ok()
+                .filter(|it| (least..least + values).contains(it))?;
+            put_fixed(
+                out,
+                of.codes[0],
+                &number.to_be_bytes()[size_of::<i128>() - of.bytes..],
+            );
+        }
+    }
+    Some(())
+}

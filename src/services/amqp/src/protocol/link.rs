@@ -1,0 +1,283 @@
+//! Attaching and detaching a link of either direction (AMQP 1.0, 2.6).
+
+use fe2o3_amqp_types::definitions::{ReceiverSettleMode, Role, SenderSettleMode};
+use fe2o3_amqp_types::messaging::{
+    Accepted, DeliveryState, Rejected, Released, Source, Target, TargetArchetype,
+};
+use fe2o3_amqp_types::performatives as response;
+use futures_util::FutureExt;
+use tailwater_client::AcknowledgeType;
+use tailwater_service::MemoryReservation;
+use tokio::sync::mpsc;
+
+use super::channel::Channel;
+use super::incoming::{IncomingLink, MESSAGE_BYTES_MAX};
+use super::outgoing::OutgoingLink;
+use crate::codec::frame::Output;
+use crate::codec::performative::{Attach, Transfer};
+use crate::error::{Failure, Result};
+use crate::terminus::{Reading, address_of, parse_source, parse_target};
+use crate::worker::{Worker, WorkerEvent, publish, queue, stream};
+
+/// The approximate memory of a link with its worker, without names and messages.
+const LINK_BYTES: usize = 16 << 10;
+
+pub(super) enum LinkState {
+    Incoming(IncomingLink),
+    Outgoing(OutgoingLink),
+    /// The worker is finishing.
+    Stopping,
+    /// The worker has ended, and the detach is due.
+    Stopped,
+    /// The gateway has sent its detach.
+    Detached,
+}
+
+pub(super) struct Link {
+    pub(super) state: LinkState,
+    /// The first reason for which the gateway detaches, until it is sent.
+    pub(super) failure: Option<Failure>,
+    worker: Worker,
+    /// The response to the attach, until the worker is ready or has failed.
+    response: Option<Box<response::Attach>>,
+    /// The `closed` flag of the client's detach, once that has arrived.
+    client_detach: Option<bool>,
+    _memory: MemoryReservation,
+}
+
+fn response_to(attach: &Attach<'_>, handle: u32) -> response::Attach {
+    let source = Source {
+        address: address_of(attach.source),
+        ..Source::default()
+    };
+    let target = Target {
+        address: address_of(attach.target),
+        ..Target::default()
+    };
+    response::Attach {
+        name: attach.name.to_owned(),
+        handle: handle.into(),
+        role: if attach.is_receiver {
+            Role::Sender
+        } else {
+            Role::Receiver
+        },
+        snd_settle_mode: match attach.sender_settle_mode {
+            Some(0) => SenderSettleMode::Unsettled,
+            Some(1) => SenderSettleMode::Settled,
+            _ => SenderSettleMode::Mixed,
+        },
+        rcv_settle_mode: match attach.is_receiver && attach.settles_second {
+            true => ReceiverSettleMode::Second,
+            false => ReceiverSettleMode::First,
+        },
+        source: Some(Box::new(source)),
+        target: Some(Box::new(TargetArchetype::Target(target))),
+        unsettled: None,
+        incomplete_unsettled: false,
+        initial_delivery_count: attach.is_receiver.then_some(0),
+        max_message_size: (!attach.is_receiver).then_some(MESSAGE_BYTES_MAX as u64),
+        offered_capabilities: None,
+        desired_capabilities: None,
+        properties: None,
+    }
+}
+
+/// Starts a link's worker, and completes the response.
+fn start(
+    worker: &Worker,
+    attach: &Attach<'_>,
+    response: &mut response::Attach,
+) -> Result<LinkState> {
+    if !attach.is_receiver {
+        let address = parse_target(attach.target)?;
+        let (sender, receiver) = mpsc::unbounded_channel();
+        worker.spawn(publish::run(worker.clone(), address.clone(), receiver).boxed())?;
+        return Ok(LinkState::Incoming(IncomingLink::new(
+            address,
+            sender,
+            attach.initial_delivery_count,
+        )));
+    }
+    let (address, reading, source) = parse_source(attach.source)?;
+    response.source = Some(Box::new(source));
+    let is_presettled = matches!(response.snd_settle_mode, SenderSettleMode::Settled);
+    let mut link = OutgoingLink::new(is_presettled, attach.message_bytes_max);
+    let demand = link.watch_demand();
+    worker.spawn(match reading {
+        Reading::Queue(group) => queue::run(
+            worker.clone(),
+            address,
+            group,
+            demand,
+            link.track_settlements(),
+        )
+        .boxed(),
+        Reading::Stream(start) => stream::run(worker.clone(), address, start, demand).boxed(),
+    })?;
+    Ok(LinkState::Outgoing(link))
+}
+
+impl Link {
+    /// Creates a link, also if it will be refused. Fails only if the user has no memory even for that.
+    pub(super) fn new(worker: Worker, attach: &Attach<'_>) -> Result<Self> {
+        let names_bytes =
+            attach.name.len() + attach.source.encoded.len() + attach.target.encoded.len();
+        let memory = worker.peer.reserve(LINK_BYTES + names_bytes)?;
+        let mut response = Box::new(response_to(attach, worker.link.handle));
+        let (state, failure) = match start(&worker, attach, &mut response) {
+            Ok(state) => (state, None),
+            Err(failure) => (LinkState::Stopped, Some(failure)),
+        };
+        Ok(Self {
+            state,
+            failure,
+            worker,
+            response: Some(response),
+            client_detach: None,
+            _memory: memory,
+        })
+    }
+
+    fn stop(&mut self) {
+        if matches!(self.state, LinkState::Incoming(_) | LinkState::Outgoing(_)) {
+            self.state = LinkState::Stopping;
+        }
+    }
+
+    pub(super) fn fail(&mut self, failure: Failure) {
+        self.failure.get_or_insert(failure);
+        self.stop();
+    }
+
+    pub(super) fn handle_detach(&mut self, is_closed: bool) {
+        self.client_detach = Some(is_closed);
+        self.stop();
+    }
+
+    pub(super) fn handle_transfer(
+        &mut self,
+        transfer: &Transfer,
+        payload: &[u8],
+        channel: &Channel,
+        out: &mut Output,
+    ) {
+        let result = match &mut self.state {
+            LinkState::Incoming(link) => link.handle_transfer(&self.worker.peer, transfer, payload),
+            LinkState::Outgoing(_) => Err(Failure::invalid("a receiver cannot send transfers")),
+            _ => Ok(None),
+        };
+        match result {
+            Ok(None) => {}
+            Ok(Some((id, failure))) => self.reject(id, failure, channel, out),
+            Err(failure) => self.fail(failure),
+        }
+    }
+
+    /// Rejects a received message. If it is settled, the only way to tell the client is to detach.
+    fn reject(&mut self, id: Option<u32>, failure: Failure, channel: &Channel, out: &mut Output) {
+        self.worker.peer.gateway.rejected_messages.inc();
+        let Some(id) = id else {
+            return self.fail(failure);
+        };
+        let state = DeliveryState::Rejected(Rejected {
+            error: Some(failure.into()),
+        });
+        channel.settle(out, Role::Receiver, (id, id), Some(state));
+    }
+
+    pub(super) fn handle_event(
+        &mut self,
+        event: WorkerEvent,
+        channel: &mut Channel,
+        out: &mut Output,
+    ) {
+        match (event, &mut self.state) {
+            (WorkerEvent::Ready, _) => {
+                channel.send(out, &self.response.take().expect("a worker is ready once"))
+            }
+            (WorkerEvent::Written(results), _) => self.handle_written(results, channel, out),
+            (WorkerEvent::Messages(messages, memory), LinkState::Outgoing(link)) => {
+                link.handle_messages(messages, memory)
+            }
+            (WorkerEvent::Drained(drain), LinkState::Outgoing(link)) => link.handle_drained(drain),
+            (WorkerEvent::Messages(..) | WorkerEvent::Drained(_), _) => {}
+            (WorkerEvent::Settled(outcomes), _) => {
+                for (id, outcome) in outcomes {
+                    let state = match outcome {
+                        AcknowledgeType::Accept => DeliveryState::Accepted(Accepted {}),
+                        AcknowledgeType::Reject => {
+                            DeliveryState::Rejected(Rejected { error: None })
+                        }
+                        _ => DeliveryState::Released(Released {}),
+                    };
+                    channel.unsettled.remove(&id);
+                    channel.settle(out, Role::Sender, (id, id), Some(state));
+                }
+            }
+            (WorkerEvent::Ended(result), _) => {
+                self.failure = self.failure.take().or(result.err());
+                self.state = LinkState::Stopped;
+            }
+        }
+    }
+
+    fn handle_written(
+        &mut self,
+        results: Vec<(Option<u32>, Result<()>)>,
+        channel: &Channel,
+        out: &mut Output,
+    ) {
+        if let LinkState::Incoming(link) = &mut self.state {
+            link.handle_written(results.len());
+        }
+        let mut accepted = Vec::<u32>::new();
+        for (id, result) in results {
+            match result {
+                Ok(()) => accepted.extend(id),
+                Err(failure) => self.reject(id, failure, channel, out),
+            }
+        }
+        for run in accepted.chunk_by(|a, b| a.checked_add(1) == Some(*b)) {
+            let state = DeliveryState::Accepted(Accepted {});
+            channel.settle(
+                out,
+                Role::Receiver,
+                (run[0], run[run.len() - 1]),
+                Some(state),
+            );
+        }
+    }
+
+    /// Sends the flow or detach that is due. Returns whether both sides have detached.
+    pub(super) fn poll(&mut self, channel: &Channel, out: &mut Output) -> bool {
+        let (handle, is_attached) = (self.worker.link.handle, self.response.is_none());
+        match &mut self.state {
+            LinkState::Incoming(link) if is_attached => link.poll_flow(handle, channel, out),
+            LinkState::Outgoing(link) if is_attached => link.poll_flow(handle, channel, out),
+            LinkState::Stopped if channel.is_ending => self.state = LinkState::Detached,
+            LinkState::Stopped => {
+                // A refusal is an attach without a terminus, and then a detach (2.6.3).
+                if let Some(mut refusal) = self.response.take() {
+                    (refusal.source, refusal.target) = (None, None);
+                    channel.send(out, &refusal);
+                }
+                let (closed, error) = (
+                    self.client_detach.unwrap_or(true),
+                    self.failure.take().map(Into::into),
+                );
+                channel.send(
+                    out,
+                    &response::Detach {
+                        handle: handle.into(),
+                        closed,
+                        error,
+                    },
+                );
+                self.state = LinkState::Detached;
+            }
+            _ => {}
+        }
+        matches!(self.state, LinkState::Detached) && self.client_detach.is_some()
+    }
+}

@@ -1,0 +1,190 @@
+//! The Kafka side of links. Each link has a task, so that a slow request delays no other link.
+//!
+//! A worker ends when it fails, or when its link drops the channels to it. It then first stores what it was sent.
+
+pub(crate) mod publish;
+pub(crate) mod queue;
+pub(crate) mod stream;
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use fe2o3_amqp_types::definitions::AmqpError;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tailwater_client::{AcknowledgeType, Topic};
+use tailwater_feed::{describe, ensure_topic};
+use tailwater_security::Operation;
+use tailwater_service::{GaugeGuard, MemoryReservation};
+use tokio::time::{Instant, sleep};
+
+use crate::error::{Failure, Result};
+use crate::gateway::Peer;
+use crate::terminus::Address;
+
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The time for which a receiver stays attached while requests to the brokers fail.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+
+/// The gateway's channel and handle for a link. They are not reused before its worker has ended.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LinkId {
+    pub(crate) channel: u16,
+    pub(crate) handle: u32,
+}
+
+/// A receiver's flow state, as its worker needs it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Demand {
+    /// The number of messages that the link is done with. A worker reads more only when that is all it has sent.
+    pub(crate) taken: u64,
+    pub(crate) credit: u32,
+    /// The number of the client's request to drain, while that is pending.
+    pub(crate) drain: Option<u64>,
+}
+
+/// A message from a worker to its connection.
+pub(crate) enum WorkerEvent {
+    /// The link can be attached.
+    Ready,
+    /// The results of received messages, each with its delivery ID unless the client has settled it.
+    Written(Vec<(Option<u32>, Result<()>)>),
+    /// Encoded messages for the client.
+    Messages(Vec<Vec<u8>>, MemoryReservation),
+    /// There are no more messages for this [`Demand::drain`].
+    Drained(u64),
+    /// The final outcomes of deliveries whose receiver waits for them, by delivery ID.
+    Settled(Vec<(u32, AcknowledgeType)>),
+    /// The last event.
+    Ended(Result<()>),
+}
+
+/// The part that all kinds of worker have.
+#[derive(Clone)]
+pub(crate) struct Worker {
+    pub(crate) peer: Arc<Peer>,
+    pub(crate) link: LinkId,
+}
+
+impl Worker {
+    /// Runs `work` in a task, unless the user has too many links.
+    pub(crate) fn spawn(&self, work: BoxFuture<'static, Result<()>>) -> Result<()> {
+        let (worker, gateway) = (self.clone(), &self.peer.gateway);
+        let permit = gateway.links.try_acquire(self.peer.principal.clone());
+        let guards = (
+            permit.ok_or_else(|| Failure::limit("links"))?,
+            GaugeGuard::new(&gateway.open_links),
+        );
+        tokio::spawn(async move {
+            let result = AssertUnwindSafe(work).catch_unwind().await;
+            drop(guards);
+            let panicked = |_| Err(Failure::new(AmqpError::InternalError, "internal error"));
+            worker.emit(WorkerEvent::Ended(result.unwrap_or_else(panicked)));
+        });
+        Ok(())
+    }
+
+    fn emit(&self, event: WorkerEvent) {
+        _ = self.peer.events.send((self.link, event));
+    }
+
+    fn emit_messages(&self, messages: Vec<Vec<u8>>) -> Result<()> {
+        let memory = self
+            .peer
+            .reserve(messages.iter().map(Vec::capacity).sum())?;
+        self.emit(WorkerEvent::Messages(messages, memory));
+        Ok(())
+    }
+
+    /// Converts an error, and writes it to the audit log if it is a denial.
+    fn audited(
+        &self,
+        error: impl Into<Failure>,
+        operation: &str,
+        resource_type: &str,
+        name: &str,
+    ) -> Failure {
+        let failure: Failure = error.into();
+        if failure.is(AmqpError::UnauthorizedAccess) {
+            self.peer
+                .caller
+                .audit_denial(operation, resource_type, name);
+        }
+        failure
+    }
+
+    /// Checks the caller's permission, and returns a topic's metadata.
+    async fn look_up(&self, name: &str, operation: Operation) -> Result<Arc<Topic>> {
+        let caller = &self.peer.caller;
+        if !caller
+            .topic_operations(&[name])
+            .await?
+            .concat()
+            .contains(&operation)
+        {
+            let operation = format!("{operation:?}");
+            let denial = Failure::new(
+                AmqpError::UnauthorizedAccess,
+                format!("topic {name} requires the {operation} permission"),
+            );
+            return Err(self.audited(denial, &operation, "Topic", name));
+        }
+        let mut client = caller.client().await?;
+        Ok(Box::pin(describe(&mut client, name)).await?)
+    }
+
+    /// Like [`Self::look_up`], but creates a missing topic if `may_create`, and checks the address's partition.
+    async fn open(
+        &self,
+        address: &Address,
+        operation: Operation,
+        may_create: bool,
+    ) -> Result<Arc<Topic>> {
+        let (caller, name) = (&self.peer.caller, &*address.topic);
+        let topic = match Box::pin(self.look_up(name, operation)).await {
+            Err(failure) if may_create && failure.is(AmqpError::NotFound) => {
+                let mut client = caller.client().await?;
+                let created = Box::pin(ensure_topic(&mut client, name)).await;
+                let topic = created.map_err(|it| self.audited(it, "CreateTopic", "Topic", name))?;
+                caller.audit_change("CreateTopic", "Topic", name, serde_json::json!({}));
+                topic
+            }
+            found => found?,
+        };
+        match address
+            .partition
+            .filter(|it| topic.partition(*it).is_none())
+        {
+            Some(index) => Err(Failure::new(
+                AmqpError::NotFound,
+                format!("topic {name} has no partition {index}"),
+            )),
+            None => Ok(topic),
+        }
+    }
+
+    /// Completes when a receiver can no longer read its topic. Without credit it makes no fetch that would notice.
+    async fn until_unreadable(&self, topic: &Topic) -> Failure {
+        let mut last_success = Instant::now();
+        loop {
+            sleep(ACCESS_CHECK_INTERVAL).await;
+            match Box::pin(self.look_up(&topic.name, Operation::Read)).await {
+                Ok(found) if found.id == topic.id => last_success = Instant::now(),
+                Err(failure) if !failure.is(AmqpError::NotFound) => {
+                    if failure.is(AmqpError::UnauthorizedAccess)
+                        || last_success.elapsed() > OUTAGE_MAX
+                    {
+                        return failure;
+                    }
+                }
+                _ => {
+                    return Failure::new(
+                        AmqpError::ResourceDeleted,
+                        format!("topic {} has been deleted", topic.name),
+                    );
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The connections of gateways whose protocol is not HTTP.
+
+use std::io::{self, IoSlice};
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use futures_util::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+
+use crate::ConnectionPermit;
+
+const HTTP_PREFIX: &[u8] = b"GET /";
+
+pub(crate) type SocketHandler = Arc<dyn Fn(Socket) -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// An accepted connection. See [`ServiceContext::serve_protocol`](crate::ServiceContext::serve_protocol).
+pub struct Socket {
+    /// The client's bytes.
+    pub stream: ClientStream,
+    /// The client's address, which a trusted proxy may have named.
+    pub address: IpAddr,
+    /// The connection's place among those of the listener. Until it is set busy, a new connection can evict it.
+    pub permit: ConnectionPermit,
+}
+
+trait Duplex: AsyncRead + AsyncWrite + Send + Sync {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync> Duplex for T {}
+
+/// A byte stream, after any PROXY header and TLS handshake. Writes must be flushed, because TLS buffers them.
+pub struct ClientStream {
+    inner: Pin<Box<dyn Duplex>>,
+    /// The bytes that were read to find the protocol.
+    peeked: Vec<u8>,
+}
+
+impl ClientStream {
+    pub(crate) fn new(inner: impl AsyncRead + AsyncWrite + Send + Sync + 'static) -> Self {
+        Self {
+            inner: Box::pin(inner),
+            peeked: Vec::new(),
+        }
+    }
+
+    /// Waits for as many bytes as tell whether the stream begins with an HTTP `GET`. They can still be read.
+    pub(crate) async fn is_http(&mut self) -> io::Result<bool> {
+        while HTTP_PREFIX.starts_with(&self.peeked) && self.peeked != HTTP_PREFIX {
+            self.peeked.push(self.inner.read_u8().await?);
+        }
+        Ok(self.peeked == HTTP_PREFIX)
+    }
+}
+
+impl AsyncRead for ClientStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.peeked.is_empty() {
+            return self.inner.as_mut().poll_read(cx, buffer);
+        }
+        let count = self.peeked.len().min(buffer.remaining());
+        buffer.put_slice(self.peeked.drain(..count).as_slice());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for ClientStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.inner.as_mut().poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.inner.as_mut().poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.inner.as_mut().poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.inner.as_mut().poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn finding_the_protocol_consumes_nothing() {
+        for (sent, is_http) in [("GET /ready", true), ("GET key", false), ("*", false)] {
+            let mut stream = ClientStream::new(io::Cursor::new(sent.as_bytes().to_vec()));
+            assert_eq!(stream.is_http().await.unwrap(), is_http);
+            let mut read = String::new();
+            stream.read_to_string(&mut read).await.unwrap();
+            assert_eq!(read, sent);
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The gateways and their connected clients.
+
+use std::time::Duration;
+
+use axum::http::Method;
+use futures_util::future::join_all;
+use maud::html;
+use tailwater_schema::rest::{RestClient, RestError, authorization, escape};
+use tailwater_service::{ClientDescription, ClientList, WorkerPool};
+
+use crate::context::Context;
+use crate::error::{ConsoleError, Result};
+use crate::records::render::visible;
+use crate::session::Session;
+use crate::view::layout::Page;
+use crate::view::table::{Cell, Table};
+use crate::view::{card, format};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Lists a gateway's clients as the session's user. The error is a message for that user.
+async fn clients_of(
+    gateway: &RestClient,
+    session: &Session,
+    search: &str,
+) -> std::result::Result<ClientList, String> {
+    let (mut gateway, path) = (
+        gateway.clone(),
+        format!("/clients?search={}", escape(search)),
+    );
+    gateway.authorization = session.credentials.as_ref().and_then(authorization);
+    gateway.timeout = Some(TIMEOUT);
+    let user = session.user.as_deref().unwrap_or_default();
+    let called = WorkerPool::Calls.run(user, move |_| {
+        gateway.call(Method::GET, &path, String::new())
+    });
+    called
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| match error {
+            RestError::Rejected(status, _) => format!("HTTP status {status}"),
+            RestError::InvalidUrl(reason)
+            | RestError::Unreachable(reason)
+            | RestError::InvalidResponse(reason) => reason,
+        })
+}
+
+fn client_row(service: &str, client: &ClientDescription) -> Vec<Cell> {
+    let chosen = |text: &str| Cell::custom(text, html! { (visible(text)) });
+    vec![
+        chosen(&client.id),
+        Cell::text(service),
+        chosen(&client.user),
+        Cell::code(&client.address.to_string()),
+        chosen(&client.details),
+        Cell::text(&format::timestamp(client.connected_ms.cast_signed())),
+        Cell::integer(client.records_in.cast_signed()),
+        Cell::integer(client.records_out.cast_signed()),
+    ]
+}
+
+pub(super) async fn page(cx: &mut Context) -> Result<Page> {
+    let gateways = &cx.console.config.gateways;
+    if gateways.is_empty() {
+        return Err(ConsoleError::Disabled(
+            "This console has no gateways. Start the full edition with `--services console,mqtt,amqp,redis,grpc,graphql`, or set `--console-gateways`.",
+        ));
+    }
+    cx.check_may_describe_cluster()?;
+    let (session, search) = (&*cx.session, cx.location.get("search").unwrap_or_default());
+    let mut calls = Vec::new();
+    for (_, gateway) in gateways {
+        calls.push(clients_of(gateway, session, search));
+    }
+    let lists = join_all(calls).await;
+    let (mut gateway_rows, mut client_rows, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
+    for ((url, _), list) in gateways.iter().zip(lists) {
+        let address = url.rsplit("://").next().unwrap_or_default();
+        match list {
+            Ok(ClientList {
+                service,
+                total,
+                clients,
+            }) => {
+                gateway_rows.push(vec![
+                    Cell::text(&service),
+                    Cell::code(address),
+                    Cell::count(total),
+                ]);
+                client_rows.extend(clients.iter().map(|it| client_row(&service, it)));
+                if total > clients.len() {
+                    warnings.push(format!("Only the newest {} clients of {address} are listed. Filter to find others.", format::count(clients.len())));
+                }
+            }
+            Err(reason) => warnings.push(format!("The clients of {address} are missing: {reason}")),
+        }
+    }
+    let gateway_table = Table {
+        id: "gateways",
+        columns: &["Gateway", "Address", "Clients"],
+        order: "Gateway",
+        if_empty: "No gateway has responded.",
+    };
+    let client_table = Table {
+        id: "clients",
+        columns: &[
+            "Client ID",
+            "Gateway",
+            "User",
+            "Address",
+            "Details",
+            "Connected",
+            "Records in",
+            "Records out",
+        ],
+        order: "-Connected",
+        if_empty: "There are no clients to show.",
+    };
+    let body = html! {
+        @for warning in &warnings { p.banner.warning { (visible(warning)) } }
+        section.card {
+            form.search action="/gateways" {
+                input type="search" name="search" value=(search) placeholder="Filter by client ID or user" aria-label="Filter by client ID or user";
+            }
+            (gateway_table.render(&cx.location, gateway_rows))
+        }
+        (card("Clients", "", &client_table.render(&cx.location, client_rows)))
+    };
+    Ok(Page::new("Gateways", body))
+}

@@ -1,0 +1,227 @@
+//! The mapping of MQTT topics and Redis channels, both called names here, to Kafka topics.
+//!
+//! Names and filters have the syntax of MQTT 5, section 4.7.
+
+use std::sync::Arc;
+
+use tailwater_service::is_legal_topic_name;
+
+const ROUTES_MAX: usize = 64;
+
+fn is_valid_text(text: &str) -> bool {
+    (1..=usize::from(u16::MAX)).contains(&text.len()) && !text.contains('\0')
+}
+
+/// Returns whether `name` is an MQTT topic name, which has no wildcards.
+#[must_use]
+pub fn is_valid_name(name: &str) -> bool {
+    is_valid_text(name) && !name.contains(['+', '#'])
+}
+
+/// Returns whether `filter` is an MQTT topic filter: `+` is a whole level, and `#` the whole last one.
+#[must_use]
+pub fn is_valid_filter(filter: &str) -> bool {
+    let mut levels = filter.strip_suffix("/#").unwrap_or(filter).split('/');
+    filter == "#" || is_valid_text(filter) && levels.all(|it| it == "+" || !it.contains(['+', '#']))
+}
+
+/// Returns whether a valid filter matches a name. A wildcard does not match a `$` at the start.
+#[must_use]
+pub fn matches(filter: &str, name: &str) -> bool {
+    !(name.starts_with('$') && filter.starts_with(['+', '#']))
+        && matches_levels(filter, name, |_| true)
+}
+
+/// Compares level by level. `+` matches the levels for which `is_single` holds.
+fn matches_levels(filter: &str, name: &str, is_single: fn(&str) -> bool) -> bool {
+    let mut levels = name.split('/');
+    for wanted in filter.split('/') {
+        match (wanted, levels.next()) {
+            ("#", _) => return true,
+            ("+", Some(level)) if is_single(level) => {}
+            (_, level) if level == Some(wanted) => {}
+            _ => return false,
+        }
+    }
+    levels.next().is_none()
+}
+
+/// Returns whether `outer` matches every name that `inner` does.
+fn covers(outer: &str, inner: &str) -> bool {
+    matches_levels(outer, inner, |level| level != "#")
+}
+
+/// Returns whether some name matches both filters.
+fn overlaps(left: &str, right: &str) -> bool {
+    let (mut left, mut right) = (left.split('/'), right.split('/'));
+    loop {
+        match (left.next(), right.next()) {
+            (Some("#"), _) | (_, Some("#")) | (None, None) => return true,
+            (Some(left), Some(right)) if left == right || left == "+" || right == "+" => {}
+            _ => return false,
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+struct Route {
+    filter: String,
+    topic: Arc<str>,
+    /// A name that this route takes, for the records whose key is not one.
+    default_name: String,
+}
+
+/// The value of `--services-routes`. The first route whose filter matches a name applies, also to one that begins with `$`.
+#[derive(Debug, Clone)]
+pub struct Routes(Vec<Route>);
+
+impl Routes {
+    /// Parses `FILTER=TOPIC,...`.
+    ///
+    /// # Errors
+    /// A route is invalid, or hidden by an earlier one. The error is a message for the user.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let mut routes = Self(Vec::new());
+        for route in text.split(',').map(str::trim) {
+            let parts = route.rsplit_once('=');
+            let (filter, topic) = parts
+                .filter(|(filter, topic)| is_valid_filter(filter) && is_legal_topic_name(topic))
+                .ok_or_else(|| {
+                    format!("`{route}` is not FILTER=TOPIC, such as sensors/#=sensors")
+                })?;
+            if topic.starts_with('_') {
+                return Err(format!("`{route}` names an internal topic"));
+            }
+            if routes.0.len() == ROUTES_MAX {
+                return Err(format!("expected at most {ROUTES_MAX} routes"));
+            }
+            let names = [
+                filter.trim_end_matches("/#").replace(['+', '#'], topic),
+                filter.replace(['+', '#'], "_"),
+            ];
+            let default_name = names
+                .into_iter()
+                .find(|name| !name.is_empty() && routes.topic_of(name).is_none())
+                .ok_or_else(|| {
+                    format!("an earlier route hides `{route}`: put the more specific route first")
+                })?;
+            routes.0.push(Route {
+                filter: filter.to_owned(),
+                topic: topic.into(),
+                default_name,
+            });
+        }
+        Ok(routes)
+    }
+
+    /// Returns the topic that stores the messages of a name.
+    #[must_use]
+    pub fn topic_of(&self, name: &str) -> Option<&Arc<str>> {
+        let route = self
+            .0
+            .iter()
+            .find(|it| matches_levels(&it.filter, name, |_| true))?;
+        Some(&route.topic)
+    }
+
+    /// Returns the distinct topics that can have messages for a valid filter.
+    #[must_use]
+    pub fn topics_of(&self, filter: &str) -> Vec<Arc<str>> {
+        self.topics_among(filter, |_| true)
+    }
+
+    /// Returns the distinct topics that can have messages for names that begin with `prefix`.
+    #[must_use]
+    pub fn topics_with_prefix(&self, prefix: &str) -> Vec<Arc<str>> {
+        let prefix = prefix.split(['+', '#']).next().unwrap_or_default();
+        let (levels, partial) = prefix.split_at(prefix.rfind('/').map_or(0, |at| at + 1));
+        let depth = levels.matches('/').count();
+        self.topics_among(&format!("{levels}#"), |filter| {
+            match filter.split('/').nth(depth) {
+                Some(level) => matches!(level, "+" | "#") || level.starts_with(partial),
+                None => filter.ends_with('#'),
+            }
+        })
+    }
+
+    fn topics_among(&self, filter: &str, is_candidate: impl Fn(&str) -> bool) -> Vec<Arc<str>> {
+        let mut topics = Vec::new();
+        for route in self
+            .0
+            .iter()
+            .filter(|it| overlaps(&it.filter, filter) && is_candidate(&it.filter))
+        {
+            if !topics.contains(&route.topic) {
+                topics.push(Arc::clone(&route.topic));
+            }
+            if covers(&route.filter, filter) {
+                break;
+            }
+        }
+        topics
+    }
+
+    /// Returns the distinct topics of all routes.
+    #[must_use]
+    pub fn topics(&self) -> Vec<Arc<str>> {
+        self.topics_of("#")
+    }
+
+    /// Returns the name under which a record is delivered: its key, if that is text which is routed to `topic`. Other
+    /// records get a fixed name of the topic's first route, so that a writer of one topic cannot forge another's messages.
+    ///
+    /// A Redis channel need not be [a valid MQTT name](is_valid_name). For such a key, MQTT must pass `None`.
+    #[must_use]
+    pub fn name_of<'a>(&'a self, topic: &'a str, key: Option<&'a [u8]>) -> &'a str {
+        let is_routed_here = |name: &&str| self.topic_of(name).is_some_and(|it| **it == *topic);
+        let name = key
+            .and_then(|it| str::from_utf8(it).ok())
+            .filter(is_routed_here);
+        name.unwrap_or_else(|| {
+            let route = self.0.iter().find(|it| *it.topic == *topic);
+            route.map_or(topic, |it| it.default_name.as_str())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn routes() -> Routes {
+        Routes::parse("a/+/alarm=alarms, a/#=a,#=rest").unwrap()
+    }
+
+    #[test]
+    fn filter_needs_only_the_topics_that_can_match() {
+        let topics =
+            ["a/1/alarm", "a/1/#", "a", "+", "b/#"].map(|it| routes().topics_of(it).join(","));
+        assert_eq!(topics, ["alarms", "alarms,a", "a", "a,rest", "rest"]);
+    }
+
+    #[test]
+    fn prefix_needs_only_the_topics_that_can_match() {
+        let topics = ["", "a/1/al", "a/1/b", "a/#/", "ab"]
+            .map(|it| routes().topics_with_prefix(it).join(","));
+        assert_eq!(
+            topics,
+            ["alarms,a,rest", "alarms,a", "a", "alarms,a", "rest"]
+        );
+    }
+
+    #[test]
+    fn key_of_another_route_is_not_a_name() {
+        let routes = routes();
+        assert_eq!(routes.name_of("rest", Some(b"b/1")), "b/1");
+        assert_eq!(routes.name_of("rest", Some(b"a/1")), "rest");
+        assert_eq!(routes.name_of("a", Some(b"\xff")), "a");
+        assert_eq!(routes.name_of("alarms", None), "a/alarms/alarm");
+    }
+
+    #[test]
+    fn rejects_invalid_and_hidden_routes() {
+        for text in ["", "a", "a#=b", "#/a=b", "a=b c", "#=_schemas", "#=a,b/#=b"] {
+            assert!(Routes::parse(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Parsing, validating and executing one request, whatever its transport.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use juniper::parser::parse_document_source;
+use juniper::{
+    DefaultScalarValue, ExecutionError, GraphQLError, OperationType, ValidatedOperation, Value,
+    ValuesStream, Variables,
+};
+use serde::{Deserialize, Serialize};
+use tailwater_feed::api::error::ApiError;
+use tailwater_service::{MemoryReservation, reserve_memory, with_permit};
+
+use crate::analysis::{Cost, check_limit, check_tokens, count_json_values, measure};
+use crate::context::{Context, VALUE_BYTES, to_json};
+use crate::error::RequestError;
+use crate::gateway::Session;
+use crate::schema::{Mutation, Query, SCHEMA, Subscription};
+
+const JSON_VALUES_MAX: usize = 50_000;
+/// The approximate memory of an operation apart from its request and result.
+const OPERATION_BYTES: usize = 8 << 10;
+
+type Validated<'a> = ValidatedOperation<'a, Query, Mutation, Subscription>;
+
+/// Reserves the memory for parsing a request of `len` bytes.
+pub(crate) fn admit(session: &Session, len: usize) -> Result<MemoryReservation, RequestError> {
+    let bytes = OPERATION_BYTES + 4 * len + (len / 2).min(JSON_VALUES_MAX) * VALUE_BYTES;
+    Ok(reserve_memory(&session.principal, bytes)?)
+}
+
+/// The parameters of a request.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Request {
+    query: String,
+    operation_name: Option<String>,
+    #[serde(default, deserialize_with = "null_as_empty")]
+    variables: Variables,
+}
+
+fn null_as_empty<'de, D: serde::Deserializer<'de>>(json: D) -> Result<Variables, D::Error> {
+    Option::deserialize(json).map(Option::unwrap_or_default)
+}
+
+impl Request {
+    /// Parses JSON, whose nesting serde_json limits to 128.
+    pub(crate) fn parse(json: &[u8]) -> Result<Self, ApiError> {
+        if !json.trim_ascii_start().starts_with(b"{") {
+            return Err(ApiError::bad_request("the request must be one JSON object"));
+        }
+        check_limit(count_json_values(json), JSON_VALUES_MAX, "JSON values")?;
+        serde_json::from_slice(json)
+            .map_err(|error| ApiError::bad_request(format!("invalid request: {error}")))
+    }
+
+    fn validate(&self) -> Result<(Validated<'_>, Cost), RequestError> {
+        check_tokens(&self.query).map_err(of_document)?;
+        // Parsed twice, because a validated operation hides its document.
+        let document =
+            parse_document_source(&self.query, &SCHEMA.schema).map_err(GraphQLError::from)?;
+        let cost = measure(&document, &self.variables).map_err(of_document)?;
+        let name = self.operation_name.as_deref().filter(|it| !it.is_empty());
+        Ok((Validated::new(&self.query, name, &SCHEMA)?, cost))
+    }
+}
+
+fn of_document(error: ApiError) -> RequestError {
+    let status = error.is_transient().then(|| error.status());
+    RequestError {
+        status,
+        ..error.into()
+    }
+}
+
+/// The result of an operation, or an event of a subscription.
+#[derive(Serialize)]
+pub(crate) struct Output {
+    pub(crate) data: Value,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) errors: Vec<ExecutionError<DefaultScalarValue>>,
+}
+
+/// A valid operation.
+pub(crate) struct Operation<'a> {
+    validated: Validated<'a>,
+    variables: &'a Variables,
+    context: Context,
+}
+
+impl<'a> Operation<'a> {
+    pub(crate) fn new(session: &Arc<Session>, request: &'a Request) -> Result<Self, RequestError> {
+        let (validated, cost) = request.validate()?;
+        let context = Context::new(Arc::clone(session), cost.repeats);
+        context.spend(0, cost.bytes)?;
+        Ok(Self {
+            validated,
+            variables: &request.variables,
+            context,
+        })
+    }
+
+    pub(crate) fn kind(&self) -> OperationType {
+        self.validated.operation_type()
+    }
+
+    /// Executes a query or a mutation. Over its budget a query fails as a whole, and a mutation reports what it has done.
+    pub(crate) async fn execute(&self) -> Result<Output, RequestError> {
+        let (data, errors) = self
+            .validated
+            .execute(self.variables, &self.context)
+            .await?;
+        if self.kind() == OperationType::Query {
+            self.context.check().map_err(of_document)?;
+        }
+        if !errors.is_empty() {
+            self.context.session.gateway.failed_operations.inc();
+        }
+        Ok(Output { data, errors })
+    }
+
+    /// Starts a subscription. Returns its field's response name and values, or `None` if a directive skips it.
+    pub(crate) async fn subscribe(
+        &'a self,
+    ) -> Result<Option<(String, ValuesStream<'a>)>, RequestError> {
+        let (root, errors) = self
+            .validated
+            .resolve_into_stream(self.variables, &self.context)
+            .await?;
+        if !errors.is_empty() {
+            return Err(RequestError::of_document(errors));
+        }
+        let Value::Object(root) = root else {
+            return Ok(None);
+        };
+        Ok(match root.into_iter().next() {
+            Some((name, Value::Scalar(values))) => Some((name, values)),
+            _ => None,
+        })
+    }
+
+    /// Serializes a result, which counts in its principal's memory until it is sent, and renews the budget.
+    pub(crate) fn finish(&self, message: impl Serialize) -> Result<Bytes, RequestError> {
+        let mut json = to_json(&message);
+        json.shrink_to_fit();
+        self.context.reset();
+        let memory = reserve_memory(&self.context.session.principal, json.len())?;
+        Ok(with_permit(json, memory))
+    }
+}
+
+/// Parses and validates `input` as a JSON request, or else as a document. Returns whether it is valid.
+pub fn fuzz(input: &[u8]) -> bool {
+    let request = Request::parse(input).unwrap_or_else(|_| Request {
+        query: String::from_utf8_lossy(input).into_owned(),
+        operation_name: None,
+        variables: Variables::new(),
+    });
+    request.validate().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const VALID: &str = r#"query Q ( $v : Boolean = true ) { records ( topic : "t" offset : 1 ) { ... F } } fragment F on RecordPage { a : records @skip ( if : $v ) { ... { offset } } }"#;
+
+    proptest! {
+        #[test]
+        fn damaged_documents_do_not_panic(damage: Vec<(usize, usize)>, noise in r#""?[\\u{}"d8é\[\]!.0-9e-]{0,12}"?"#) {
+            prop_assert!(fuzz(VALID.as_bytes()));
+            let mut words = Vec::from_iter(VALID.split(' '));
+            for (to, from) in damage.into_iter().take(4) {
+                let count = words.len();
+                words[to % count] = words.get(from % (2 * count)).copied().unwrap_or(&noise);
+                fuzz(words.join(" ").as_bytes());
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! Consumer groups. Their details are loaded only if they are selected.
+
+use std::sync::Arc;
+
+use juniper::{DefaultScalarValue, GraphQLObject, graphql_object};
+use tailwater_feed::api::groups::{self, GroupDescription};
+
+use super::Long;
+use crate::context::Context;
+use crate::error::Resolved;
+
+/// The fields that are not in a summary, and the futures that load them.
+const DETAIL_VALUES: usize = 10;
+
+pub(super) struct Group {
+    id: String,
+    state: String,
+}
+
+async fn describe(context: &Context, id: &str) -> Resolved<Arc<GroupDescription>> {
+    Ok(context
+        .load(format!("group {id}"), || {
+            Box::pin(groups::describe(context.caller(), id))
+        })
+        .await?)
+}
+
+impl Group {
+    pub(super) async fn list(context: &Context) -> Resolved<Vec<Self>> {
+        let listed = context
+            .load("groups".into(), || Box::pin(groups::list(context.caller())))
+            .await?;
+        context.spend_on(&*listed)?;
+        context.spend_on_output(listed.len() * DETAIL_VALUES, 0)?;
+        Ok(Vec::from_iter(listed.iter().map(|it| Self {
+            id: it.group.clone(),
+            state: it.state.clone(),
+        })))
+    }
+
+    pub(super) async fn find(context: &Context, id: String) -> Resolved<Self> {
+        let state = describe(context, &id).await?.state.clone();
+        context.spend_on(&id)?;
+        Ok(Self { id, state })
+    }
+}
+
+/// A consumer group.
+#[graphql_object(context = Context, scalar = DefaultScalarValue)]
+impl Group {
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// The state, such as `Stable` or `Empty`.
+    fn state(&self) -> &str {
+        &self.state
+    }
+
+    async fn assignor(&self, context: &Context) -> Resolved<Option<String>> {
+        let group = describe(context, &self.id).await?;
+        context.spend_on(&group.assignor)?;
+        Ok(Some(group.assignor.clone()))
+    }
+
+    /// The sum over all partitions.
+    async fn lag(&self, context: &Context) -> Resolved<Option<Long>> {
+        Ok(Some(Long(describe(context, &self.id).await?.lag)))
+    }
+
+    async fn members(&self, context: &Context) -> Resolved<Option<Vec<Member>>> {
+        let group = describe(context, &self.id).await?;
+        context.spend_on(&group.members)?;
+        let members = group.members.iter().map(|member| {
+            let assignment = member.assignment.iter().map(|it| TopicPartition {
+                topic: it.topic.clone(),
+                partition: it.partition,
+            });
+            Member {
+                id: member.id.clone(),
+                client_id: member.client_id.clone(),
+                host: member.host.clone(),
+                assignment: assignment.collect(),
+            }
+        });
+        Ok(Some(members.collect()))
+    }
+
+    async fn offsets(&self, context: &Context) -> Resolved<Option<Vec<CommittedOffset>>> {
+        let group = describe(context, &self.id).await?;
+        context.spend_on(&group.offsets)?;
+        let offsets = group.offsets.iter().map(|it| CommittedOffset {
+            topic: it.topic.clone(),
+            partition: it.partition,
+            offset: Long(it.offset),
+            end_offset: Long(it.end_offset),
+            lag: Long(it.lag),
+        });
+        Ok(Some(offsets.collect()))
+    }
+}
+
+/// A member of a group.
+#[derive(GraphQLObject)]
+struct Member {
+    id: String,
+    client_id: String,
+    host: String,
+    assignment: Vec<TopicPartition>,
+}
+
+/// A partition of a member.
+#[derive(GraphQLObject)]
+struct TopicPartition {
+    topic: String,
+    partition: i32,
+}
+
+/// A group's progress in one partition.
+#[derive(GraphQLObject)]
+struct CommittedOffset {
+    topic: String,
+    partition: i32,
+    /// The next offset to consume.
+    offset: Long,
+    end_offset: Long,
+    lag: Long,
+}

@@ -1,0 +1,118 @@
+//! Topics. Their details are loaded only if they are selected.
+
+use std::sync::Arc;
+
+use juniper::{DefaultScalarValue, GraphQLObject, graphql_object};
+use tailwater_feed::api::topics::{self, TopicDescription};
+
+use super::Long;
+use crate::context::Context;
+use crate::error::Resolved;
+
+/// The fields that are not in a summary, and the futures that load them.
+const DETAIL_VALUES: usize = 8;
+
+pub(super) struct Topic {
+    name: String,
+    partition_count: usize,
+    is_internal: bool,
+}
+
+async fn describe(context: &Context, name: &str) -> Resolved<Arc<TopicDescription>> {
+    Ok(context
+        .load(format!("topic {name}"), || {
+            Box::pin(topics::describe(context.caller(), name))
+        })
+        .await?)
+}
+
+impl Topic {
+    pub(super) async fn list(context: &Context) -> Resolved<Vec<Self>> {
+        let listed = context
+            .load("topics".into(), || Box::pin(topics::list(context.caller())))
+            .await?;
+        context.spend_on(&*listed)?;
+        context.spend_on_output(listed.len() * DETAIL_VALUES, 0)?;
+        Ok(Vec::from_iter(listed.iter().map(|it| Self {
+            name: it.name.clone(),
+            partition_count: it.partitions,
+            is_internal: it.internal,
+        })))
+    }
+
+    pub(super) async fn find(context: &Context, name: String) -> Resolved<Self> {
+        let found = describe(context, &name).await?;
+        Ok(Self {
+            name,
+            partition_count: found.partitions.len(),
+            is_internal: found.internal,
+        })
+    }
+}
+
+/// A topic.
+#[graphql_object(context = Context, scalar = DefaultScalarValue)]
+impl Topic {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn partition_count(&self) -> i32 {
+        self.partition_count as i32
+    }
+
+    /// Whether the brokers manage the topic.
+    fn internal(&self) -> bool {
+        self.is_internal
+    }
+
+    /// The ID, which changes when the topic is recreated.
+    async fn id(&self, context: &Context) -> Resolved<Option<String>> {
+        Ok(Some(describe(context, &self.name).await?.id.clone()))
+    }
+
+    async fn partitions(&self, context: &Context) -> Resolved<Option<Vec<Partition>>> {
+        let topic = describe(context, &self.name).await?;
+        context.spend_on(&topic.partitions)?;
+        let partitions = topic.partitions.iter().map(|it| Partition {
+            partition: it.partition,
+            leader: it.leader,
+            replicas: it.replicas.clone(),
+            isr: it.isr.clone(),
+            start_offset: it.start_offset.map(Long),
+            end_offset: it.end_offset.map(Long),
+        });
+        Ok(Some(partitions.collect()))
+    }
+
+    /// The effective values without sensitive ones, or null without the DescribeConfigs permission.
+    async fn configs(&self, context: &Context) -> Resolved<Option<Vec<Config>>> {
+        let topic = describe(context, &self.name).await?;
+        let pairs = topic.configs.as_ref().map(Vec::from_iter);
+        context.spend_on(&pairs)?;
+        let to_config = |(name, value): (&String, &String)| Config {
+            name: name.clone(),
+            value: value.clone(),
+        };
+        Ok(pairs.map(|it| it.into_iter().map(to_config).collect()))
+    }
+}
+
+/// A partition. Its leader and offsets are null while it has no leader.
+#[derive(GraphQLObject)]
+struct Partition {
+    partition: i32,
+    leader: Option<i32>,
+    replicas: Vec<i32>,
+    isr: Vec<i32>,
+    start_offset: Option<Long>,
+    /// The end of the committed records.
+    end_offset: Option<Long>,
+}
+
+/// A setting of a topic.
+#[derive(GraphQLObject)]
+struct Config {
+    name: String,
+    value: String,
+}

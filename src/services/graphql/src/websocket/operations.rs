@@ -1,0 +1,167 @@
+//! The running operations of one WebSocket.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use juniper::{OperationType, Value};
+use serde_json::value::RawValue;
+use tailwater_feed::api::error::ApiError;
+use tokio::sync::mpsc;
+use tokio::task::{self, JoinHandle};
+use tokio::time::Instant;
+
+use super::protocol::Protocol;
+use crate::error::RequestError;
+use crate::gateway::Session;
+use crate::operation::{Operation, Output, Request, admit};
+
+const OPERATIONS_MAX: usize = 100;
+/// The unsent messages at which operations wait.
+const QUEUED_MESSAGES_MAX: usize = 8;
+/// The time after which a subscription that never has to wait yields its thread, and notices a cancellation.
+const TURN_MAX: Duration = Duration::from_millis(10);
+
+/// A message of an operation.
+struct Queued {
+    id: String,
+    /// Tells the operation from an earlier one with the same ID.
+    task: task::Id,
+    json: Bytes,
+    is_last: bool,
+}
+
+/// The operations by their IDs, each in a task. Dropping this cancels them.
+pub(super) struct Operations {
+    session: Arc<Session>,
+    protocol: Protocol,
+    running: HashMap<String, JoinHandle<()>>,
+    sender: mpsc::Sender<Queued>,
+    queue: mpsc::Receiver<Queued>,
+}
+
+impl Operations {
+    pub(super) fn new(session: Arc<Session>, protocol: Protocol) -> Self {
+        let (sender, queue) = mpsc::channel(QUEUED_MESSAGES_MAX);
+        Self {
+            session,
+            protocol,
+            running: HashMap::new(),
+            sender,
+            queue,
+        }
+    }
+
+    /// Starts an operation, whose ID must not be in use.
+    pub(super) fn start(&mut self, id: &str, request: Box<RawValue>) -> Result<(), RequestError> {
+        if self.running.len() >= OPERATIONS_MAX {
+            return Err(ApiError::limit("operations on this connection").into());
+        }
+        let memory = admit(&self.session, request.get().len())?;
+        let responder = Responder {
+            id: id.to_owned(),
+            protocol: self.protocol,
+            sender: self.sender.clone(),
+        };
+        let session = Arc::clone(&self.session);
+        let task = tokio::spawn(async move {
+            let result = session
+                .run(Box::pin(responder.respond(&session, &request)))
+                .await;
+            responder
+                .send(responder.protocol.last(&responder.id, result), true)
+                .await;
+            drop(memory);
+        });
+        self.running.insert(id.to_owned(), task);
+        Ok(())
+    }
+
+    /// Cancels an operation and its unsent messages. Returns whether it was running.
+    pub(super) fn stop(&mut self, id: &str) -> bool {
+        self.running.remove(id).inspect(JoinHandle::abort).is_some()
+    }
+
+    /// Waits for a message to send. Cancel-safe.
+    pub(super) async fn next(&mut self) -> Bytes {
+        loop {
+            let queued = self.queue.recv().await.expect("this holds a sender");
+            if self
+                .running
+                .get(&queued.id)
+                .is_some_and(|it| it.id() == queued.task)
+            {
+                if queued.is_last {
+                    self.running.remove(&queued.id);
+                }
+                return queued.json;
+            }
+        }
+    }
+}
+
+impl Drop for Operations {
+    fn drop(&mut self) {
+        self.running.values().for_each(JoinHandle::abort);
+    }
+}
+
+/// The sender of one operation's messages.
+struct Responder {
+    id: String,
+    protocol: Protocol,
+    sender: mpsc::Sender<Queued>,
+}
+
+impl Responder {
+    async fn respond(
+        &self,
+        session: &Arc<Session>,
+        request: &RawValue,
+    ) -> Result<(), RequestError> {
+        let request = Request::parse(request.get().as_bytes())?;
+        let operation = Operation::new(session, &request)?;
+        let encode = |output| operation.finish(self.protocol.next(&self.id, output));
+        if operation.kind() != OperationType::Subscription {
+            let json = encode(operation.execute().await?)?;
+            drop(operation);
+            self.send(json, false).await;
+            return Ok(());
+        }
+        let Some((name, mut values)) = operation.subscribe().await? else {
+            return Ok(());
+        };
+        let mut turn_started = Instant::now();
+        while let Some(value) = values.next().await {
+            // Continuing after an event with errors would skip its record.
+            let field = (name.as_str(), value.map_err(RequestError::of_document)?);
+            let data = Value::Object([field].into_iter().collect());
+            self.send(
+                encode(Output {
+                    data,
+                    errors: Vec::new(),
+                })?,
+                false,
+            )
+            .await;
+            if turn_started.elapsed() > TURN_MAX {
+                task::yield_now().await;
+                turn_started = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    async fn send(&self, json: Bytes, is_last: bool) {
+        let queued = Queued {
+            id: self.id.clone(),
+            task: task::id(),
+            json,
+            is_last,
+        };
+        // The queue closes only when this task is aborted.
+        _ = self.sender.send(queued).await;
+    }
+}

@@ -1,0 +1,109 @@
+//! `Read` and `Subscribe`.
+
+use std::sync::Arc;
+
+use axum::response::Response;
+use futures_util::stream::{self, StreamExt as _};
+use tailwater_client::Record;
+use tailwater_feed::api::read::{self, ReadRange};
+use tailwater_feed::api::render::record_bytes;
+use tailwater_feed::api::streams::start_at;
+use tailwater_feed::{Event, Position, RawFormat};
+use tonic::Status;
+
+use crate::connection::Call;
+use crate::framing::{frame_for, respond};
+use crate::messages::{self, ReadRequest, ReadResponse, SubscribeRequest, SubscribeResponse};
+use crate::status::{shutting_down, to_status, too_many};
+
+/// The size of a page with several records. A compressed batch can exceed the 4 MiB that clients accept by default.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+
+fn to_message((partition, record): (i32, Record)) -> messages::Record {
+    let headers = record.headers.into_iter().map(|header| {
+        let key = str::from_utf8(&header.key).map(str::to_owned);
+        messages::Header {
+            raw_key: key.is_err().then_some(header.key),
+            key: key.unwrap_or_default(),
+            value: header.value,
+        }
+    });
+    messages::Record {
+        key: record.key,
+        value: record.value,
+        headers: headers.collect(),
+        partition: Some(partition),
+        timestamp: Some(record.timestamp),
+        offset: Some(record.offset),
+    }
+}
+
+pub(crate) async fn read(call: &Call, request: ReadRequest) -> Result<ReadResponse, Status> {
+    let permit = call
+        .gateway()
+        .own_clients
+        .try_acquire(call.principal.clone());
+    let _permit = permit.ok_or_else(|| too_many("reads in progress"))?;
+    let range = ReadRange {
+        partition: request.partition,
+        offset: request.offset,
+        timestamp: request.timestamp,
+        limit: request.limit.map(|it| it as usize),
+        wait_ms: Some(request.wait_ms.into()),
+    };
+    let fetched = read::read(&call.caller, &request.topic.into(), &range)
+        .await
+        .map_err(to_status)?;
+    let mut page = ReadResponse {
+        records: Vec::new(),
+        next_offset: fetched.next_offset,
+        end_offset: fetched.end_offset,
+    };
+    let mut bytes = 0;
+    for record in fetched.records {
+        bytes += record_bytes(&record);
+        if bytes > PAGE_BYTES_MAX && !page.records.is_empty() {
+            page.next_offset = record.offset;
+            break;
+        }
+        page.records.push(to_message((range.partition, record)));
+    }
+    call.client.count_out(page.records.len() as u64);
+    Ok(page)
+}
+
+pub(crate) async fn subscribe(
+    call: Arc<Call>,
+    request: SubscribeRequest,
+) -> Result<Response, Status> {
+    let position = (!request.position.is_empty()).then(|| request.position.parse::<Position>());
+    let position = position.transpose().map_err(to_status)?;
+    let start = start_at(position, request.timestamp, request.from_earliest).map_err(to_status)?;
+    let admitted = call.gateway().streams.admit(
+        call.caller.clone(),
+        request.topic.into(),
+        Arc::new(RawFormat),
+        start,
+    );
+    let events = admitted
+        .map_err(to_status)?
+        .open()
+        .await
+        .map_err(to_status)?;
+    let frames = events.map(move |events| {
+        let messages = Vec::from_iter(events.map_err(to_status)?.into_iter().map(to_response));
+        let framed = frame_for(&call.principal, &messages)?;
+        call.client
+            .count_out(messages.iter().filter(|it| it.record.is_some()).count() as u64);
+        Ok(framed)
+    });
+    // OK would tell the client that the topic has no more records.
+    Ok(respond(frames.chain(stream::iter([Err(shutting_down())]))))
+}
+
+fn to_response(event: Event) -> SubscribeResponse {
+    SubscribeResponse {
+        position: event.position,
+        record: event.record.map(RawFormat::decode).map(to_message),
+    }
+}

@@ -1,0 +1,342 @@
+//! What a device may do: its Kafka ACLs, its prefix and its rate.
+//!
+//! The ACLs are read with a short login under the device's own credentials, which is repeated while it is connected.
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tailwater_client::Record;
+use tailwater_security::Operation;
+use tailwater_service::{Budget, Caller, LoginId, ServiceError, lock};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use crate::error::{MqttError, Result};
+use crate::gateway::Environment;
+use crate::session::{Filter, Session};
+
+/// The time between two checks of the same credentials is the longer of these, which limits the load on the broker.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL_PER_LOGIN: Duration = Duration::from_millis(10);
+const CONCURRENT_CHECKS_MAX: usize = 32;
+/// The time for which permissions stay valid while their checks fail.
+const FAILURE_GRACE: Duration = Duration::from_mins(1);
+/// The time's worth of packets that a client may send at once.
+const BURST: Duration = Duration::from_secs(1);
+/// The bytes that count as one packet against the rate limit.
+pub(crate) const RATE_UNIT_BYTES: usize = 1024;
+
+const REVOKED: MqttError = MqttError::NotAuthorized("the credentials are no longer valid");
+
+#[derive(Debug, Default, PartialEq)]
+struct Grants {
+    readable: Vec<Arc<str>>,
+    writable: Vec<Arc<str>>,
+}
+
+/// The time until which a rate is used up.
+type RateClock = Arc<Mutex<Instant>>;
+
+/// The permissions of one set of credentials.
+struct Access {
+    /// `None` until the first check. An error is final.
+    grants: watch::Sender<Option<Result<Grants>>>,
+    /// The permitted share groups. One is dropped when no subscription refers to it.
+    groups: Mutex<HashSet<Arc<str>>>,
+    clock: RateClock,
+}
+
+/// The permissions of all connected devices.
+pub(crate) struct AccessTable {
+    environment: Arc<Environment>,
+    by_login: Mutex<HashMap<LoginId, Arc<Access>>>,
+    clocks_by_principal: Mutex<HashMap<String, RateClock>>,
+    checks: Budget,
+}
+
+impl AccessTable {
+    pub(crate) fn new(environment: &Arc<Environment>) -> Arc<Self> {
+        Arc::new(Self {
+            environment: Arc::clone(environment),
+            by_login: Mutex::default(),
+            clocks_by_principal: Mutex::default(),
+            checks: Budget::new(CONCURRENT_CHECKS_MAX),
+        })
+    }
+
+    /// Verifies credentials, unless the broker requires none, and reads their permissions.
+    pub(crate) async fn authenticate(
+        self: &Arc<Self>,
+        user: &str,
+        password: &[u8],
+        address: IpAddr,
+    ) -> Result<Device> {
+        let context = &self.environment.context;
+        let (user, password) = match context.requires_credentials() {
+            true if password.is_empty() => {
+                return Err(MqttError::NotAuthorized(
+                    "a user name and password are required",
+                ));
+            }
+            true => (
+                user,
+                str::from_utf8(password).map_err(|_| MqttError::BadCredentials)?,
+            ),
+            false => ("", ""),
+        };
+        let caller = Box::pin(context.authenticate(user, password, address))
+            .await?
+            .detach();
+        let access = self.join(&caller);
+        let mut grants = access.grants.subscribe();
+        if let Ok(Some(Err(error))) = grants.wait_for(Option::is_some).await.as_deref() {
+            return Err(error.clone());
+        }
+        let device = Device {
+            prefix: self.environment.config.prefixes.of(caller.owner())?,
+            clock: match context.requires_credentials() {
+                true => Arc::clone(&access.clock),
+                false => Arc::new(Instant::now().into()),
+            },
+            caller,
+            grants,
+            access,
+            table: Arc::clone(self),
+        };
+        device.authorize_connect()?;
+        Ok(device)
+    }
+
+    fn join(self: &Arc<Self>, caller: &Caller) -> Arc<Access> {
+        let start = || {
+            let mut clocks = lock(&self.clocks_by_principal);
+            let clock = clocks
+                .entry(caller.principal())
+                .or_insert_with(|| Arc::new(Instant::now().into()));
+            let access = Arc::new(Access {
+                grants: watch::Sender::new(None),
+                groups: Mutex::default(),
+                clock: Arc::clone(clock),
+            });
+            tokio::spawn(Arc::clone(self).keep_current(Arc::clone(&access), caller.clone()));
+            access
+        };
+        Arc::clone(
+            lock(&self.by_login)
+                .entry(caller.login_id())
+                .or_insert_with(start),
+        )
+    }
+
+    /// Repeats the check until it fails for good, or the credentials are not in use.
+    async fn keep_current(self: Arc<Self>, access: Arc<Access>, caller: Caller) {
+        let mut failing_since = None;
+        loop {
+            match Box::pin(self.read_grants(&access, &caller))
+                .await
+                .map_err(MqttError::from)
+            {
+                Ok(grants) => {
+                    failing_since = None;
+                    access
+                        .grants
+                        .send_if_modified(|old| old.replace(Ok(grants)) != *old);
+                }
+                Err(MqttError::Unavailable(_))
+                    if access.grants.borrow().is_some()
+                        && failing_since.get_or_insert_with(Instant::now).elapsed()
+                            < FAILURE_GRACE => {}
+                Err(error) => {
+                    lock(&self.by_login).remove(&caller.login_id());
+                    access.grants.send_replace(Some(Err(error)));
+                    break;
+                }
+            }
+            let logins = lock(&self.by_login).len() as u32;
+            sleep(CHECK_INTERVAL_MIN.max(CHECK_INTERVAL_PER_LOGIN * logins)).await;
+            let mut by_login = lock(&self.by_login);
+            if Arc::strong_count(&access) == 2 && *lock(&access.clock) <= Instant::now() {
+                by_login.remove(&caller.login_id());
+                break;
+            }
+        }
+        drop(access);
+        let (mut clocks, principal) = (lock(&self.clocks_by_principal), caller.principal());
+        if clocks
+            .get(&principal)
+            .is_some_and(|it| Arc::strong_count(it) == 1)
+        {
+            clocks.remove(&principal);
+        }
+    }
+
+    async fn read_grants(&self, access: &Access, caller: &Caller) -> Result<Grants, ServiceError> {
+        let _turn = self.checks.acquire(&caller.principal(), 1).await;
+        let mut client = caller.connect().await?;
+        let (topics, mut grants) = (self.environment.routes.topics(), Grants::default());
+        let names = Vec::from_iter(topics.iter().map(|it| &**it));
+        let operations = client.topic_operations(&names).await?;
+        for topic in &topics {
+            let if_allowed = |operation| {
+                operations[&**topic]
+                    .contains(&operation)
+                    .then(|| Arc::clone(topic))
+            };
+            grants.readable.extend(if_allowed(Operation::Read));
+            grants.writable.extend(if_allowed(Operation::Write));
+        }
+        lock(&access.groups).retain(|group| Arc::strong_count(group) > 1);
+        let groups = lock(&access.groups).clone();
+        for group in groups {
+            if !Box::pin(client.may_read_group(&group)).await? {
+                lock(&access.groups).remove(&group);
+                access.grants.send_modify(|_| {});
+            }
+        }
+        Ok(grants)
+    }
+}
+
+/// An authenticated client.
+pub(crate) struct Device {
+    pub(crate) caller: Caller,
+    prefix: String,
+    clock: RateClock,
+    grants: watch::Receiver<Option<Result<Grants>>>,
+    access: Arc<Access>,
+    table: Arc<AccessTable>,
+}
+
+impl Device {
+    /// Counts a packet against the rate limit, and returns until when the next must wait.
+    pub(crate) fn charge(&self, bytes: usize, now: Instant) -> Option<Instant> {
+        let environment = &self.table.environment;
+        let cost = Duration::from_secs(bytes.div_ceil(RATE_UNIT_BYTES) as u64)
+            / environment.config.packets_per_s.get();
+        self.charge_time(cost, now)
+    }
+
+    /// Like [`Self::charge`], for storing a session's record. The first unit is free.
+    pub(crate) fn charge_session(&self, record: &Record) -> Option<Instant> {
+        let bytes = record.value.as_ref()?.len().checked_sub(RATE_UNIT_BYTES)?;
+        self.charge(bytes, Instant::now())
+    }
+
+    /// Like [`Self::charge`], but uses up the whole rate for the time `cost`.
+    pub(crate) fn charge_time(&self, cost: Duration, now: Instant) -> Option<Instant> {
+        let mut used_until = lock(&self.clock);
+        *used_until = now.max(*used_until) + cost;
+        (*used_until > now + BURST).then(|| {
+            self.table.environment.metrics.throttled_packets.inc();
+            *used_until - BURST
+        })
+    }
+
+    /// Waits until the permissions change.
+    pub(crate) async fn changed(&mut self) {
+        // This cannot fail, because `access` has the sender.
+        _ = self.grants.changed().await;
+    }
+
+    fn with_grants<T>(&self, read: impl FnOnce(&Grants) -> T) -> Result<T> {
+        match &*self.grants.borrow() {
+            Some(Ok(grants)) => Ok(read(grants)),
+            Some(Err(error @ MqttError::Unavailable(_))) => Err(error.clone()),
+            _ => Err(REVOKED),
+        }
+    }
+
+    /// Fails if the device may use no route. It could otherwise occupy client IDs and store sessions.
+    fn authorize_connect(&self) -> Result<()> {
+        if self.with_grants(|it| !it.readable.is_empty() || !it.writable.is_empty())? {
+            return Ok(());
+        }
+        self.caller.audit_denial("Connect", "MqttTopic", "#");
+        Err(MqttError::NotAuthorized(
+            "connecting requires Read or Write on the Kafka topic of a route",
+        ))
+    }
+
+    fn check_prefix(&self, operation: &str, name: &str) -> Result<()> {
+        if name.starts_with(&self.prefix) {
+            return Ok(());
+        }
+        self.caller.audit_denial(operation, "MqttTopic", name);
+        Err(MqttError::NotAuthorized(
+            "the topic is outside the user's prefix",
+        ))
+    }
+
+    /// Returns the Kafka topic of a name to which the device may publish.
+    pub(crate) fn authorize_publish(&self, name: &str) -> Result<Arc<str>> {
+        self.check_prefix("Write", name)?;
+        let topic = self
+            .table
+            .environment
+            .routes
+            .topic_of(name)
+            .ok_or(MqttError::InvalidName)?;
+        if self.with_grants(|it| it.writable.contains(topic))? {
+            return Ok(Arc::clone(topic));
+        }
+        self.caller.audit_denial("Write", "Topic", topic);
+        Err(MqttError::NotAuthorized(
+            "publishing requires Write on the route's Kafka topic",
+        ))
+    }
+
+    /// Returns the Kafka topics of a filter or name, if the device may read them all.
+    pub(crate) fn authorize_read(&self, pattern: &str) -> Result<Vec<Arc<str>>> {
+        self.check_prefix("Read", pattern)?;
+        let topics = self.table.environment.routes.topics_of(pattern);
+        if let Some(denied) =
+            self.with_grants(|grants| topics.iter().find(|it| !grants.readable.contains(it)))?
+        {
+            self.caller.audit_denial("Read", "Topic", denied);
+            return Err(MqttError::NotAuthorized(
+                "subscribing requires Read on the Kafka topics of all routes that the filter overlaps",
+            ));
+        }
+        Ok(topics)
+    }
+
+    /// Checks that the device may join a shared subscription's group. The check is repeated while the returned ID is kept.
+    pub(crate) async fn authorize_group(&self, filter: &Filter) -> Result<Arc<str>> {
+        let group = filter.group_id();
+        if let Some(allowed) = lock(&self.access.groups).get(&group) {
+            return Ok(Arc::clone(allowed));
+        }
+        let _turn = self.table.checks.acquire(&self.caller.principal(), 1).await;
+        if !self.caller.connect().await?.may_read_group(&group).await? {
+            return Err(self.deny_group(&group));
+        }
+        let mut groups = lock(&self.access.groups);
+        groups.insert(Arc::clone(&group));
+        Ok(groups.get(&group).cloned().unwrap_or(group))
+    }
+
+    fn deny_group(&self, group: &str) -> MqttError {
+        self.caller.audit_denial("Read", "Group", group);
+        MqttError::NotAuthorized("a shared subscription requires Read on its share group")
+    }
+
+    /// Fails if the device has lost the permission for anything in its session. A forbidden will is removed.
+    pub(crate) fn reauthorize(&self, session: &mut Session) -> Result<()> {
+        if let Some(will) = &session.will
+            && let Err(error @ MqttError::NotAuthorized(_)) =
+                self.authorize_publish(&will.message.name)
+        {
+            session.will = None;
+            return Err(error);
+        }
+        for filter in session.subscriptions.iter().map(|it| &it.filter) {
+            self.authorize_read(filter.pattern())?;
+            if filter.is_shared() && !lock(&self.access.groups).contains(&filter.group_id()) {
+                return Err(self.deny_group(&filter.group_id()));
+            }
+        }
+        self.authorize_connect()
+    }
+}

@@ -1,0 +1,413 @@
+//! Framing and decoding. The rest of the crate sees only the packets of MQTT 5.
+//!
+//! It also makes the checks that the specifications require and `rmqtt_codec` omits.
+
+mod mqtt3;
+mod rewrite;
+
+use std::num::NonZeroU16;
+
+use bytes::BytesMut;
+use rmqtt_codec::error::DecodeError;
+use rmqtt_codec::types::{Publish, QoS};
+use rmqtt_codec::v3;
+use rmqtt_codec::v5::{self, Packet};
+use tailwater_feed::is_valid_name;
+use tokio_util::codec::{Decoder as _, Encoder as _};
+
+use mqtt3::{downgrade, upgrade};
+
+use crate::error::{MqttError, Result};
+use crate::message::is_valid_string;
+
+pub(crate) const PACKET_BYTES_MAX: usize = 1 << 20;
+/// The limit for packets other than PUBLISH.
+const CONTROL_BYTES_MAX: usize = 256 << 10;
+const USER_PROPERTIES_MAX: usize = 1024;
+/// The largest Remaining Length.
+const ENCODED_BYTES_MAX: usize = (1 << 28) - 1;
+
+const CONNECT: u8 = 0x10;
+const PUBLISH: u8 = 0x30;
+const SUBSCRIBE: u8 = 0x82;
+const PINGREQ: u8 = 0xc0;
+const DISCONNECT: u8 = 0xe0;
+
+// The flags of CONNECT.
+const WILL: u8 = 0x04;
+const WILL_QOS_AND_RETAIN: u8 = 0x38;
+const PASSWORD: u8 = 0x40;
+const USER: u8 = 0x80;
+
+/// The protocol version. MQTT 3.1 is treated as 3.1.1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Version {
+    V3,
+    V5,
+}
+
+/// The encoder and decoder of one connection.
+#[derive(Debug, Default)]
+pub(crate) struct Codec {
+    /// `None` until a CONNECT names it.
+    pub(crate) version: Option<Version>,
+    /// The client's Maximum Packet Size.
+    send_bytes_max: Option<usize>,
+    omits_problem_information: bool,
+}
+
+/// Reads a Variable Byte Integer that is a length. Returns its own size, and that plus its value, once it is complete.
+fn read_length(input: &[u8]) -> Result<Option<(usize, usize)>> {
+    let mut length = 0;
+    for (index, byte) in input.iter().enumerate() {
+        length |= usize::from(byte & 0x7f) << (7 * index);
+        match byte {
+            0..0x80 => return Ok(Some((index + 1, index + 1 + length))),
+            _ if index == 3 => return Err(MqttError::Malformed),
+            _ => {}
+        }
+    }
+    Ok(None)
+}
+
+fn skip_field(input: &[u8]) -> Option<&[u8]> {
+    let (length, rest) = input.split_first_chunk()?;
+    rest.get(usize::from(u16::from_be_bytes(*length))..)
+}
+
+fn skip_properties(input: &[u8], level: u8) -> Option<&[u8]> {
+    input.get(
+        if level == 5 {
+            read_length(input).ok()??.1
+        } else {
+            0
+        }..,
+    )
+}
+
+/// Returns what follows the fields that a CONNECT's flags announce. `input` begins after the Keep Alive.
+fn skip_connect_fields(input: &[u8], level: u8, flags: u8) -> Option<&[u8]> {
+    let mut rest = skip_field(skip_properties(input, level)?)?;
+    if flags & WILL != 0 {
+        rest = skip_field(skip_field(skip_properties(rest, level)?)?)?;
+    }
+    (0..(flags & (USER | PASSWORD)).count_ones()).try_fold(rest, |rest, _| skip_field(rest))
+}
+
+fn require(is_well_formed: bool) -> Result<()> {
+    is_well_formed.then_some(()).ok_or(MqttError::Malformed)
+}
+
+impl Codec {
+    /// Removes the first packet from `input` and returns it with its size, if it is complete.
+    pub(crate) fn decode(&mut self, input: &mut BytesMut) -> Result<Option<(Packet, usize)>> {
+        let Some(&kind) = input.first() else {
+            return Ok(None);
+        };
+        if (kind == CONNECT) != self.version.is_none() {
+            return Err(MqttError::Protocol(
+                "CONNECT must be the first packet, and only the first",
+            ));
+        }
+        let Some((header_bytes, bytes)) = read_length(&input[1..])?.map(|it| (1 + it.0, 1 + it.1))
+        else {
+            return Ok(None);
+        };
+        if bytes > PACKET_BYTES_MAX || bytes > CONTROL_BYTES_MAX && kind & 0xf0 != PUBLISH {
+            return Err(MqttError::TooLarge);
+        }
+        let Some(body) = input.get(header_bytes..bytes) else {
+            return Ok(None);
+        };
+        match (kind, self.version) {
+            (CONNECT, _) => self.read_connect_header(body)?,
+            (PINGREQ, _) | (DISCONNECT, Some(Version::V3)) => require(body.is_empty())?,
+            (SUBSCRIBE, Some(Version::V3)) => require(has_valid_v3_options(body))?,
+            _ => {}
+        }
+        let convert = |error| match error {
+            DecodeError::InvalidClientId => MqttError::InvalidClientId,
+            DecodeError::InvalidTopicFilter => {
+                MqttError::Protocol("the packet has no topic filter")
+            }
+            _ => MqttError::Malformed,
+        };
+        let packet = match self.version {
+            Some(Version::V5) => {
+                require(header_bytes == 2 || input[header_bytes - 1] != 0)?;
+                rewrite::rewrite(kind, &mut input[header_bytes..bytes]);
+                v5::Codec::default()
+                    .decode(input)
+                    .map_err(convert)?
+                    .map(|it| it.0)
+            }
+            _ => v3::Codec::default()
+                .decode(input)
+                .map_err(convert)?
+                .and_then(|it| upgrade(it.0)),
+        };
+        let packet = packet.ok_or(MqttError::Malformed)?;
+        if let Packet::Connect(connect) = &packet {
+            self.send_bytes_max = connect.max_packet_size.map(|it| it.get() as usize);
+            self.omits_problem_information = !connect.request_problem_info;
+        }
+        check(&packet)?;
+        Ok(Some((packet, bytes)))
+    }
+
+    fn read_connect_header(&mut self, body: &[u8]) -> Result<()> {
+        let (current, legacy) = (
+            body.strip_prefix(b"\0\x04MQTT"),
+            body.strip_prefix(b"\0\x06MQIsdp"),
+        );
+        let Some(&[level, flags, _, _, ref fields @ ..]) = current.or(legacy) else {
+            return Err(MqttError::Malformed);
+        };
+        self.version = Some(if level == 5 { Version::V5 } else { Version::V3 });
+        if !matches!((level, current), (4 | 5, Some(_)) | (3, None)) {
+            return Err(MqttError::UnsupportedVersion);
+        }
+        require(skip_connect_fields(fields, level, flags).is_some_and(<[u8]>::is_empty))?;
+        require(flags & WILL != 0 || flags & WILL_QOS_AND_RETAIN == 0)?;
+        require(level == 5 || flags & (USER | PASSWORD) != PASSWORD)
+    }
+
+    /// Appends a packet. Returns `false` if it is too large for the client even without a reason string, or its version has no such packet.
+    pub(crate) fn encode(&self, packet: Packet, output: &mut BytesMut) -> bool {
+        let mut short = packet.clone();
+        let had_reason = match &mut short {
+            Packet::ConnectAck(ack) => ack.reason_string.take().is_some(),
+            Packet::Disconnect(disconnect) => disconnect.reason_string.take().is_some(),
+            Packet::PublishAck(v5::PublishAck { reason_string, .. })
+            | Packet::PublishReceived(v5::PublishAck { reason_string, .. })
+            | Packet::SubscribeAck(v5::SubscribeAck { reason_string, .. }) => {
+                reason_string.take().is_some() && !self.omits_problem_information
+            }
+            _ => false,
+        };
+        if !had_reason || !self.encode_exactly(packet, output) {
+            return self.encode_exactly(short, output);
+        }
+        true
+    }
+
+    /// Like [`Self::encode`], but never omits anything.
+    pub(crate) fn encode_exactly(&self, packet: Packet, output: &mut BytesMut) -> bool {
+        let (start, bytes_max) = (
+            output.len(),
+            self.send_bytes_max
+                .unwrap_or(usize::MAX)
+                .min(ENCODED_BYTES_MAX),
+        );
+        if matches!(&packet, Packet::Publish(it) if it.topic.len() + it.payload.len() + 4 > bytes_max)
+        {
+            return false;
+        }
+        let is_encoded = match self.version {
+            Some(Version::V5) => v5::Codec::default().encode(packet, output).is_ok(),
+            Some(Version::V3) => {
+                downgrade(packet).is_some_and(|it| v3::Codec::default().encode(it, output).is_ok())
+            }
+            None => false,
+        };
+        let fits = is_encoded && output.len() - start <= bytes_max;
+        if !fits {
+            output.truncate(start);
+        }
+        fits
+    }
+}
+
+/// Returns whether no reserved bit is set in an MQTT 3 SUBSCRIBE.
+fn has_valid_v3_options(body: &[u8]) -> bool {
+    let mut rest = body.get(2..).unwrap_or_default();
+    while !rest.is_empty() {
+        match skip_field(rest) {
+            Some([0..=2, tail @ ..]) => rest = tail,
+            _ => return false,
+        }
+    }
+    true
+}
+
+fn check_properties(pairs: &v5::UserProperties) -> Result<()> {
+    if pairs.len() > USER_PROPERTIES_MAX {
+        return Err(MqttError::Quota("user properties in one packet"));
+    }
+    require(
+        pairs
+            .iter()
+            .all(|(name, value)| is_valid_string(name) && is_valid_string(value)),
+    )
+}
+
+fn check(packet: &Packet) -> Result<()> {
+    match packet {
+        Packet::Publish(publish) => check_publish(publish),
+        Packet::Connect(connect) => {
+            require(
+                connect
+                    .username
+                    .iter()
+                    .chain([&connect.client_id])
+                    .all(|it| is_valid_string(it)),
+            )?;
+            if let Some(will) = &connect.last_will {
+                check_publish(&will_packet(will.clone()))?;
+            }
+            check_properties(&connect.user_properties)
+        }
+        Packet::Subscribe(subscribe) => {
+            require(
+                subscribe
+                    .topic_filters
+                    .iter()
+                    .all(|it| is_valid_string(&it.0)),
+            )?;
+            check_properties(&subscribe.user_properties)
+        }
+        Packet::Unsubscribe(unsubscribe) => {
+            require(
+                unsubscribe
+                    .topic_filters
+                    .iter()
+                    .all(|it| is_valid_string(it)),
+            )?;
+            check_properties(&unsubscribe.user_properties)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_publish(publish: &Publish) -> Result<()> {
+    require(is_valid_string(&publish.topic) && (publish.qos != QoS::AtMostOnce || !publish.dup))?;
+    if publish.topic.contains(['+', '#']) {
+        return Err(MqttError::InvalidName);
+    }
+    let Some(properties) = &publish.properties else {
+        return Ok(());
+    };
+    require(
+        properties
+            .content_type
+            .iter()
+            .chain(&properties.response_topic)
+            .all(|it| is_valid_string(it)),
+    )?;
+    if publish.topic.is_empty() && properties.topic_alias.is_none() {
+        return Err(MqttError::Protocol("the message has no topic name"));
+    }
+    if !properties
+        .response_topic
+        .as_deref()
+        .is_none_or(is_valid_name)
+    {
+        return Err(MqttError::Protocol(
+            "the response topic is not a topic name",
+        ));
+    }
+    if !properties.subscription_ids.is_empty() {
+        return Err(MqttError::Protocol(
+            "a client's message has a subscription identifier",
+        ));
+    }
+    check_properties(&properties.user_properties)
+}
+
+/// Returns the PUBLISH that a will stands for.
+pub(crate) fn will_packet(will: v5::LastWill) -> Publish {
+    Publish {
+        dup: false,
+        retain: will.retain,
+        qos: will.qos,
+        topic: will.topic,
+        packet_id: None,
+        payload: will.message,
+        properties: Some(v5::PublishProperties {
+            correlation_data: will.correlation_data,
+            message_expiry_interval: will.message_expiry_interval,
+            content_type: will.content_type,
+            user_properties: will.user_properties,
+            is_utf8_payload: will.is_utf8_payload.unwrap_or(false),
+            response_topic: will.response_topic,
+            ..Default::default()
+        }),
+    }
+}
+
+/// Returns the body of a PUBACK or PUBREC.
+pub(crate) fn publish_ack(packet_id: NonZeroU16, error: Option<&MqttError>) -> v5::PublishAck {
+    use v5::PublishAckReason::{Success, UnspecifiedError};
+    v5::PublishAck {
+        packet_id,
+        reason_code: error.map_or(Success, |it| it.reason(UnspecifiedError)),
+        properties: Vec::new(),
+        reason_string: error.map(|it| it.to_string().into()),
+    }
+}
+
+/// Returns the body of a PUBREL or PUBCOMP.
+pub(crate) fn release_ack(packet_id: NonZeroU16, is_known: bool) -> v5::PublishAck2 {
+    use v5::PublishAck2Reason::{PacketIdNotFound, Success};
+    v5::PublishAck2 {
+        packet_id,
+        reason_code: if is_known { Success } else { PacketIdNotFound },
+        ..Default::default()
+    }
+}
+
+/// Valid inputs for [`fuzz_decoder`].
+pub const FUZZ_SEEDS: &[&[u8]] = &[
+    b"\x10\x15\0\x04MQTT\x05\x06\0\0\0\0\x01c\0\0\x01t\0\x01w",
+    b"\x10\x0f\0\x06MQIsdp\x03\x02\0\0\0\x01c",
+    b"\x32\x0e\0\x01t\0\x01\x07\x26\0\x01k\0\x01vp",
+    b"\x82\x06\0\x01\0\x01#\x01\xc0\0\xe0\0",
+];
+
+/// Decodes `bytes` as the start of a connection, and as what follows a CONNECT of each version. For fuzzing.
+///
+/// # Panics
+/// Panics if a packet's size is wrong, or an accepted message changes when it is encoded and decoded again.
+pub fn fuzz_decoder(bytes: &[u8]) {
+    for version in [None, Some(Version::V3), Some(Version::V5)] {
+        let mut codec = Codec {
+            version,
+            ..Codec::default()
+        };
+        let (mut input, mut left) = (BytesMut::from(bytes), bytes.len());
+        while let Ok(Some((packet, size))) = codec.decode(&mut input) {
+            left -= size;
+            assert_eq!(input.len(), left);
+            let mut encoded = BytesMut::new();
+            if matches!(packet, Packet::Publish(_)) && codec.encode(packet.clone(), &mut encoded) {
+                assert_eq!(
+                    codec.decode(&mut encoded).map(|it| it.map(|it| it.0)),
+                    Ok(Some(packet))
+                );
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4000))]
+
+        #[test]
+        fn survives_mutated_packets(
+            packet in prop::sample::select(FUZZ_SEEDS),
+            changes in prop::collection::vec((any::<prop::sample::Index>(), prop_oneof![0..16_u8, any::<u8>()]), 0..4),
+        ) {
+            let mut bytes = packet.to_vec();
+            for (index, byte) in changes {
+                *index.get_mut(&mut bytes) = byte;
+            }
+            fuzz_decoder(&bytes);
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! The gateway's settings.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+
+use serde::{Deserialize, Serialize};
+use tailwater_feed::{Routes, is_valid_name};
+use tailwater_settings::{Settings, size};
+
+use crate::error::{MqttError, Result};
+
+/// The validated settings.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MqttConfig {
+    pub(crate) routes: String,
+    pub(crate) prefixes: Prefixes,
+    pub(crate) packets_per_s: NonZeroU32,
+    pub(crate) session_expiry_max_s: u32,
+    pub(crate) state_bytes_max: u64,
+}
+
+impl MqttConfig {
+    /// Reads the keys. The error is a message for the user.
+    pub(crate) fn parse(settings: &Settings) -> Result<Self, String> {
+        const HAS_DEFAULT: &str = "the key has a default";
+        let positive = |text: &str| {
+            let number = text.parse::<NonZeroU32>();
+            number.map_err(|_| "expected a positive number".to_owned())
+        };
+        let routes = |text: &str| Routes::parse(text).map(|_| text.to_owned());
+        let expiry = settings.parse("mqtt-session-expiry", positive)?;
+        Ok(Self {
+            routes: settings
+                .parse("services-routes", routes)?
+                .expect(HAS_DEFAULT),
+            prefixes: settings
+                .parse("mqtt-prefixes", Prefixes::parse)?
+                .unwrap_or_default(),
+            packets_per_s: settings
+                .parse("mqtt-rate-limit", positive)?
+                .expect(HAS_DEFAULT),
+            session_expiry_max_s: expiry.map_or(u32::MAX, NonZeroU32::get),
+            state_bytes_max: settings
+                .parse("mqtt-state-memory", size)?
+                .expect(HAS_DEFAULT),
+        })
+    }
+}
+
+/// The value of `--mqtt-prefixes`, by user.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Prefixes(BTreeMap<String, String>);
+
+impl Prefixes {
+    fn parse(text: &str) -> Result<Self, String> {
+        let is_valid = |prefix: &str| {
+            let literal = prefix.replace("%u", "u");
+            prefix.is_empty()
+                || prefix.ends_with('/') && is_valid_name(&literal) && !literal.contains('%')
+        };
+        let mut rules = BTreeMap::new();
+        for rule in text.split(',').map(str::trim) {
+            let parts = rule.split_once('=').filter(|(_, prefix)| is_valid(prefix));
+            let (user, prefix) = parts.ok_or_else(|| {
+                format!("`{rule}` is not USER=PREFIX with a final /, such as *=devices/%u/")
+            })?;
+            if rules
+                .insert(user.trim().to_owned(), prefix.to_owned())
+                .is_some()
+            {
+                return Err(format!("`{user}` has two rules"));
+            }
+        }
+        Ok(Self(rules))
+    }
+
+    /// Returns what all names and filters of a user must begin with. Fails if that could overlap another user's prefix.
+    pub(crate) fn of(&self, user: &str) -> Result<String> {
+        let prefix = self
+            .0
+            .get(user)
+            .or(self.0.get("*"))
+            .map_or("", String::as_str);
+        match prefix.contains("%u") && user.contains(['/', '+', '#']) {
+            true => Err(MqttError::NotAuthorized(
+                "the user name cannot be part of a topic",
+            )),
+            false => Ok(prefix.replace("%u", user)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefixes_of_different_users_cannot_overlap() {
+        let prefixes = Prefixes::parse("backend=,*=devices/%u/").unwrap();
+        assert_eq!(prefixes.of("backend").unwrap(), "");
+        assert_eq!(prefixes.of("a").unwrap(), "devices/a/");
+        assert!(
+            ["a/b", "+", "#"]
+                .iter()
+                .all(|user| prefixes.of(user).is_err())
+        );
+        for invalid in ["*=devices/%u", "*=+/%u/", "*=%c/", "a/", "a=,a=b/"] {
+            assert!(Prefixes::parse(invalid).is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! The start of a connection, from CONNECT to CONNACK.
+
+use std::net::IpAddr;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rmqtt_codec::v5::{Connect, ConnectAck, ConnectAckReason, Packet};
+use tailwater_security::random_bytes;
+use tailwater_service::{ConnectionPermit, limit_key, now_ms};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::inbound::RECEIVE_MAX;
+use super::outbox::Outbox;
+use super::packets::ALIASES_MAX;
+use super::subscriptions::Subscriptions;
+use super::{Connection, Footprint, Peer};
+use crate::access::Device;
+use crate::codec::{PACKET_BYTES_MAX, Version, will_packet};
+use crate::error::{MqttError, Result};
+use crate::gateway::Gateway;
+use crate::mailbox::Mailbox;
+use crate::message::Message;
+use crate::session::{Session, Will};
+use crate::store::session_record;
+use crate::transport::Transport;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const CLIENT_ID_BYTES_MAX: usize = 1024;
+/// The most unacknowledged messages for one client, and of those, the most of shared subscriptions.
+const WINDOW_MAX: u16 = 256;
+const LEASES_MAX: u16 = 16;
+
+/// What a connection starts with.
+pub(super) struct Accepted {
+    pub(super) peer: Peer,
+    pub(super) session: Session,
+    pub(super) subscriptions: Subscriptions,
+    pub(super) is_stored: bool,
+    pub(super) window: usize,
+    pub(super) keep_alive_s: u16,
+}
+
+/// Reads the CONNECT and answers it. Returns the connection if it is accepted.
+pub(super) async fn open(
+    gateway: Arc<Gateway>,
+    mut transport: Transport,
+    address: IpAddr,
+    permit: &ConnectionPermit,
+) -> Option<Box<Connection>> {
+    let (mut outbox, mut footprint) = (Outbox::default(), Footprint::default());
+    let accept = async {
+        let read = timeout(
+            CONNECT_TIMEOUT,
+            read_connect(&mut transport, &mut outbox, &mut footprint, address),
+        );
+        let (connect, bytes) = read.await.map_err(|_| MqttError::KeepAlive)??;
+        let device = Box::pin(authenticate(&gateway, &connect, address, permit)).await?;
+        if let Some(until) = device.charge(bytes, Instant::now()) {
+            sleep_until(until).await;
+        }
+        Box::pin(accept(&gateway, &connect, device, &mut outbox)).await
+    };
+    match accept.await {
+        Ok(accepted) => Some(Box::new(Connection::new(transport, outbox, accepted))),
+        Err(error) => {
+            tracing::debug!(%address, %error, "MQTT connection rejected");
+            _ = outbox.respond(Packet::ConnectAck(Box::new(ConnectAck {
+                reason_code: error.reason(ConnectAckReason::ServerUnavailable),
+                reason_string: Some(error.to_string().into()),
+                ..ConnectAck::default()
+            })));
+            transport.close(outbox.ready).await;
+            None
+        }
+    }
+}
+
+async fn read_connect(
+    transport: &mut Transport,
+    outbox: &mut Outbox,
+    footprint: &mut Footprint,
+    address: IpAddr,
+) -> Result<(Box<Connect>, usize)> {
+    let principal = limit_key(address).to_string();
+    loop {
+        if let Some((Packet::Connect(connect), bytes)) =
+            outbox.codec.decode(&mut transport.input)?
+        {
+            return Ok((connect, bytes));
+        }
+        transport.transfer(&mut outbox.ready, true).await?;
+        footprint.update(&principal, transport.bytes())?;
+    }
+}
+
+async fn authenticate(
+    gateway: &Gateway,
+    connect: &Connect,
+    address: IpAddr,
+    permit: &ConnectionPermit,
+) -> Result<Device> {
+    if connect.auth_method.is_some() {
+        return Err(MqttError::BadAuthenticationMethod);
+    }
+    if connect.auth_data.is_some() {
+        return Err(MqttError::Protocol("the authentication data has no method"));
+    }
+    let (user, password) = (
+        connect.username.as_deref().unwrap_or_default(),
+        connect.password.as_deref().unwrap_or_default(),
+    );
+    let device = gateway.access.authenticate(user, password, address).await?;
+    permit.set_busy(true);
+    permit.assign(&device.caller)?;
+    permit.keep_open();
+    Ok(device)
+}
+
+async fn accept(
+    gateway: &Gateway,
+    connect: &Connect,
+    device: Device,
+    outbox: &mut Outbox,
+) -> Result<Accepted> {
+    let client_id: Arc<str> = match connect.client_id.len() {
+        0 => format!("auto-{:032x}", u128::from_be_bytes(random_bytes())).into(),
+        1..=CLIENT_ID_BYTES_MAX => Arc::from(&*connect.client_id),
+        _ => return Err(MqttError::InvalidClientId),
+    };
+    let will = authorize_will(connect, &client_id, &device)?;
+    let window = connect
+        .receive_max
+        .map_or(u16::MAX, NonZeroU16::get)
+        .min(WINDOW_MAX);
+    let peer = Box::pin(claim(
+        gateway,
+        &client_id,
+        device,
+        Mailbox::new(window.min(LEASES_MAX).into()),
+    ))
+    .await?;
+    let previous = Box::pin(load_session(&peer, connect.clean_start)).await?;
+    let session_present = previous.is_some();
+    let mut session = Session {
+        owner: peer.device.caller.owner().into(),
+        principal: Arc::clone(&peer.principal),
+        expiry_s: connect
+            .session_expiry_interval_secs
+            .min(gateway.environment.config.session_expiry_max_s),
+        disconnected_ms: None,
+        will,
+        ..previous.unwrap_or_default()
+    };
+    let subscriptions = Box::pin(Subscriptions::resume(&peer, &mut session)).await?;
+    let is_stored = session_present || session.is_persistent() || session.will.is_some();
+    if is_stored {
+        subscriptions.checkpoint(&mut session);
+        let record = session_record(&client_id, Some(&session));
+        peer.instance
+            .store
+            .table()
+            .check_session_quota(&peer.principal, &client_id, &record)?;
+        // This delays the next packet or CONNECT.
+        peer.device.charge_session(&record);
+        peer.write_atomically(Vec::new(), Some(record)).await?;
+    }
+    let version = if outbox.codec.version == Some(Version::V5) {
+        "5"
+    } else {
+        "3.1.1"
+    };
+    let kind = if session.is_persistent() {
+        "persistent"
+    } else {
+        "clean"
+    };
+    peer.registration
+        .set_details(format!("MQTT {version}, {kind} session"));
+    outbox.respond(Packet::ConnectAck(Box::new(ConnectAck {
+        session_present,
+        session_expiry_interval_secs: Some(session.expiry_s)
+            .filter(|it| *it != connect.session_expiry_interval_secs),
+        receive_max: RECEIVE_MAX,
+        max_packet_size: Some(PACKET_BYTES_MAX as u32),
+        assigned_client_id: connect.client_id.is_empty().then(|| (&*client_id).into()),
+        topic_alias_max: ALIASES_MAX,
+        ..ConnectAck::default()
+    })))?;
+    Ok(Accepted {
+        peer,
+        session,
+        subscriptions,
+        is_stored,
+        window: window.into(),
+        keep_alive_s: connect.keep_alive,
+    })
+}
+
+fn authorize_will(
+    connect: &Connect,
+    client_id: &Arc<str>,
+    device: &Device,
+) -> Result<Option<Box<Will>>> {
+    let Some(will) = &connect.last_will else {
+        return Ok(None);
+    };
+    let mut message = Message::from_packet(will_packet(will.clone()), client_id, 0);
+    message.topic = device.authorize_publish(&message.name)?;
+    Ok(Some(Box::new(Will {
+        message,
+        delay_s: will.will_delay_interval_sec.unwrap_or(0),
+    })))
+}
+
+async fn claim(
+    gateway: &Gateway,
+    client_id: &Arc<str>,
+    device: Device,
+    mailbox: Arc<Mailbox>,
+) -> Result<Peer> {
+    let (instance, caller) = (gateway.instance().await?, &device.caller);
+    let claim = instance
+        .store
+        .claim(client_id, Some((caller.owner(), &mailbox)))
+        .await;
+    if let Err(MqttError::NotAuthorized(_)) = claim {
+        caller.audit_denial("Connect", "MqttClientId", client_id);
+    }
+    Ok(Peer {
+        claim: claim?,
+        registration: gateway.environment.context.register_client(
+            caller.name(),
+            caller.address(),
+            client_id,
+        ),
+        principal: caller.principal().into(),
+        instance,
+        device,
+        mailbox,
+    })
+}
+
+/// Returns the stored session, unless it has expired or is discarded. First publishes a will that is due.
+async fn load_session(peer: &Peer, discards: bool) -> Result<Option<Session>> {
+    let stored = peer.instance.store.table().session(peer.claim.name())?;
+    let Some(mut session) = stored else {
+        return Ok(None);
+    };
+    if discards {
+        session.expiry_s = 0;
+    }
+    session.disconnected_ms.get_or_insert(now_ms());
+    match !session.is_persistent() || session.is_due(now_ms()) {
+        true => peer.instance.settle(&peer.claim, session).await,
+        false => Ok(Some(session)),
+    }
+}

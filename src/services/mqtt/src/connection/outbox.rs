@@ -1,0 +1,66 @@
+//! The packets that a connection has yet to send.
+
+use bytes::BytesMut;
+use rmqtt_codec::v5::Packet;
+
+use crate::codec::Codec;
+use crate::error::{MqttError, Result};
+
+/// No further messages are added beyond this size.
+const MESSAGES_BYTES: usize = 64 << 10;
+
+/// Encoded packets. Those that depend on a change to a persistent session are held until it is stored.
+#[derive(Default)]
+pub(super) struct Outbox {
+    pub(super) codec: Codec,
+    pub(super) ready: BytesMut,
+    held: BytesMut,
+    /// The start of `held` that waits for the current write.
+    storing_bytes: usize,
+}
+
+impl Outbox {
+    pub(super) fn bytes(&self) -> usize {
+        self.ready.len() + self.held.len()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes() >= MESSAGES_BYTES
+    }
+
+    /// Returns whether packets wait for the session to be stored.
+    pub(super) fn is_holding(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Adds a response. Fails if it cannot be sent to this client.
+    pub(super) fn respond(&mut self, packet: Packet) -> Result<()> {
+        self.codec
+            .encode(packet, &mut self.ready)
+            .then_some(())
+            .ok_or(MqttError::TooLarge)
+    }
+
+    /// Adds a PUBLISH or PUBREL behind the earlier ones. Returns `false` if it is too large for the client.
+    pub(super) fn push(&mut self, packet: Packet, needs_store: bool) -> bool {
+        let buffer = if needs_store || self.is_holding() {
+            &mut self.held
+        } else {
+            &mut self.ready
+        };
+        self.codec.encode_exactly(packet, buffer)
+    }
+
+    /// Notes that the session is being stored as it is now.
+    pub(super) fn begin_store(&mut self) {
+        self.storing_bytes = self.held.len();
+    }
+
+    /// Releases the packets from before [`Self::begin_store`].
+    pub(super) fn finish_store(&mut self) {
+        let later = BytesMut::from(&self.held[self.storing_bytes..]);
+        self.ready
+            .extend_from_slice(&self.held[..self.storing_bytes]);
+        (self.held, self.storing_bytes) = (later, 0);
+    }
+}

@@ -1,0 +1,347 @@
+//! The choice of the next messages for a client. It does no I/O, and asks its caller for the pages that are not in memory.
+
+use std::num::NonZeroU16;
+use std::sync::Arc;
+
+use rmqtt_codec::types::QoS;
+use rmqtt_codec::v5::Packet;
+use tailwater_feed::matches;
+use tailwater_service::lock;
+
+use super::Peer;
+use super::outbox::Outbox;
+use super::subscriptions::Subscriptions;
+use crate::codec::release_ack;
+use crate::delivery::{Lease, Listener, Page};
+use crate::message::Message;
+use crate::session::{Delivery, InFlight, Location, SendOptions, Session};
+
+/// The comparisons of a name with a filter after which other connections get a turn.
+const WORK_MAX: usize = 4096;
+/// The [`Session::in_flight_bytes`] at which new messages wait, which keeps the session's record small.
+const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
+
+/// The reason why a [`Sender`] has stopped.
+pub(super) enum Pause {
+    /// There is nothing to send, or the client cannot take more.
+    Idle,
+    /// There may be more.
+    Yield,
+    /// The page with this record is needed. The number is an index of [`Session::topics`].
+    Load(usize, Location),
+}
+
+/// The part of the outgoing state that is not stored.
+pub(super) struct Window {
+    /// The client's Receive Maximum, or less.
+    pub(super) size: usize,
+    /// The unacknowledged messages of shared subscriptions.
+    pub(super) leases: Vec<(NonZeroU16, Lease)>,
+    /// The source whose turn it is: a topic, or after them the shared subscriptions.
+    pub(super) turn: usize,
+}
+
+/// One round of filling the outbox.
+pub(super) struct Sender<'a> {
+    pub(super) peer: &'a Peer,
+    pub(super) subscriptions: &'a Subscriptions,
+    pub(super) session: &'a mut Session,
+    pub(super) window: &'a mut Window,
+    pub(super) outbox: &'a mut Outbox,
+    /// The result of the last [`Pause::Load`], which the cache may have evicted already.
+    pub(super) loaded: Option<(usize, Arc<Page>)>,
+    pub(super) now_ms: u64,
+    pub(super) work: usize,
+    /// [`Session::in_flight_bytes`], once the unfinished exchanges are repeated.
+    pub(super) in_flight_bytes: usize,
+}
+
+impl Sender<'_> {
+    /// Adds packets until it has to pause.
+    pub(super) fn run(mut self) -> Result<(), Pause> {
+        self.resend()?;
+        self.in_flight_bytes = self.session.in_flight_bytes();
+        let (sources, mut empty) = (self.session.topics.len() + 1, 0);
+        while empty < sources {
+            self.check_room_for_new()?;
+            let turn = self.window.turn % sources;
+            let has_progressed = match self.subscriptions.listener(turn) {
+                Some(listener) => self.send_backlog(turn, listener)? || self.send_retained(turn),
+                None => self.send_shared(),
+            };
+            (self.window.turn, empty) = (turn + 1, if has_progressed { 0 } else { empty + 1 });
+            self.work += 1;
+        }
+        Ok(())
+    }
+
+    fn check_room_for_new(&self) -> Result<(), Pause> {
+        if self.in_flight_bytes >= IN_FLIGHT_BYTES_MAX {
+            return Err(Pause::Idle);
+        }
+        self.check_room(self.session.in_flight.len())
+    }
+
+    fn check_room(&self, in_flight: usize) -> Result<(), Pause> {
+        if self.outbox.is_full() || in_flight + self.window.leases.len() >= self.window.size {
+            return Err(Pause::Idle);
+        }
+        if self.work >= WORK_MAX {
+            Err(Pause::Yield)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn page(
+        &self,
+        topic: usize,
+        listener: &Listener,
+        location: Location,
+    ) -> Result<Arc<Page>, Pause> {
+        match &self.loaded {
+            Some((index, page)) if *index == topic && page.contains(location) => {
+                Ok(Arc::clone(page))
+            }
+            _ => listener
+                .hub
+                .cached(location)
+                .ok_or(Pause::Load(topic, location)),
+        }
+    }
+
+    /// Repeats the unfinished exchanges of the previous connection (section 4.4).
+    fn resend(&mut self) -> Result<(), Pause> {
+        for released in self
+            .session
+            .in_flight
+            .iter_mut()
+            .filter(|it| !it.is_sent && it.delivery.is_none())
+        {
+            released.is_sent = true;
+            self.outbox.push(
+                Packet::PublishRelease(release_ack(released.id, true)),
+                false,
+            );
+        }
+        while let Some(index) = self.session.in_flight.iter().position(|it| !it.is_sent) {
+            self.check_room(
+                self.session
+                    .in_flight
+                    .iter()
+                    .filter(|it| it.is_sent)
+                    .count(),
+            )?;
+            let InFlight { id, delivery, .. } = &self.session.in_flight[index];
+            let (id, delivery) = (*id, delivery.clone().expect("the releases are sent"));
+            let message = self
+                .find(&delivery)?
+                .filter(|it| self.peer.device.authorize_read(&it.name).is_ok());
+            if message.is_some_and(|it| self.push(&it, &delivery.options, Some(id), true, false)) {
+                self.session.in_flight[index].is_sent = true;
+            } else if !self.session.complete(id, Some(1)) {
+                // The client may have the message, and would then discard the next with this ID.
+                self.session.release(id);
+                self.outbox
+                    .push(Packet::PublishRelease(release_ack(id, true)), true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a message that was sent before, unless it has been deleted.
+    fn find(&self, delivery: &Delivery) -> Result<Option<Message>, Pause> {
+        let Delivery {
+            topic,
+            topic_id,
+            location,
+            ..
+        } = *delivery;
+        let retained = delivery
+            .retained_name
+            .as_ref()
+            .and_then(|name| self.peer.instance.store.table().retained(name));
+        if let Some(retained) =
+            retained.filter(|it| (it.topic_id, it.location) == (topic_id, location))
+        {
+            return Ok(Some(retained.message.clone()));
+        }
+        if let Some(listener) = self
+            .subscriptions
+            .listener(topic)
+            .filter(|it| it.hub.topic_id == topic_id)
+            && let [(_, message)] = self
+                .page(topic, listener, location)?
+                .messages(location.offset..location.offset + 1)
+        {
+            return Ok(Some(message.clone()));
+        }
+        self.peer.report_gap(&self.session.topics[topic].topic);
+        Ok(None)
+    }
+
+    /// Reads on in the backlog, up to the next retained messages. Returns `false` if there is nothing before them.
+    fn send_backlog(&mut self, topic: usize, listener: &Listener) -> Result<bool, Pause> {
+        let limit = self.session.topics[topic].scans.front().map(|it| &it.at);
+        let Some((partition, offsets)) = listener.first(limit) else {
+            return Ok(false);
+        };
+        let page = self.page(
+            topic,
+            listener,
+            Location {
+                partition,
+                offset: offsets.start,
+            },
+        )?;
+        if page.is_deleted {
+            self.peer.report_gap(&listener.hub.topic);
+        }
+        let mut next_offset = offsets.end.min(page.offsets.end);
+        for (offset, message) in page.messages(offsets) {
+            if self.check_room_for_new().is_err() {
+                next_offset = *offset;
+                break;
+            }
+            self.work += 1 + self.session.subscriptions.len();
+            let location = Location {
+                partition,
+                offset: *offset,
+            };
+            // This hub may be behind the previous connection's, which may also have sent QoS 0 without storing that.
+            if !location.is_before(&self.session.topics[topic].cursor)
+                && let Some(options) =
+                    self.session
+                        .select(topic, location, message, self.is_own(message))
+                && (options.qos > 0 || !location.is_before(&listener.attached_at))
+            {
+                self.send(
+                    message,
+                    Delivery {
+                        topic,
+                        topic_id: listener.hub.topic_id,
+                        location,
+                        retained_name: None,
+                        options,
+                    },
+                );
+            }
+        }
+        listener.advance(partition, next_offset);
+        Ok(true)
+    }
+
+    fn is_own(&self, message: &Message) -> bool {
+        message.client_id == *self.peer.claim.name()
+    }
+
+    /// Considers the next retained message of a topic's first scan. Returns `false` if there is no scan.
+    fn send_retained(&mut self, topic: usize) -> bool {
+        let (progress, instance) = (&mut self.session.topics[topic], &self.peer.instance);
+        let Some(scan) = progress.scans.front_mut() else {
+            return false;
+        };
+        let next = instance
+            .store
+            .table()
+            .next_retained(scan.filter.pattern(), scan.after.as_deref());
+        let Some((name, retained)) = next else {
+            progress.scans.pop_front();
+            return true;
+        };
+        scan.after = Some(Arc::clone(&name));
+        let (message, filter) = (&retained.message, scan.filter.clone());
+        let arrives_later =
+            retained.topic_id == progress.topic_id && !retained.location.is_before(&scan.at);
+        if message.topic == progress.topic
+            && !arrives_later
+            && !message.has_expired(self.now_ms)
+            && matches(filter.pattern(), &name)
+            && let Some(subscription) = self.session.subscription(&filter)
+            && !(subscription.no_local && self.is_own(message))
+        {
+            let options = SendOptions {
+                retain: true,
+                ..subscription.options_for(message)
+            };
+            self.send(
+                message,
+                Delivery {
+                    topic,
+                    topic_id: retained.topic_id,
+                    location: retained.location,
+                    retained_name: Some(name),
+                    options,
+                },
+            );
+        }
+        true
+    }
+
+    /// Sends the next message of a shared subscription. Returns `false` if there is none.
+    fn send_shared(&mut self) -> bool {
+        let next = lock(&self.peer.mailbox.leases).pop_front();
+        let Some(lease) = next else { return false };
+        if let Some(options) = self
+            .session
+            .subscription(&lease.filter)
+            .map(|it| it.options_for(&lease.message))
+        {
+            let id = self.next_packet_id(&options);
+            match (self.push(&lease.message, &options, id, false, false), id) {
+                (true, Some(id)) => self.window.leases.push((id, lease)),
+                _ => lease.accept(),
+            }
+        }
+        true
+    }
+
+    fn next_packet_id(&mut self, options: &SendOptions) -> Option<NonZeroU16> {
+        let is_leased = |id| self.window.leases.iter().any(|it| it.0 == id);
+        (options.qos > 0).then(|| self.session.next_packet_id(is_leased))
+    }
+
+    fn send(&mut self, message: &Message, delivery: Delivery) {
+        let id = self.next_packet_id(&delivery.options);
+        let needs_store = id.is_some() && self.session.is_persistent();
+        if self.push(message, &delivery.options, id, false, needs_store)
+            && let Some(id) = id
+        {
+            self.in_flight_bytes += delivery.bytes();
+            self.session.in_flight.push_back(InFlight {
+                id,
+                delivery: Some(delivery),
+                is_sent: true,
+            });
+        }
+    }
+
+    /// Adds a PUBLISH. Returns `false` if it is too large for the client, or has expired before its first attempt.
+    fn push(
+        &mut self,
+        message: &Message,
+        options: &SendOptions,
+        id: Option<NonZeroU16>,
+        is_repeat: bool,
+        needs_store: bool,
+    ) -> bool {
+        let mut packet = Box::new(message.to_packet(options.subscription_ids.clone(), self.now_ms));
+        (packet.dup, packet.retain, packet.packet_id) = (is_repeat, options.retain, id);
+        packet.qos = QoS::try_from(options.qos).unwrap_or(QoS::ExactlyOnce);
+        let is_added = (is_repeat || !message.has_expired(self.now_ms))
+            && self.outbox.push(Packet::Publish(packet), needs_store);
+        match is_added {
+            true => self.peer.registration.count_out(1),
+            false => {
+                _ = self
+                    .peer
+                    .instance
+                    .environment
+                    .metrics
+                    .dropped_messages
+                    .inc()
+            }
+        }
+        is_added
+    }
+}

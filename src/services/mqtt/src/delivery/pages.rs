@@ -1,0 +1,67 @@
+//! The cache of a topic's messages.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::message::Message;
+use crate::session::Location;
+
+/// The approximate memory of an empty page.
+const PAGE_BYTES: usize = 256;
+
+/// All messages in a range of one partition's offsets.
+pub(crate) struct Page {
+    pub(crate) partition: usize,
+    pub(crate) offsets: Range<i64>,
+    pub(super) messages: Vec<(i64, Message)>,
+    /// Whether the range is before the start of the log.
+    pub(crate) is_deleted: bool,
+}
+
+impl Page {
+    pub(crate) fn contains(&self, location: Location) -> bool {
+        self.partition == location.partition && self.offsets.contains(&location.offset)
+    }
+
+    /// Returns the messages in a range, with their offsets.
+    pub(crate) fn messages(&self, offsets: Range<i64>) -> &[(i64, Message)] {
+        let index = |offset| self.messages.partition_point(|it| it.0 < offset);
+        &self.messages[index(offsets.start)..index(offsets.end)]
+    }
+}
+
+/// A partition, and the end and the start of a page.
+type PageKey = (usize, i64, i64);
+
+/// Pages, of which the oldest are evicted first.
+#[derive(Default)]
+pub(super) struct PageCache {
+    pages: BTreeMap<PageKey, Arc<Page>>,
+    sizes: VecDeque<(PageKey, usize)>,
+    bytes: usize,
+}
+
+impl PageCache {
+    pub(super) fn get(&self, location: Location) -> Option<Arc<Page>> {
+        let (_, page) = self
+            .pages
+            .range((location.partition, location.offset + 1, i64::MIN)..)
+            .next()?;
+        page.contains(location).then(|| Arc::clone(page))
+    }
+
+    pub(super) fn insert(&mut self, page: Arc<Page>, bytes_max: usize) {
+        let bytes = PAGE_BYTES + page.messages.iter().map(|it| it.1.bytes()).sum::<usize>();
+        self.bytes += bytes;
+        while self.bytes > bytes_max
+            && let Some((key, bytes)) = self.sizes.pop_front()
+        {
+            self.pages.remove(&key);
+            self.bytes -= bytes;
+        }
+        let key = (page.partition, page.offsets.end, page.offsets.start);
+        self.sizes.push_back((key, bytes));
+        self.pages.insert(key, page);
+    }
+}

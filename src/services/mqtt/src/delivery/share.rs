@@ -1,0 +1,392 @@
+//! Shared subscriptions (MQTT 5, section 4.8.2), each of which is a share group.
+//!
+//! An instance has one consumer for each group and topic. It accepts the records that do not match the filter, and lends
+//! the others to its members in turn.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tailwater_client::{
+    AcknowledgeType, Committed, ConfigChange, ConfigResource, ErrorCode, ShareConsumer,
+    ShareRecord, Tokio,
+};
+use tailwater_feed::{describe, matches};
+use tailwater_service::lock;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::{MqttError, Result};
+use crate::gateway::Environment;
+use crate::instance::Instance;
+use crate::mailbox::Mailbox;
+use crate::message::Message;
+use crate::session::Filter;
+use crate::store::{Claim, SHARE_BYTES, Share, StateKey, share_name};
+
+/// With `earliest`, a topic that is recreated or routed later loses nothing.
+const GROUP_CONFIGS: [(&str, &str); 2] = [
+    ("share.auto.offset.reset", "earliest"),
+    ("share.isolation.level", "read_committed"),
+];
+/// The default of `share.delivery.count.limit`.
+const DELIVERY_LIMIT: i16 = 5;
+const POLL_WAIT: Duration = Duration::from_millis(100);
+const POLL_RECORDS_MAX: usize = 1000;
+const POLL_BYTES: usize = 8 << 20;
+/// The time for which polls may fail before the members are disconnected.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Starts a shared subscription at the end of its topics, unless a session has it. The caller must keep the claim until it
+/// has stored its own subscription.
+pub(crate) async fn open_share(
+    instance: &Instance,
+    filter: &Filter,
+    principal: &Arc<str>,
+) -> Result<Arc<Claim>> {
+    let (store, group) = (&instance.store, filter.group_id());
+    let claim = store.claim(&share_name(&group), None).await?;
+    let existing = store.table().share(claim.name());
+    match existing {
+        Some((_, true)) => return Ok(claim),
+        Some(_) => {}
+        None => store.table().check_quota(principal, SHARE_BYTES)?,
+    }
+    let (mut starts, mut offsets) = (BTreeMap::new(), Committed::new());
+    for topic in instance.environment.routes.topics_of(filter.pattern()) {
+        let hub = instance.hubs.get(&topic).await?;
+        let ends = hub.high_watermarks().await?;
+        offsets.extend(
+            (0..)
+                .zip(&ends.0)
+                .map(|(partition, end)| ((Arc::clone(&topic), partition), *end)),
+        );
+        starts.insert(hub.topic_id, ends);
+    }
+    let share = Share {
+        group,
+        starts,
+        principal: Arc::clone(principal),
+    };
+    // This comes first, so that the janitor cleans up after a failure.
+    store
+        .apply(StateKey::Share(Arc::clone(claim.name())).with(&share))
+        .await?;
+    let mut client = instance.environment.connect().await?;
+    let changes =
+        GROUP_CONFIGS.map(|(key, value)| ConfigChange::Set(key.to_owned(), value.to_owned()));
+    Box::pin(client.alter_resource_configs(
+        &ConfigResource::Group(share.group.to_string()),
+        &changes,
+        false,
+    ))
+    .await?;
+    // This only saves reading: the consumers skip what is before the start.
+    match Box::pin(client.reset_share_offsets(&share.group, &offsets)).await {
+        Err(error) if error.error_code() != Some(ErrorCode::NonEmptyGroup) => Err(error.into()),
+        _ => Ok(claim),
+    }
+}
+
+/// Deletes a shared subscription's group, unless a session has it.
+pub(crate) async fn delete_share(instance: &Instance, claim: &Claim) -> Result<()> {
+    let found = instance.store.table().share(claim.name());
+    let Some((share, false)) = found else {
+        return Ok(());
+    };
+    let mut client = instance.environment.connect().await?;
+    match client.delete_group(&share.group).await {
+        Err(error) if error.error_code() != Some(ErrorCode::GroupIdNotFound) => {
+            return Err(error.into());
+        }
+        _ => {}
+    }
+    let changes = GROUP_CONFIGS.map(|(key, _)| ConfigChange::Reset(key.to_owned()));
+    client
+        .alter_resource_configs(
+            &ConfigResource::Group(share.group.to_string()),
+            &changes,
+            false,
+        )
+        .await?;
+    instance
+        .store
+        .apply(StateKey::Share(Arc::clone(claim.name())).tombstone())
+        .await
+}
+
+/// The number of a held record, and whether it was delivered.
+type Settlement = (u64, bool);
+
+/// A message that one member has. If it is dropped without [`Lease::accept`], it goes to the next.
+pub(crate) struct Lease {
+    pub(crate) filter: Filter,
+    pub(crate) message: Arc<Message>,
+    settlement: Settlement,
+    worker: mpsc::UnboundedSender<Settlement>,
+    credit: Option<OwnedSemaphorePermit>,
+}
+
+impl Lease {
+    pub(crate) fn accept(mut self) {
+        self.settlement.1 = true;
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        drop(self.credit.take());
+        _ = self.worker.send(self.settlement);
+    }
+}
+
+/// The connections of this instance that have a shared subscription.
+struct Members {
+    share: Arc<Share>,
+    /// In the order of their turns.
+    mailboxes: Mutex<VecDeque<Arc<Mailbox>>>,
+}
+
+/// A connection's place among the members, until it is dropped.
+pub(crate) struct Membership {
+    members: Arc<Members>,
+    mailbox: Arc<Mailbox>,
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        lock(&self.members.mailboxes).retain(|it| !Arc::ptr_eq(it, &self.mailbox));
+    }
+}
+
+/// The shared subscriptions that have consumers on this instance.
+#[derive(Default)]
+pub(crate) struct ShareWorkers(Mutex<HashMap<Filter, Weak<Members>>>);
+
+impl ShareWorkers {
+    /// Adds a connection to a stored shared subscription, and starts its consumers if it is the first.
+    pub(crate) fn join(
+        &self,
+        instance: &Instance,
+        filter: &Filter,
+        mailbox: &Arc<Mailbox>,
+    ) -> Result<Membership> {
+        let found = instance
+            .store
+            .table()
+            .share(&share_name(&filter.group_id()));
+        let (share, _) =
+            found.ok_or_else(|| MqttError::unavailable("the shared subscription is not stored"))?;
+        let mut all = lock(&self.0);
+        let running = all
+            .get(filter)
+            .and_then(Weak::upgrade)
+            .filter(|it| Arc::ptr_eq(&it.share, &share));
+        let members = running.unwrap_or_else(|| {
+            let members = Arc::new(Members {
+                share,
+                mailboxes: Mutex::default(),
+            });
+            all.retain(|_, it| it.strong_count() > 0);
+            all.insert(filter.clone(), Arc::downgrade(&members));
+            for topic in instance.environment.routes.topics_of(filter.pattern()) {
+                tokio::spawn(Box::pin(
+                    Worker::new(&instance.environment, filter, topic, &members).run(),
+                ));
+            }
+            members
+        });
+        lock(&members.mailboxes).push_back(Arc::clone(mailbox));
+        Ok(Membership {
+            members,
+            mailbox: Arc::clone(mailbox),
+        })
+    }
+}
+
+/// The task of one consumer. It ends when no connection is a member or has a lease.
+struct Worker {
+    environment: Arc<Environment>,
+    filter: Filter,
+    topic: Arc<str>,
+    share: Arc<Share>,
+    members: Weak<Members>,
+    /// The acquired records by their numbers, and those of them that no member has.
+    held: BTreeMap<u64, (ShareRecord, Arc<Message>)>,
+    waiting: VecDeque<u64>,
+    last_number: u64,
+    /// Has at most one entry for each lease.
+    settlements: (
+        mpsc::UnboundedSender<Settlement>,
+        mpsc::UnboundedReceiver<Settlement>,
+    ),
+}
+
+impl Worker {
+    fn new(
+        environment: &Arc<Environment>,
+        filter: &Filter,
+        topic: Arc<str>,
+        members: &Arc<Members>,
+    ) -> Self {
+        Self {
+            environment: Arc::clone(environment),
+            filter: filter.clone(),
+            topic,
+            share: Arc::clone(&members.share),
+            members: Arc::downgrade(members),
+            held: BTreeMap::new(),
+            waiting: VecDeque::new(),
+            last_number: 0,
+            settlements: mpsc::unbounded_channel(),
+        }
+    }
+
+    async fn run(mut self) {
+        while let Err(error) = Box::pin(self.consume()).await {
+            tracing::warn!(group = &*self.share.group, %error, "cannot read an MQTT shared subscription");
+            match self.members.upgrade() {
+                Some(members) => lock(&members.mailboxes)
+                    .iter()
+                    .for_each(|it| it.close(&error)),
+                None => return,
+            }
+            (self.held, self.waiting) = Default::default();
+            sleep(tailwater_feed::RETRY_PAUSE).await;
+        }
+    }
+
+    async fn consume(&mut self) -> Result<()> {
+        let mut client = self.environment.connect().await?;
+        let topic_id = describe(&mut client, &self.topic).await?.id;
+        let mut consumer = ShareConsumer::new(client, &self.share.group, &[&self.topic]);
+        consumer.read_whole_topic(topic_id);
+        consumer.poll_bytes_max = POLL_BYTES;
+        let (mut renewed, mut succeeded, mut skipped) = (Instant::now(), Instant::now(), 0_usize);
+        while self.members.strong_count() > 0 || self.held.len() > self.waiting.len() {
+            // The more records the filter skips, the more are acquired for each free place.
+            let credit = self.lend();
+            let wanted = if credit == 0 {
+                0
+            } else {
+                (credit + 2 * skipped).min(POLL_RECORDS_MAX)
+            };
+            match consumer.poll_once(wanted, POLL_WAIT).await {
+                Ok(records) => {
+                    (succeeded, skipped) = (
+                        Instant::now(),
+                        self.hold(&mut consumer, topic_id.as_u128(), records),
+                    )
+                }
+                Err(error) if error.is_unauthorized() || succeeded.elapsed() > FAILURE_TIMEOUT => {
+                    return Err(error.into());
+                }
+                Err(_) => sleep(POLL_WAIT).await,
+            }
+            if renewed.elapsed() > consumer.lock_duration() / 3 {
+                renewed = Instant::now();
+                self.held
+                    .values()
+                    .for_each(|(record, _)| consumer.acknowledge(record, AcknowledgeType::Renew));
+            }
+            let is_blocked = self.lend() == 0;
+            self.settle(&mut consumer, is_blocked).await;
+        }
+        if self
+            .held
+            .values()
+            .any(|(record, _)| record.delivery_count >= DELIVERY_LIMIT)
+        {
+            self.environment.metrics.gaps.inc();
+            tracing::warn!(
+                group = &*self.share.group,
+                "unacknowledged MQTT messages have reached the default delivery limit"
+            );
+        }
+        // The broker releases the records in any case.
+        _ = consumer.close().await;
+        Ok(())
+    }
+
+    /// Keeps the records that belong to the subscription, and accepts and counts the others.
+    fn hold(
+        &mut self,
+        consumer: &mut ShareConsumer<Tokio>,
+        topic_id: u128,
+        records: Vec<ShareRecord>,
+    ) -> usize {
+        let (start, mut skipped) = (self.share.starts.get(&topic_id), 0);
+        for mut acquired in records {
+            let message =
+                Message::from_record(&self.environment.routes, &self.topic, &acquired.record);
+            let is_old =
+                start.is_some_and(|it| acquired.record.offset < it.of(acquired.partition as usize));
+            if is_old || !matches(self.filter.pattern(), &message.name) {
+                consumer.acknowledge(&acquired, AcknowledgeType::Accept);
+                skipped += 1;
+                continue;
+            }
+            (acquired.record.value, self.last_number) = (None, self.last_number + 1);
+            self.held
+                .insert(self.last_number, (acquired, Arc::new(message)));
+            self.waiting.push_back(self.last_number);
+        }
+        skipped
+    }
+
+    /// Gives the waiting records to the members in turn, and returns how many more they can take.
+    fn lend(&mut self) -> usize {
+        let Some(members) = self.members.upgrade() else {
+            return 0;
+        };
+        let (mut mailboxes, mut full) = (lock(&members.mailboxes), 0);
+        while let Some(&number) = self.waiting.front() {
+            if full == mailboxes.len() {
+                return 0;
+            }
+            full += 1;
+            if let Ok(credit) = Arc::clone(&mailboxes[0].credit).try_acquire_owned() {
+                lock(&mailboxes[0].leases).push_back(Lease {
+                    filter: self.filter.clone(),
+                    message: Arc::clone(&self.held[&number].1),
+                    settlement: (number, false),
+                    worker: self.settlements.0.clone(),
+                    credit: Some(credit),
+                });
+                mailboxes[0].changed.notify_one();
+                self.waiting.pop_front();
+                full = 0;
+            }
+            mailboxes.rotate_left(1);
+        }
+        mailboxes
+            .iter()
+            .map(|it| it.credit.available_permits())
+            .sum()
+    }
+
+    /// Commits what the members have settled, and forgets the records that the broker will deliver again.
+    async fn settle(&mut self, consumer: &mut ShareConsumer<Tokio>, waits: bool) {
+        let receiver = &mut self.settlements.1;
+        let first = match waits {
+            true => timeout(POLL_WAIT, receiver.recv()).await.ok().flatten(),
+            false => None,
+        };
+        for (number, is_delivered) in first
+            .into_iter()
+            .chain(std::iter::from_fn(|| receiver.try_recv().ok()))
+        {
+            if !is_delivered {
+                self.waiting.push_back(number);
+            } else if let Some((record, _)) = self.held.remove(&number) {
+                consumer.acknowledge(&record, AcknowledgeType::Accept);
+            }
+        }
+        if let Err(error) = Box::pin(consumer.commit()).await {
+            tracing::debug!(group = &*self.share.group, %error, "cannot acknowledge records");
+        }
+        self.held
+            .retain(|_, (record, _)| !consumer.is_lock_lost(record));
+        self.waiting.retain(|number| self.held.contains_key(number));
+    }
+}

@@ -1,0 +1,127 @@
+//! Errors and their MQTT reason codes.
+
+use std::sync::Arc;
+
+use tailwater_client::{Error, ErrorCode};
+use tailwater_feed::FeedError;
+use tailwater_service::ServiceError;
+
+pub(crate) type Result<T, E = MqttError> = std::result::Result<T, E>;
+
+/// The reason why a request fails or a connection ends. Its text is the Reason String of MQTT 5.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MqttError {
+    #[error("malformed packet")]
+    Malformed,
+    #[error("protocol error: {0}")]
+    Protocol(&'static str),
+    #[error("unsupported protocol version")]
+    UnsupportedVersion,
+    #[error("the client ID is too long, or empty without a clean start")]
+    InvalidClientId,
+    #[error("authentication failed: invalid credentials")]
+    BadCredentials,
+    #[error("authentication methods are not supported: use a user name and password")]
+    BadAuthenticationMethod,
+    #[error("not authorized: {0}")]
+    NotAuthorized(&'static str),
+    #[error("the topic name is invalid or has no route")]
+    InvalidName,
+    #[error("the topic filter is invalid or has no route")]
+    InvalidFilter,
+    #[error("the topic alias exceeds the Topic Alias Maximum")]
+    InvalidAlias,
+    #[error("the packet exceeds the Maximum Packet Size")]
+    TooLarge,
+    #[error("the unacknowledged messages exceed the Receive Maximum")]
+    ReceiveMaximum,
+    #[error("the limit of {0} is reached")]
+    Quota(&'static str),
+    /// Nothing was written, and a retry would fail too.
+    #[error("rejected by the broker: {0}")]
+    Rejected(Arc<str>),
+    /// The outcome of a write is unknown.
+    #[error("unavailable: {0}")]
+    Unavailable(Arc<str>),
+    #[error("another connection has taken over the session")]
+    TakenOver,
+    #[error("no packet arrived within the keep alive time")]
+    KeepAlive,
+    #[error("the gateway is shutting down")]
+    ShuttingDown,
+    #[error("the connection was lost")]
+    ConnectionLost,
+}
+
+impl MqttError {
+    pub(crate) fn unavailable(reason: impl ToString) -> Self {
+        Self::Unavailable(reason.to_string().into())
+    }
+
+    /// Returns the reason code (MQTT 5, section 2.4), or `fallback` if the packet cannot have it.
+    pub(crate) fn reason<T: TryFrom<u8>>(&self, fallback: T) -> T {
+        let code = match self {
+            Self::ConnectionLost => 0x80,
+            Self::Malformed => 0x81,
+            Self::Protocol(_) => 0x82,
+            Self::Rejected(_) => 0x83,
+            Self::UnsupportedVersion => 0x84,
+            Self::InvalidClientId => 0x85,
+            Self::BadCredentials => 0x86,
+            Self::NotAuthorized(_) => 0x87,
+            Self::Unavailable(_) => 0x88,
+            Self::ShuttingDown => 0x8b,
+            Self::BadAuthenticationMethod => 0x8c,
+            Self::KeepAlive => 0x8d,
+            Self::TakenOver => 0x8e,
+            Self::InvalidFilter => 0x8f,
+            Self::InvalidName => 0x90,
+            Self::ReceiveMaximum => 0x93,
+            Self::InvalidAlias => 0x94,
+            Self::TooLarge => 0x95,
+            Self::Quota(_) => 0x97,
+        };
+        T::try_from(code).unwrap_or(fallback)
+    }
+}
+
+impl From<Error> for MqttError {
+    fn from(error: Error) -> Self {
+        let is_rejection = matches!(
+            error.error_code(),
+            Some(
+                ErrorCode::InvalidRecord
+                    | ErrorCode::InvalidTimestamp
+                    | ErrorCode::MessageTooLarge
+                    | ErrorCode::RecordListTooLarge
+                    | ErrorCode::TopicAuthorizationFailed
+                    | ErrorCode::GroupAuthorizationFailed
+            )
+        );
+        match is_rejection && !matches!(error, Error::DeliveryTimedOut { .. }) {
+            true => Self::Rejected(error.to_string().into()),
+            false => Self::unavailable(error),
+        }
+    }
+}
+
+/// For the gateway's own requests.
+impl From<FeedError> for MqttError {
+    fn from(error: FeedError) -> Self {
+        match error {
+            FeedError::Kafka(error) => (*error).into(),
+            error => Self::unavailable(error),
+        }
+    }
+}
+
+/// For requests with a device's credentials.
+impl From<ServiceError> for MqttError {
+    fn from(error: ServiceError) -> Self {
+        match error {
+            ServiceError::Unauthenticated(_) => Self::BadCredentials,
+            ServiceError::Busy(what) => Self::Quota(what),
+            error => Self::unavailable(error),
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The state that lasts as long as the process.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_client::{Client, Config, Tokio};
+use tailwater_feed::{Feeds, Routes};
+use tailwater_service::{Caller, ServiceContext};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::access::AccessTable;
+use crate::config::MqttConfig;
+use crate::error::{MqttError, Result};
+use crate::instance::Instance;
+use crate::metrics::Metrics;
+use crate::store::STATE_TOPIC;
+
+/// The time for which the gateway's requests are retried. It covers the election of a new leader.
+const KAFKA_TIMEOUT: Duration = Duration::from_secs(20);
+const SUPERVISION_INTERVAL: Duration = Duration::from_secs(5);
+/// The time for storing sessions at shutdown. The process exits after one second.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The settings, and the gateway's own access to Kafka.
+pub(crate) struct Environment {
+    pub(crate) context: Arc<ServiceContext>,
+    pub(crate) config: MqttConfig,
+    pub(crate) routes: Routes,
+    pub(crate) metrics: Metrics,
+    pub(crate) feeds: Arc<Feeds>,
+    /// The gateway's own user.
+    pub(crate) identity: Caller,
+}
+
+impl Environment {
+    /// Connects as the gateway's own user.
+    pub(crate) async fn connect(&self) -> Result<Client<Tokio>> {
+        self.connect_with(|_| {}).await
+    }
+
+    /// Like [`Self::connect`], with a changed configuration.
+    pub(crate) async fn connect_with(&self, change: fn(&mut Config)) -> Result<Client<Tokio>> {
+        let mut config = self.identity.kafka()?;
+        (config.timeout, config.reads_uncommitted) = (KAFKA_TIMEOUT, false);
+        change(&mut config);
+        Ok(Box::pin(Client::connect(Tokio, config)).await?)
+    }
+}
+
+/// The gateway. It starts an [`Instance`] when one is needed, and replaces one that has stopped.
+pub(crate) struct Gateway {
+    pub(crate) environment: Arc<Environment>,
+    pub(crate) access: Arc<AccessTable>,
+    /// The end of the last start, and its outcome.
+    started: Mutex<Option<(Instant, Result<Arc<Instance>>)>>,
+}
+
+impl Gateway {
+    pub(crate) fn new(
+        context: &Arc<ServiceContext>,
+        config: MqttConfig,
+        identity: &Config,
+    ) -> Result<Arc<Self>, String> {
+        let metrics = Metrics::new(context);
+        let environment = Arc::new(Environment {
+            context: Arc::clone(context),
+            routes: Routes::parse(&config.routes)?,
+            config,
+            feeds: Feeds::new(Default::default(), metrics.fallback_fetches.clone()),
+            metrics,
+            identity: context.own_caller(identity),
+        });
+        Ok(Arc::new(Self {
+            access: AccessTable::new(&environment),
+            environment,
+            started: Mutex::default(),
+        }))
+    }
+
+    /// Returns the running instance, or starts one. Concurrent callers share a failure.
+    pub(crate) async fn instance(&self) -> Result<Arc<Instance>> {
+        let called = Instant::now();
+        let mut started = self.started.lock().await;
+        match &*started {
+            Some((_, Ok(running))) if running.store.check().is_ok() => {
+                return Ok(Arc::clone(running));
+            }
+            Some((at, Err(error))) if *at > called || *error == MqttError::ShuttingDown => {
+                return Err(error.clone());
+            }
+            _ => {}
+        }
+        let outcome = Box::pin(Instance::start(&self.environment)).await;
+        self.report(outcome.as_ref().err());
+        started
+            .insert((Instant::now(), outcome.map_err(MqttError::unavailable)))
+            .1
+            .clone()
+    }
+
+    fn report(&self, error: Option<&MqttError>) {
+        if let Some(error) = error {
+            tracing::warn!(%error, "cannot load the MQTT state");
+        }
+        let reason = error.map(|_| format!("cannot load {STATE_TOPIC}; see the log"));
+        self.environment.context.set_unready(reason);
+    }
+
+    /// Keeps an instance running once any gateway has had a client, because wills may be due. Closes it at `shutdown`.
+    pub(crate) async fn supervise(self: Arc<Self>, shutdown: impl Future<Output = ()>) {
+        let gateway = Arc::clone(&self);
+        let supervisor = tokio::spawn(async move {
+            loop {
+                let was_started = gateway.started.lock().await.is_some();
+                if was_started || Box::pin(gateway.has_state_topic()).await {
+                    _ = gateway.instance().await;
+                }
+                sleep(SUPERVISION_INTERVAL).await;
+            }
+        });
+        shutdown.await;
+        supervisor.abort();
+        let close = async {
+            let last = self
+                .started
+                .lock()
+                .await
+                .replace((Instant::now(), Err(MqttError::ShuttingDown)));
+            if let Some((_, Ok(instance))) = last {
+                instance.store.close().await;
+            }
+        };
+        _ = timeout(SHUTDOWN_TIMEOUT, close).await;
+    }
+
+    /// Returns whether the topic exists. Also reports if the gateway's user is not accepted.
+    async fn has_state_topic(&self) -> bool {
+        let described = async {
+            let mut client = self.environment.identity.client().await?;
+            Ok::<_, MqttError>(tailwater_feed::describe(&mut client, STATE_TOPIC).await?)
+        };
+        let error = described.await.err();
+        self.report(
+            error
+                .as_ref()
+                .filter(|it| matches!(it, MqttError::BadCredentials | MqttError::Rejected(_))),
+        );
+        error.is_none()
+    }
+}

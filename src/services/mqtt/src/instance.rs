@@ -1,0 +1,70 @@
+//! One incarnation of the gateway in the state topic.
+
+use std::sync::Arc;
+
+use tailwater_service::now_ms;
+
+use crate::delivery::{Hubs, ShareWorkers};
+use crate::error::{MqttError, Result};
+use crate::gateway::Environment;
+use crate::janitor;
+use crate::session::Session;
+use crate::store::{Claim, Store, session_record};
+use crate::write::{Appender, AtomicWrite, Transactions};
+
+/// What the connections share. It has a random ID, and ends with its connections when it is fenced or loses the broker.
+pub(crate) struct Instance {
+    pub(crate) environment: Arc<Environment>,
+    pub(crate) appender: Arc<Appender>,
+    pub(crate) transactions: Transactions,
+    pub(crate) store: Arc<Store>,
+    pub(crate) hubs: Hubs,
+    pub(crate) share_workers: ShareWorkers,
+}
+
+impl Instance {
+    /// Creates the state topic if it is missing, loads it, and starts the background tasks.
+    pub(crate) async fn start(environment: &Arc<Environment>) -> Result<Arc<Self>> {
+        let appender = Arc::new(Appender::start(environment));
+        let store = Store::load(environment, &appender).await?;
+        let instance = Arc::new(Self {
+            environment: Arc::clone(environment),
+            appender,
+            transactions: Transactions::start(environment, &store),
+            store,
+            hubs: Hubs::new(environment),
+            share_workers: ShareWorkers::default(),
+        });
+        tokio::spawn(janitor::run(Arc::clone(&instance)));
+        Ok(instance)
+    }
+
+    /// Stores a session that has no connection, and publishes its will in the same transaction if that is due. Deletes it and
+    /// returns `None` if it has expired.
+    pub(crate) async fn settle(
+        &self,
+        claim: &Arc<Claim>,
+        mut session: Session,
+    ) -> Result<Option<Session>> {
+        let (will, has_expired) = session.settle(now_ms());
+        let write = |messages| AtomicWrite {
+            claim: Arc::clone(claim),
+            principal: Arc::clone(&session.principal),
+            messages,
+            session: Some(session_record(
+                claim.name(),
+                Some(&session).filter(|_| !has_expired),
+            )),
+        };
+        let has_will = will.is_some();
+        match self.transactions.submit(write(Vec::from_iter(will))).await {
+            Err(error @ MqttError::Rejected(_)) if has_will => {
+                tracing::warn!(client_id = &**claim.name(), %error, "cannot publish an MQTT will");
+                self.environment.metrics.rejected_messages.inc();
+                self.transactions.submit(write(Vec::new())).await?;
+            }
+            written => written?,
+        }
+        Ok((!has_expired).then_some(session))
+    }
+}

@@ -1,0 +1,117 @@
+//! The work that no connection does. Every instance attempts all of it, and claims keep it from being done twice.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::try_join_all;
+use futures_util::stream::FuturesUnordered;
+use tailwater_service::now_ms;
+use tokio::time::sleep;
+
+use crate::delivery::delete_share;
+use crate::error::Result;
+use crate::instance::Instance;
+use crate::store::{InstanceId, StateKey};
+use crate::write::init_producer;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+const CONCURRENT_MAX: usize = 512;
+
+/// Runs until the instance stops.
+pub(crate) async fn run(instance: Arc<Instance>) {
+    tokio::select! {
+        _ = instance.store.wait_for(|_| None::<()>) => {}
+        () = send_heartbeats(&instance) => {}
+        () = fence_silent_instances(&instance) => {}
+        () = process_due(&instance) => {}
+    }
+}
+
+async fn send_heartbeats(instance: &Instance) {
+    let store = &instance.store;
+    loop {
+        if store.table().has_claims()
+            && store
+                .append(StateKey::Heartbeat.with(&store.id))
+                .await
+                .is_ok()
+        {
+            store.repeat_releases();
+        }
+        sleep(HEARTBEAT_INTERVAL).await;
+    }
+}
+
+async fn fence_silent_instances(instance: &Instance) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let silent = instance.store.table().silent_instance();
+        let Some(id) = silent else { continue };
+        match Box::pin(fence(instance, id)).await {
+            Ok(claims) => tracing::info!(instance = %id, claims, "fenced a silent MQTT gateway"),
+            Err(error) => {
+                tracing::warn!(instance = %id, %error, "cannot fence a silent MQTT gateway");
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// Ends another instance's transactions for good, and then releases its claims. Returns their number.
+async fn fence(instance: &Instance, id: InstanceId) -> Result<usize> {
+    let store = &instance.store;
+    // This comes first, so that the other instance sees it if it initializes its producer again.
+    store.apply(StateKey::Fence.with(&id)).await?;
+    init_producer(&instance.environment, id).await?;
+    let claims = store.table().claims_of(id, |_| true);
+    try_join_all(Vec::from_iter(
+        claims.iter().map(|key| store.append(key.tombstone())),
+    ))
+    .await?;
+    store.catch_up().await?;
+    Ok(claims.len())
+}
+
+async fn process_due(instance: &Instance) {
+    let (mut running, mut names) = (FuturesUnordered::new(), HashSet::new());
+    loop {
+        for name in instance.store.table().due(now_ms()) {
+            if names.len() == CONCURRENT_MAX {
+                break;
+            }
+            if names.insert(Arc::clone(name)) {
+                running.push(attempt(instance, Arc::clone(name)));
+            }
+        }
+        tokio::select! {
+            Some(name) = running.next() => {
+                names.remove(&name);
+            }
+            () = sleep(CHECK_INTERVAL) => {}
+        }
+    }
+}
+
+async fn attempt(instance: &Instance, name: Arc<str>) -> Arc<str> {
+    if let Err(error) = Box::pin(process(instance, &name)).await {
+        tracing::debug!(name = &*name, %error, "cannot clean up MQTT state");
+        sleep(RETRY_PAUSE).await;
+    }
+    name
+}
+
+async fn process(instance: &Instance, name: &Arc<str>) -> Result<()> {
+    let claim = instance.store.claim(name, None).await?;
+    let session = instance.store.table().session(name)?;
+    match session {
+        Some(session) if session.is_due(now_ms()) => {
+            instance.settle(&claim, session).await.map(drop)
+        }
+        Some(_) => Ok(()),
+        None => Box::pin(delete_share(instance, &claim)).await,
+    }
+}

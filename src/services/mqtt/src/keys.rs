@@ -1,0 +1,48 @@
+//! The MQTT gateway's configuration keys. `src/main.rs` also compiles this file, so it may use only `tailwater_settings`.
+
+use tailwater_settings::Key;
+
+pub(crate) const KEYS: &[Key] = &[
+    Key {
+        name: "mqtt",
+        shape: "HOST:PORT",
+        default: Some("127.0.0.1:1883"),
+        doc: "Address of the MQTT gateway, which `--services mqtt` enables.",
+    },
+    Key {
+        name: "mqtt-client-config",
+        shape: "FILE",
+        default: None,
+        doc: "Client properties file with the SASL credentials with which the MQTT gateway moves records and stores sessions. Required if the services' listener uses SASL, except with --secure.",
+    },
+    Key {
+        name: "mqtt-origins",
+        shape: "ORIGIN,...",
+        default: None,
+        doc: "Origins of the web pages that may use MQTT over WebSocket, such as https://app.example, or * for all. Default: none.",
+    },
+    Key {
+        name: "mqtt-prefixes",
+        shape: "USER=PREFIX,...",
+        default: None,
+        doc: "MQTT topic prefixes to which users are confined, such as `backend=,*=devices/%u/`. The user * stands for all that have no rule, and %u for the user's name. Default: no confinement.",
+    },
+    Key {
+        name: "mqtt-rate-limit",
+        shape: "N",
+        default: Some("100000"),
+        doc: "MQTT packets per second that one user may send to one gateway, or one connection without authentication. A packet counts once for each started KiB. Faster clients are delayed.",
+    },
+    Key {
+        name: "mqtt-session-expiry",
+        shape: "SECONDS",
+        default: None,
+        doc: "Longest time for which the session of a disconnected MQTT client is kept. Default: as long as the client asks, which with MQTT 3.1.1 is forever.",
+    },
+    Key {
+        name: "mqtt-state-memory",
+        shape: "SIZE",
+        default: Some("512MiB"),
+        doc: "Limit on all stored MQTT sessions and retained messages, which every gateway keeps in memory. One user may take a quarter.",
+    },
+];

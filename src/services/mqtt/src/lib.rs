@@ -1,0 +1,33 @@
+//! The MQTT gateway: an MQTT 3.1.1 and 5 server whose messages are Kafka records. See `docs/mqtt.md`.
+//!
+//! - `connection` serves one client, whose `session` it has for as long as it holds the claim on the client ID.
+//! - `store` replicates the state topic, which has the claims, the sessions and the retained messages of all instances.
+//! - `write` batches the writes of all clients, with or without a transaction.
+//! - `delivery` matches each record once against all filters. A client's queue consists of offsets.
+//! - `janitor` takes the claims of dead instances away, publishes delayed wills and deletes what has expired.
+//! - `access` applies a device's own ACLs, because records are moved under the gateway's user.
+//!
+//! **Invariants:** Nothing is acknowledged before the broker has acknowledged it. A stored session is written only in a
+//! transaction of the instance that holds its claim, and a claim is taken away only after that instance is fenced.
+
+mod access;
+mod codec;
+mod config;
+mod connection;
+mod delivery;
+mod error;
+mod gateway;
+mod instance;
+mod janitor;
+mod keys;
+mod mailbox;
+mod message;
+mod metrics;
+mod service;
+mod session;
+mod store;
+mod transport;
+mod write;
+
+pub use codec::{FUZZ_SEEDS, fuzz_decoder};
+pub use service::MqttService;

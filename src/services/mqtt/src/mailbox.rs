@@ -1,0 +1,41 @@
+//! The way in which other tasks reach a connection.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, OnceLock};
+
+use tokio::sync::{Notify, Semaphore};
+
+use crate::delivery::Lease;
+use crate::error::{MqttError, Result};
+
+/// A connection's notifications.
+pub(crate) struct Mailbox {
+    /// Notified after every change, also to the connection's backlogs.
+    pub(crate) changed: Notify,
+    /// The unsent messages of shared subscriptions. Each has a permit of `credit`.
+    pub(crate) leases: Mutex<VecDeque<Lease>>,
+    pub(crate) credit: Arc<Semaphore>,
+    closed: OnceLock<MqttError>,
+}
+
+impl Mailbox {
+    pub(crate) fn new(leases_max: usize) -> Arc<Self> {
+        Arc::new(Self {
+            changed: Notify::new(),
+            leases: Mutex::default(),
+            credit: Arc::new(Semaphore::new(leases_max)),
+            closed: OnceLock::new(),
+        })
+    }
+
+    /// Tells the connection to end. The first reason counts.
+    pub(crate) fn close(&self, reason: &MqttError) {
+        _ = self.closed.set(reason.clone());
+        self.changed.notify_one();
+    }
+
+    /// Fails if the connection must end.
+    pub(crate) fn check(&self) -> Result<()> {
+        self.closed.get().cloned().map_or(Ok(()), Err)
+    }
+}

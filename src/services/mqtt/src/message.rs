@@ -1,0 +1,234 @@
+//! Application messages, and their mapping to records.
+
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rmqtt_codec::types::{Publish, QoS};
+use rmqtt_codec::v5::PublishProperties;
+use serde::{Deserialize, Serialize};
+use tailwater_client::{Header, Record};
+use tailwater_feed::{Routes, is_valid_name};
+
+const CONTENT_TYPE: &str = "content-type";
+const CORRELATION_ID: &str = "correlation-id";
+const REPLY_TO: &str = "reply-to";
+const OWN_PREFIX: &str = "mqtt.";
+const QOS: &str = "mqtt.qos";
+const RETAIN: &str = "mqtt.retain";
+const CLIENT_ID: &str = "mqtt.client-id";
+const EXPIRY: &str = "mqtt.message-expiry";
+const PAYLOAD_FORMAT: &str = "mqtt.payload-format";
+/// The prefix of user properties whose names have another meaning as headers.
+const ESCAPE: &str = "mqtt.user.";
+
+const FIELD_BYTES_MAX: usize = u16::MAX as usize;
+/// The approximate memory of a message or a property, without its contents.
+const MESSAGE_BYTES: usize = 320;
+const PROPERTY_BYTES: usize = 96;
+
+/// Returns whether every client accepts this string (MQTT 5, section 1.5.4). One that a client rejects would be resent forever.
+pub(crate) fn is_valid_string(text: &str) -> bool {
+    let is_disallowed = |it: char| {
+        it.is_control() || matches!(it, '\u{fdd0}'..='\u{fdef}') || u32::from(it) & 0xfffe == 0xfffe
+    };
+    text.len() <= FIELD_BYTES_MAX && !text.contains(is_disallowed)
+}
+
+fn as_string(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes)
+        .ok()
+        .filter(|text| is_valid_string(text))
+}
+
+/// An application message. It is part of the stored format.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Message {
+    /// The Kafka topic.
+    pub(crate) topic: Arc<str>,
+    /// The MQTT topic name.
+    pub(crate) name: String,
+    pub(crate) payload: Bytes,
+    pub(crate) qos: u8,
+    pub(crate) retain: bool,
+    /// The publisher, or empty for other protocols.
+    pub(crate) client_id: Arc<str>,
+    pub(crate) timestamp_ms: u64,
+    pub(crate) expiry_s: Option<NonZeroU32>,
+    pub(crate) is_utf8: bool,
+    pub(crate) content_type: Option<String>,
+    pub(crate) response_topic: Option<String>,
+    pub(crate) correlation_data: Option<Bytes>,
+    pub(crate) user_properties: Vec<(String, String)>,
+}
+
+impl Message {
+    /// Converts a packet whose alias is resolved. [`Self::topic`] stays empty.
+    pub(crate) fn from_packet(publish: Publish, client_id: &Arc<str>, now_ms: u64) -> Self {
+        let properties = publish.properties.unwrap_or_default();
+        let pairs = properties.user_properties.iter();
+        Self {
+            topic: Arc::default(),
+            name: String::from(&*publish.topic),
+            payload: publish.payload,
+            qos: publish.qos.value(),
+            retain: publish.retain,
+            client_id: Arc::clone(client_id),
+            timestamp_ms: now_ms,
+            expiry_s: properties
+                .message_expiry_interval
+                .filter(|it| *it != NonZeroU32::MAX),
+            is_utf8: properties.is_utf8_payload,
+            content_type: properties.content_type.as_deref().map(str::to_owned),
+            response_topic: properties.response_topic.as_deref().map(str::to_owned),
+            correlation_data: properties.correlation_data,
+            user_properties: pairs
+                .map(|(name, value)| (name.to_string(), value.to_string()))
+                .collect(),
+        }
+    }
+
+    /// Returns a packet with QoS 0 and the remaining lifetime, which is at least one second.
+    pub(crate) fn to_packet(&self, subscription_ids: Vec<NonZeroU32>, now_ms: u64) -> Publish {
+        let remaining = |expiry| self.remaining_s(expiry, now_ms).unwrap_or(NonZeroU32::MIN);
+        let pairs = self.user_properties.iter();
+        Publish {
+            dup: false,
+            retain: false,
+            qos: QoS::AtMostOnce,
+            topic: self.name.as_str().into(),
+            packet_id: None,
+            payload: self.payload.clone(),
+            properties: Some(PublishProperties {
+                topic_alias: None,
+                correlation_data: self.correlation_data.clone(),
+                message_expiry_interval: self.expiry_s.map(remaining),
+                content_type: self.content_type.as_deref().map(Into::into),
+                user_properties: pairs
+                    .map(|(name, value)| (name.as_str().into(), value.as_str().into()))
+                    .collect(),
+                is_utf8_payload: self.is_utf8,
+                response_topic: self.response_topic.as_deref().map(Into::into),
+                subscription_ids,
+            }),
+        }
+    }
+
+    fn remaining_s(&self, expiry_s: NonZeroU32, now_ms: u64) -> Option<NonZeroU32> {
+        let age_s = u32::try_from(now_ms.saturating_sub(self.timestamp_ms) / 1000).ok()?;
+        NonZeroU32::new(expiry_s.get().saturating_sub(age_s))
+    }
+
+    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+        self.expiry_s
+            .is_some_and(|expiry| self.remaining_s(expiry, now_ms).is_none())
+    }
+
+    /// Returns the approximate memory, which exceeds the size of the record.
+    pub(crate) fn bytes(&self) -> usize {
+        let texts = self
+            .content_type
+            .iter()
+            .chain(&self.response_topic)
+            .chain([&self.name]);
+        let data = self.correlation_data.iter().chain([&self.payload]);
+        let pairs = self
+            .user_properties
+            .iter()
+            .map(|(name, value)| PROPERTY_BYTES + name.len() + value.len());
+        let contents: usize = texts
+            .map(String::len)
+            .chain(data.map(Bytes::len))
+            .chain(pairs)
+            .sum();
+        MESSAGE_BYTES + self.client_id.len() + contents
+    }
+
+    pub(crate) fn to_record(&self) -> Record {
+        let text = |text: &str| Bytes::copy_from_slice(text.as_bytes());
+        let flag = |is_set: bool| is_set.then(|| Bytes::from("1"));
+        let own = [
+            (CONTENT_TYPE, self.content_type.as_deref().map(text)),
+            (CORRELATION_ID, self.correlation_data.clone()),
+            (REPLY_TO, self.response_topic.as_deref().map(text)),
+            (
+                QOS,
+                ["0", "1", "2"]
+                    .get(usize::from(self.qos))
+                    .map(|it| Bytes::from(*it)),
+            ),
+            (CLIENT_ID, Some(text(&self.client_id))),
+            (RETAIN, flag(self.retain)),
+            (EXPIRY, self.expiry_s.map(|it| it.to_string().into())),
+            (PAYLOAD_FORMAT, flag(self.is_utf8)),
+        ];
+        let own = own.into_iter().filter(|(_, value)| value.is_some());
+        let user = self.user_properties.iter().map(|(name, value)| {
+            let is_reserved = name.starts_with(OWN_PREFIX)
+                || [CONTENT_TYPE, CORRELATION_ID, REPLY_TO].contains(&name.as_str());
+            Header {
+                key: [if is_reserved { ESCAPE } else { "" }, name]
+                    .concat()
+                    .into(),
+                value: Some(text(value)),
+            }
+        });
+        Record {
+            offset: 0,
+            timestamp: self.timestamp_ms.cast_signed(),
+            key: Some(text(&self.name)),
+            value: Some(self.payload.clone()),
+            headers: user
+                .chain(own.map(|(key, value)| Header {
+                    key: key.into(),
+                    value,
+                }))
+                .collect(),
+        }
+    }
+
+    /// Converts any record, and omits the headers that MQTT cannot carry. Copies the data, to free the fetch's buffer.
+    pub(crate) fn from_record(routes: &Routes, topic: &Arc<str>, record: &Record) -> Self {
+        let key = record
+            .key
+            .as_deref()
+            .filter(|key| as_string(key).is_some_and(is_valid_name));
+        let mut message = Self {
+            topic: Arc::clone(topic),
+            name: routes.name_of(topic, key).to_owned(),
+            payload: Bytes::copy_from_slice(record.value.as_deref().unwrap_or_default()),
+            qos: 2,
+            timestamp_ms: u64::try_from(record.timestamp).unwrap_or(u64::MAX),
+            ..Self::default()
+        };
+        for header in &record.headers {
+            if let Some(key) = as_string(&header.key) {
+                message.apply_header(key, header.value.as_deref().unwrap_or_default());
+            }
+        }
+        message
+    }
+
+    fn apply_header(&mut self, key: &str, value: &[u8]) {
+        match (key, as_string(value)) {
+            (CORRELATION_ID, _) if value.len() <= FIELD_BYTES_MAX => {
+                self.correlation_data = Some(Bytes::copy_from_slice(value))
+            }
+            (_, None) => {}
+            (CONTENT_TYPE, Some(text)) => self.content_type = Some(text.to_owned()),
+            (REPLY_TO, Some(text)) if is_valid_name(text) => {
+                self.response_topic = Some(text.to_owned())
+            }
+            (QOS, Some(text)) => self.qos = text.parse::<u8>().map_or(2, |qos| qos.min(2)),
+            (CLIENT_ID, Some(text)) => self.client_id = text.into(),
+            (RETAIN, Some(text)) => self.retain = text == "1",
+            (EXPIRY, Some(text)) => self.expiry_s = text.parse().ok(),
+            (PAYLOAD_FORMAT, Some(text)) => self.is_utf8 = text == "1",
+            (_, Some(text)) => {
+                let name = key.strip_prefix(ESCAPE).unwrap_or(key);
+                self.user_properties
+                    .push((name.to_owned(), text.to_owned()));
+            }
+        }
+    }
+}

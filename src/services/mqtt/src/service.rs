@@ -1,0 +1,118 @@
+//! The gateway as a service of the `tailwater` binary.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::extract::{State, WebSocketUpgrade};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Extension, Router};
+use serde_json::Value;
+use tailwater_service::{
+    ConnectionPermit, Peer, ServerOptions, ServiceContext, ServiceError, Socket, is_memory_short,
+};
+use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
+use tailwater_settings::Key;
+
+use crate::codec::PACKET_BYTES_MAX;
+use crate::config::MqttConfig;
+use crate::connection;
+use crate::gateway::Gateway;
+use crate::transport::Transport;
+
+const OPTIONS: ServerOptions = ServerOptions {
+    connections_max: 100_000,
+    connections_per_address_max: 50_000,
+    body_bytes_max: 0,
+    public_paths: &["/", "/mqtt"],
+};
+
+/// The service `mqtt`.
+#[derive(Debug)]
+pub struct MqttService;
+
+impl Service for MqttService {
+    fn name(&self) -> &'static str {
+        "mqtt"
+    }
+
+    fn keys(&self) -> &'static [Key] {
+        crate::keys::KEYS
+    }
+
+    fn gateway_scheme(&self) -> Option<(&'static str, &'static str)> {
+        Some(("mqtt", "mqtts"))
+    }
+
+    fn validate(&self, context: &ValidationContext<'_>) -> Result<Option<Value>, String> {
+        let settings = context.settings;
+        let config = MqttConfig::parse(settings)?;
+        if !context.uses_sasl && settings.is_set("mqtt-prefixes") {
+            return Err(
+                "--mqtt-prefixes needs users, and the services' listener does not use SASL"
+                    .to_owned(),
+            );
+        }
+        if !context.uses_sasl || settings.is_set("mqtt-client-config") {
+            return serde_json::to_value(config)
+                .map(Some)
+                .map_err(|error| error.to_string());
+        }
+        let reason = "the MQTT gateway needs Kafka credentials of its own: name a client properties file with \
+                      --mqtt-client-config, or use --secure";
+        if settings.is_set("services") {
+            return Err(reason.to_owned());
+        }
+        // It is only enabled by default.
+        settings.warn(self.name(), &format!("not started, because {reason}"));
+        Ok(None)
+    }
+
+    fn run(&self, run: RunContext) -> BoxFuture<io::Result<()>> {
+        Box::pin(async move {
+            let context = ServiceContext::new("mqtt", run.service, run.listener.local_addr()?)?;
+            let config = serde_json::from_value(run.settings)?;
+            let gateway =
+                Gateway::new(&context, config, &run.identity).map_err(io::Error::other)?;
+            let router = Router::new()
+                .route("/", get(upgrade))
+                .route("/mqtt", get(upgrade));
+            let router = router.with_state(Arc::clone(&gateway));
+            let supervised = Box::pin(Arc::clone(&gateway).supervise(run.shutdown));
+            let handler = move |socket: Socket| {
+                let transport = Transport::stream(socket.stream);
+                connection::serve(
+                    Arc::clone(&gateway),
+                    transport,
+                    socket.address,
+                    socket.permit,
+                )
+            };
+            context
+                .serve_protocol(run.listener, router, OPTIONS, handler, supervised)
+                .await;
+            Ok(())
+        })
+    }
+}
+
+async fn upgrade(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(Peer(address)): Extension<Peer>,
+    Extension(permit): Extension<ConnectionPermit>,
+    upgrade: WebSocketUpgrade,
+) -> Response {
+    if is_memory_short() {
+        return ServiceError::Busy("memory (--services-memory)").into_response();
+    }
+    let upgrade = upgrade
+        .protocols(["mqtt", "mqttv3.1"])
+        .read_buffer_size(2 << 10)
+        .write_buffer_size(0)
+        .max_write_buffer_size(64 << 10)
+        .max_frame_size(2 * PACKET_BYTES_MAX)
+        .max_message_size(2 * PACKET_BYTES_MAX);
+    upgrade.on_upgrade(move |socket| {
+        connection::serve(gateway, Transport::websocket(socket), address, permit)
+    })
+}

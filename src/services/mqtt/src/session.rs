@@ -1,0 +1,488 @@
+//! The state of a session (MQTT 5, section 4.1), without I/O. These types are part of the stored format.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::num::{NonZeroU16, NonZeroU32};
+use std::sync::Arc;
+
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+use tailwater_feed::{is_valid_filter, is_valid_name, matches};
+
+use crate::error::{MqttError, Result};
+use crate::message::Message;
+use crate::store::RESOURCE_PREFIX;
+
+const SHARE_PREFIX: &str = "$share/";
+const SHARE_NAME_BYTES_MAX: usize = 128;
+const LEVELS_MAX: usize = 256;
+const SUBSCRIPTIONS_MAX: usize = 1000;
+/// The total length of a session's filters, which keeps its record small.
+const FILTERS_BYTES_MAX: usize = 128 << 10;
+/// The approximate memory for one level of a filter in a hub.
+const LEVEL_BYTES: usize = 384;
+/// The [`Session::pending_bytes`] at which subscriptions are rejected. It is half of the largest record.
+const PENDING_BYTES_MAX: usize = 2 << 20;
+/// The most bytes of an integer in CBOR.
+const INTEGER_BYTES: usize = 9;
+const LAYOUTS_MAX: usize = 32;
+
+/// A valid topic filter, possibly that of a shared subscription.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Filter(Arc<str>);
+
+impl Filter {
+    pub(crate) fn parse(text: &str) -> Result<Self> {
+        let filter = Self(text.into());
+        let has_valid_share =
+            !filter.is_shared() || filter.split().is_some_and(|(name, _)| is_valid_name(name));
+        match has_valid_share && is_valid_filter(filter.pattern()) {
+            true => Ok(filter),
+            false => Err(MqttError::InvalidFilter),
+        }
+    }
+
+    fn split(&self) -> Option<(&str, &str)> {
+        self.0.strip_prefix(SHARE_PREFIX)?.split_once('/')
+    }
+
+    pub(crate) fn is_shared(&self) -> bool {
+        self.0.starts_with(SHARE_PREFIX)
+    }
+
+    /// Returns the part that names are matched against.
+    pub(crate) fn pattern(&self) -> &str {
+        self.split().map_or(&*self.0, |(_, pattern)| pattern)
+    }
+
+    /// Returns the ID of a shared subscription's share group. An ACL can name its prefix up to the share name.
+    pub(crate) fn group_id(&self) -> Arc<str> {
+        let (name, pattern) = self.split().unwrap_or_default();
+        let hash = digest(&SHA256, pattern.as_bytes());
+        let hash = u128::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));
+        format!("{RESOURCE_PREFIX}{name}.{hash:032x}").into()
+    }
+
+    /// Returns the approximate memory of a subscription in one hub.
+    pub(crate) fn bytes(&self) -> usize {
+        2 * self.0.len() + LEVEL_BYTES * self.0.split('/').count()
+    }
+}
+
+/// The distinct placements of wildcards in a session's filters.
+///
+/// Two patterns with the same layout never match the same name, so their number limits a hub's work for each message.
+pub(crate) struct WildcardLayouts(BTreeSet<Vec<(usize, bool)>>);
+
+impl WildcardLayouts {
+    pub(crate) fn of(session: &Session) -> Self {
+        let all = session.subscriptions.iter();
+        Self(all.map(|it| Self::layout(&it.filter)).collect())
+    }
+
+    /// Returns the level of each wildcard, and whether it is `#`.
+    fn layout(filter: &Filter) -> Vec<(usize, bool)> {
+        let levels = filter.pattern().split('/').enumerate();
+        levels
+            .filter(|(_, level)| ["+", "#"].contains(level))
+            .map(|(index, level)| (index, level == "#"))
+            .collect()
+    }
+
+    /// Adds a filter's layout. Fails if there would be too many.
+    pub(crate) fn add(&mut self, filter: &Filter) -> Result<()> {
+        let layout = Self::layout(filter);
+        if self.0.len() >= LAYOUTS_MAX && !self.0.contains(&layout) {
+            return Err(MqttError::Quota(
+                "different placements of wildcards in one session",
+            ));
+        }
+        self.0.insert(layout);
+        Ok(())
+    }
+}
+
+/// An offset for each partition of a topic. Partitions that were added later are at 0.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Offsets(pub(crate) Vec<i64>);
+
+impl Offsets {
+    pub(crate) fn of(&self, partition: usize) -> i64 {
+        self.0.get(partition).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn has_reached(&self, other: &Self) -> bool {
+        other
+            .0
+            .iter()
+            .enumerate()
+            .all(|(partition, offset)| self.of(partition) >= *offset)
+    }
+
+    /// Combines the offsets of each partition.
+    pub(crate) fn merge(&self, other: &Self, choose: fn(i64, i64) -> i64) -> Self {
+        let partitions = 0..self.0.len().max(other.0.len());
+        Self(
+            partitions
+                .map(|it| choose(self.of(it), other.of(it)))
+                .collect(),
+        )
+    }
+}
+
+/// The place of a record in its topic.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Location {
+    pub(crate) partition: usize,
+    pub(crate) offset: i64,
+}
+
+impl Location {
+    pub(crate) fn is_before(self, offsets: &Offsets) -> bool {
+        self.offset < offsets.of(self.partition)
+    }
+}
+
+/// A subscription with its options.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Subscription {
+    pub(crate) filter: Filter,
+    pub(crate) qos: u8,
+    pub(crate) no_local: bool,
+    pub(crate) retain_as_published: bool,
+    pub(crate) id: Option<NonZeroU32>,
+}
+
+impl Subscription {
+    pub(crate) fn options_for(&self, message: &Message) -> SendOptions {
+        SendOptions {
+            qos: self.qos.min(message.qos),
+            retain: self.retain_as_published && message.retain,
+            subscription_ids: Vec::from_iter(self.id),
+        }
+    }
+}
+
+/// The fields of a PUBLISH that depend on the subscriptions.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct SendOptions {
+    pub(crate) qos: u8,
+    pub(crate) retain: bool,
+    pub(crate) subscription_ids: Vec<NonZeroU32>,
+}
+
+/// A session's progress in one Kafka topic.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct TopicProgress {
+    pub(crate) topic: Arc<str>,
+    pub(crate) topic_id: u128,
+    /// Everything before it is delivered or in flight.
+    pub(crate) cursor: Offsets,
+    /// The subscriptions that begin after the cursor.
+    pub(crate) starts: Vec<(Filter, Offsets)>,
+    pub(crate) scans: VecDeque<RetainedScan>,
+}
+
+/// The retained messages that a subscription has still to get. They are sent when the cursor is at `at`, so that no older
+/// message follows them. Those from `at` on arrive as ordinary messages.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct RetainedScan {
+    pub(crate) filter: Filter,
+    pub(crate) at: Offsets,
+    /// The last name that was considered.
+    pub(crate) after: Option<Arc<str>>,
+}
+
+/// What is needed to send a message again.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Delivery {
+    /// An index of [`Session::topics`].
+    pub(crate) topic: usize,
+    pub(crate) topic_id: u128,
+    pub(crate) location: Location,
+    /// The name of a retained message, which may have outlived its record.
+    pub(crate) retained_name: Option<Arc<str>>,
+    pub(crate) options: SendOptions,
+}
+
+impl Delivery {
+    /// Returns the approximate size of the fields whose length varies.
+    pub(crate) fn bytes(&self) -> usize {
+        self.retained_name.as_deref().map_or(0, str::len)
+            + INTEGER_BYTES * self.options.subscription_ids.len()
+    }
+}
+
+/// An outgoing message whose exchange is not complete.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct InFlight {
+    pub(crate) id: NonZeroU16,
+    /// `None` after PUBREC, when only the PUBREL is repeated.
+    pub(crate) delivery: Option<Delivery>,
+    /// Whether it was sent on the current connection.
+    #[serde(skip)]
+    pub(crate) is_sent: bool,
+}
+
+/// A will message.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Will {
+    pub(crate) message: Message,
+    pub(crate) delay_s: u32,
+}
+
+/// The state of one client ID.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Session {
+    /// The only user who may use the client ID.
+    pub(crate) owner: Arc<str>,
+    /// The key of the quota.
+    pub(crate) principal: Arc<str>,
+    /// `u32::MAX`, which means never, is 136 years.
+    pub(crate) expiry_s: u32,
+    /// `None` if the session was last stored by a connection that was still open.
+    pub(crate) disconnected_ms: Option<u64>,
+    pub(crate) will: Option<Box<Will>>,
+    pub(crate) subscriptions: Vec<Subscription>,
+    pub(crate) topics: Vec<TopicProgress>,
+    /// The IDs of incoming QoS 2 messages that are written and not released.
+    pub(crate) received: BTreeSet<NonZeroU16>,
+    /// In the order in which they must be sent again.
+    pub(crate) in_flight: VecDeque<InFlight>,
+    pub(crate) last_packet_id: u16,
+}
+
+impl Session {
+    /// Returns whether the session outlives its connection.
+    pub(crate) fn is_persistent(&self) -> bool {
+        self.expiry_s > 0
+    }
+
+    /// Returns the Unix time from which [`Self::settle`] changes something.
+    pub(crate) fn due_ms(&self) -> u64 {
+        let delay_s = self
+            .will
+            .as_ref()
+            .map_or(u32::MAX, |it| it.delay_s)
+            .min(self.expiry_s);
+        self.disconnected_ms
+            .map_or(0, |at| at + 1000 * u64::from(delay_s))
+    }
+
+    pub(crate) fn is_due(&self, now_ms: u64) -> bool {
+        self.due_ms() <= now_ms
+    }
+
+    /// Marks the session as disconnected. Removes and returns a will that is due, and whether the session has expired.
+    pub(crate) fn settle(&mut self, now_ms: u64) -> (Option<Message>, bool) {
+        let elapsed_s = now_ms.saturating_sub(*self.disconnected_ms.get_or_insert(now_ms)) / 1000;
+        let has_expired = elapsed_s >= u64::from(self.expiry_s);
+        let will = self
+            .will
+            .take_if(|it| has_expired || elapsed_s >= u64::from(it.delay_s));
+        (
+            will.map(|it| Message {
+                timestamp_ms: now_ms,
+                ..it.message
+            }),
+            has_expired,
+        )
+    }
+
+    pub(crate) fn subscription(&self, filter: &Filter) -> Option<&Subscription> {
+        self.subscriptions.iter().find(|it| it.filter == *filter)
+    }
+
+    /// Returns the sum of [`Delivery::bytes`].
+    pub(crate) fn in_flight_bytes(&self) -> usize {
+        let unfinished = self.in_flight.iter().filter_map(|it| it.delivery.as_ref());
+        unfinished.map(Delivery::bytes).sum()
+    }
+
+    /// Returns the approximate size of the starts and scans of new subscriptions.
+    fn pending_bytes(&self) -> usize {
+        let bytes = |filter: &Filter, at: &Offsets| {
+            size_of::<RetainedScan>() + filter.0.len() + INTEGER_BYTES * at.0.len()
+        };
+        let starts = self.topics.iter().flat_map(|it| &it.starts);
+        let scans = self.topics.iter().flat_map(|it| &it.scans);
+        starts
+            .map(|(filter, at)| bytes(filter, at))
+            .chain(scans.map(|it| bytes(&it.filter, &it.at)))
+            .sum()
+    }
+
+    /// Returns the approximate memory of the unfinished exchanges, starts and scans.
+    pub(crate) fn progress_bytes(&self) -> usize {
+        self.in_flight_bytes()
+            + self.pending_bytes()
+            + size_of::<InFlight>() * self.in_flight.len()
+            + INTEGER_BYTES * self.received.len()
+    }
+
+    /// Fails if there is no room for a further start or scan.
+    pub(crate) fn check_pending(&self) -> Result<()> {
+        if self.pending_bytes() >= PENDING_BYTES_MAX {
+            return Err(MqttError::Quota(
+                "subscriptions whose delivery has not begun",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Fails if a further subscription would exceed a limit.
+    pub(crate) fn check_room_for(&self, filter: &Filter) -> Result<()> {
+        let bytes: usize = self.subscriptions.iter().map(|it| it.filter.0.len()).sum();
+        if self.subscriptions.len() >= SUBSCRIPTIONS_MAX
+            || bytes + filter.0.len() > FILTERS_BYTES_MAX
+        {
+            return Err(MqttError::Quota("subscriptions of one session"));
+        }
+        if filter.0.split('/').count() > LEVELS_MAX
+            || filter
+                .split()
+                .is_some_and(|(name, _)| name.len() > SHARE_NAME_BYTES_MAX)
+        {
+            return Err(MqttError::Quota(
+                "levels of a filter or bytes of a share name",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Adds or replaces a subscription.
+    pub(crate) fn subscribe(&mut self, subscription: Subscription) {
+        self.subscriptions
+            .retain(|it| it.filter != subscription.filter);
+        self.subscriptions.push(subscription);
+    }
+
+    /// Removes a subscription, and returns whether it existed.
+    pub(crate) fn unsubscribe(&mut self, filter: &Filter) -> bool {
+        for progress in &mut self.topics {
+            progress.starts.retain(|(it, _)| it != filter);
+            progress.scans.retain(|it| it.filter != *filter);
+        }
+        self.subscriptions
+            .extract_if(.., |it| it.filter == *filter)
+            .count()
+            > 0
+    }
+
+    /// Returns how to send a record, once for all the unshared subscriptions that match it.
+    pub(crate) fn select(
+        &self,
+        topic: usize,
+        location: Location,
+        message: &Message,
+        is_own: bool,
+    ) -> Option<SendOptions> {
+        let starts = &self.topics[topic].starts;
+        let applies = |it: &&Subscription| {
+            !(it.filter.is_shared() || it.no_local && is_own)
+                && matches(it.filter.pattern(), &message.name)
+                && !starts
+                    .iter()
+                    .any(|(filter, start)| location.is_before(start) && *filter == it.filter)
+        };
+        let all = self
+            .subscriptions
+            .iter()
+            .filter(applies)
+            .map(|it| it.options_for(message));
+        all.reduce(|mut merged, other| {
+            (merged.qos, merged.retain) =
+                (merged.qos.max(other.qos), merged.retain || other.retain);
+            merged.subscription_ids.extend(other.subscription_ids);
+            merged
+        })
+    }
+
+    /// Returns the next packet ID that is neither in flight nor `is_taken`.
+    pub(crate) fn next_packet_id(&mut self, is_taken: impl Fn(NonZeroU16) -> bool) -> NonZeroU16 {
+        loop {
+            self.last_packet_id = self.last_packet_id.wrapping_add(1);
+            if let Some(id) = NonZeroU16::new(self.last_packet_id)
+                && !is_taken(id)
+                && self.in_flight.iter().all(|it| it.id != id)
+            {
+                return id;
+            }
+        }
+    }
+
+    /// Returns the index of the exchange `id` if it is in the expected step: a PUBLISH of some QoS, or with `None` a PUBREL.
+    pub(crate) fn find_exchange(&self, id: NonZeroU16, qos: Option<u8>) -> Option<usize> {
+        self.in_flight
+            .iter()
+            .position(|it| it.id == id && it.delivery.as_ref().map(|it| it.options.qos) == qos)
+    }
+
+    /// Ends the exchange that [`Self::find_exchange`] finds, and returns whether there was one.
+    pub(crate) fn complete(&mut self, id: NonZeroU16, qos: Option<u8>) -> bool {
+        let index = self.find_exchange(id, qos);
+        let is_found = index
+            .and_then(|index| self.in_flight.remove(index))
+            .is_some();
+        if self.in_flight.is_empty() {
+            self.in_flight = VecDeque::new();
+        }
+        is_found
+    }
+
+    /// Moves a QoS 2 exchange to its PUBREL. Returns `false` if there is none.
+    pub(crate) fn release(&mut self, id: NonZeroU16) -> bool {
+        let is_known = self.complete(id, Some(2)) || self.complete(id, None);
+        if is_known {
+            self.in_flight.push_back(InFlight {
+                id,
+                delivery: None,
+                is_sent: true,
+            });
+        }
+        is_known
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn packet_ids_wrap_around_and_skip_those_in_use() {
+        let mut session = Session {
+            last_packet_id: u16::MAX,
+            ..Session::default()
+        };
+        session.in_flight.push_back(InFlight {
+            id: NonZeroU16::MIN,
+            delivery: None,
+            is_sent: true,
+        });
+        assert_eq!(session.next_packet_id(|id| id.get() == 2).get(), 3);
+    }
+
+    #[test]
+    fn will_is_due_after_its_delay_or_at_the_end_of_the_session() {
+        for (delay_s, expiry_s) in [(2, 5), (5, 2)] {
+            let will = Some(Box::new(Will {
+                message: Message::default(),
+                delay_s,
+            }));
+            let mut session = Session {
+                will,
+                expiry_s,
+                ..Session::default()
+            };
+            assert_eq!(
+                [session.settle(1000), session.settle(2999)],
+                [(None, false), (None, false)]
+            );
+            assert_eq!(session.due_ms(), 3000);
+            let (will, has_expired) = session.settle(3000);
+            assert_eq!(
+                (will.unwrap().timestamp_ms, has_expired),
+                (3000, expiry_s == 2)
+            );
+        }
+    }
+}

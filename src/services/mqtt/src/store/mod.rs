@@ -1,0 +1,296 @@
+//! The state topic, which every instance follows, and the claims by which they take turns.
+//!
+//! A *claim* is a record that requests a client ID. The earliest that has no tombstone holds it. A holder that sees a later
+//! claim of the same user closes its connection, stores the session, and then writes the tombstone. The topic has one
+//! partition and is read with `read_committed`, so the next holder has seen all writes of the previous one.
+
+mod record;
+mod table;
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tailwater_client::{ConfigEntry, Consumer, ErrorCode, Fetched, OffsetQuery, Record, Tokio};
+use tailwater_feed::{RETRY_PAUSE, describe, ensure_topic};
+use tailwater_security::random_bytes;
+use tailwater_service::{create_state_topic, lock, now_ms};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+pub(crate) use record::{InstanceId, Retained, Share, StateKey, session_record, share_name};
+pub(crate) use table::SHARE_BYTES;
+use table::StateTable;
+
+use crate::error::{MqttError, Result};
+use crate::gateway::Environment;
+use crate::mailbox::Mailbox;
+use crate::session::Location;
+use crate::write::Appender;
+
+pub(crate) const STATE_TOPIC: &str = "_tailwater_mqtt";
+/// The prefix of the gateway's transactional IDs and groups.
+pub(crate) const RESOURCE_PREFIX: &str = "tailwater-mqtt.";
+const TOPIC_CONFIGS: &[(&str, &str)] = &[
+    ("min.compaction.lag.ms", "120000"),
+    ("delete.retention.ms", "3600000"),
+    ("segment.bytes", "33554432"),
+    ("max.message.bytes", "4194304"),
+    ("unclean.leader.election.enable", "false"),
+];
+/// An instance stops if it has not reached the topic's end for this long. Being below the compaction lag, it misses no fence.
+const LAG_MAX: Duration = Duration::from_secs(30);
+/// The time allowed for a claim or a record to take effect. It covers the fencing of a dead instance.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
+const FETCH_WAIT: Duration = Duration::from_secs(2);
+const POLL_BYTES: usize = 4 << 20;
+
+/// An instance's view of the state topic.
+pub(crate) struct Store {
+    pub(crate) id: InstanceId,
+    appender: Arc<Appender>,
+    table: Mutex<StateTable>,
+    /// Notified after every change to the table. Has the error that has stopped the instance.
+    changes: watch::Sender<Result<()>>,
+    /// The claims that are in use, by serial number, with their connections.
+    claims: Mutex<HashMap<u64, Option<Arc<Mailbox>>>>,
+    next_serial: AtomicU64,
+}
+
+/// The exclusive right to a client ID or a share, which is released when it is dropped.
+pub(crate) struct Claim {
+    store: Arc<Store>,
+    name: Arc<str>,
+    serial: u64,
+}
+
+impl Claim {
+    pub(crate) fn name(&self) -> &Arc<str> {
+        &self.name
+    }
+
+    fn key(&self) -> StateKey {
+        StateKey::Claim(Arc::clone(&self.name), self.store.id, self.serial)
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        lock(&self.store.claims).remove(&self.serial);
+        drop(self.store.append(self.key().tombstone()));
+    }
+}
+
+/// Fails if the broker could delete records that an instance needs.
+fn check_configs(configs: &[ConfigEntry]) -> Result<()> {
+    let value = |name| configs.iter().find(|it| it.name == name)?.value.as_deref();
+    let lag_ms = value("min.compaction.lag.ms").and_then(|it| it.parse().ok());
+    match value("cleanup.policy") == Some("compact") && lag_ms >= Some(4 * LAG_MAX.as_millis()) {
+        true => Ok(()),
+        false => Err(MqttError::unavailable(format!(
+            "{STATE_TOPIC} needs cleanup.policy=compact and min.compaction.lag.ms=120000"
+        ))),
+    }
+}
+
+impl Store {
+    /// Creates the topic if it is missing, reads it, and keeps following it.
+    pub(crate) async fn load(
+        environment: &Arc<Environment>,
+        appender: &Arc<Appender>,
+    ) -> Result<Arc<Self>> {
+        let mut client = environment.connect().await?;
+        if describe(&mut client, STATE_TOPIC).await.is_err() {
+            Box::pin(create_state_topic(&mut client, STATE_TOPIC, TOPIC_CONFIGS)).await?;
+        }
+        let topic = Box::pin(ensure_topic(&mut client, STATE_TOPIC)).await?;
+        let configs = Box::pin(client.configs(STATE_TOPIC)).await?;
+        check_configs(&configs)?;
+        let query = [(Arc::clone(&topic.name), 0, OffsetQuery::Earliest)];
+        let start = Box::pin(client.offsets_or_end(&query)).await?[0];
+        let mut consumer = Consumer::new(client);
+        consumer.poll_bytes_max = POLL_BYTES;
+        consumer.assign(&topic.name, 0, start);
+        let id = InstanceId(u64::from_be_bytes(random_bytes()));
+        let store = Arc::new(Self {
+            id,
+            appender: Arc::clone(appender),
+            table: Mutex::new(StateTable::new(
+                id,
+                environment.config.state_bytes_max as usize,
+            )),
+            changes: watch::Sender::new(Ok(())),
+            claims: Mutex::default(),
+            next_serial: AtomicU64::new(0),
+        });
+        let end = store.append(StateKey::Barrier.tombstone()).await?.offset;
+        while store.table().next_offset <= end {
+            store
+                .apply_fetched(Box::pin(consumer.poll(FETCH_WAIT)).await?)
+                .await?;
+        }
+        let (follower, environment) = (Arc::clone(&store), Arc::clone(environment));
+        tokio::spawn(async move {
+            let Err(error) = follower.follow(&environment, consumer).await;
+            tracing::warn!(%error, "lost the MQTT state; closing all connections");
+            environment
+                .context
+                .set_unready(Some(format!("cannot follow {STATE_TOPIC}")));
+            _ = follower.changes.send_replace(Err(error.clone()));
+            follower.close_connections(&error);
+        });
+        Ok(store)
+    }
+
+    async fn follow(
+        &self,
+        environment: &Environment,
+        mut consumer: Consumer<Tokio>,
+    ) -> Result<Infallible> {
+        let mut deadline = Instant::now() + LAG_MAX;
+        loop {
+            let polled =
+                tokio::time::timeout_at(deadline, Box::pin(consumer.poll(FETCH_WAIT))).await;
+            // The process may have been suspended with a response in its socket.
+            match polled.ok().filter(|_| Instant::now() < deadline) {
+                None => return Err(MqttError::unavailable(format!("cannot read {STATE_TOPIC}"))),
+                Some(Err(error)) if error.error_code() == Some(ErrorCode::OffsetOutOfRange) => {
+                    return Err(error.into());
+                }
+                Some(Err(error)) => {
+                    tracing::warn!(%error, "cannot read the MQTT state");
+                    sleep(RETRY_PAUSE).await;
+                }
+                Some(Ok(fetched)) => {
+                    if fetched.iter().all(|it| it.next_offset >= it.end_offset) {
+                        deadline = Instant::now() + LAG_MAX;
+                    }
+                    self.apply_fetched(fetched).await?;
+                    environment
+                        .metrics
+                        .state_bytes
+                        .set(self.table().used_bytes() as i64);
+                }
+            }
+        }
+    }
+
+    async fn apply_fetched(&self, all: Vec<Fetched>) -> Result<()> {
+        for fetched in all {
+            let now_ms = now_ms();
+            for record in fetched.records {
+                self.table().apply(record, now_ms)?;
+                tokio::task::consume_budget().await;
+            }
+            self.table().next_offset = fetched.next_offset;
+            let taken_over = std::mem::take(&mut self.table().taken_over);
+            for serial in taken_over {
+                if let Some(Some(mailbox)) = lock(&self.claims).get(&serial) {
+                    mailbox.close(&MqttError::TakenOver);
+                }
+            }
+            self.changes.send_modify(|_| {});
+        }
+        Ok(())
+    }
+
+    pub(crate) fn table(&self) -> MutexGuard<'_, StateTable> {
+        lock(&self.table)
+    }
+
+    /// Fails if the instance has stopped.
+    pub(crate) fn check(&self) -> Result<()> {
+        self.changes.borrow().clone()
+    }
+
+    /// Waits until `read` returns a value. Fails when the instance stops.
+    pub(crate) async fn wait_for<T>(&self, read: impl Fn(&StateTable) -> Option<T>) -> Result<T> {
+        let mut changes = self.changes.subscribe();
+        loop {
+            self.check()?;
+            if let Some(value) = read(&self.table()) {
+                return Ok(value);
+            }
+            _ = changes.changed().await;
+        }
+    }
+
+    /// Writes a record outside a transaction, whether or not the result is awaited.
+    pub(crate) fn append(&self, record: Record) -> impl Future<Output = Result<Location>> + use<> {
+        self.appender.append(STATE_TOPIC, record)
+    }
+
+    /// Writes a record, and waits until the table has it.
+    pub(crate) async fn apply(&self, record: Record) -> Result<()> {
+        let offset = self.append(record).await?.offset;
+        let applied = self.wait_for(|table| (table.next_offset > offset).then_some(()));
+        timeout(WAIT_TIMEOUT, applied)
+            .await
+            .map_err(|_| MqttError::unavailable(format!("reading {STATE_TOPIC} has timed out")))?
+    }
+
+    /// Waits until the table has everything that was written before the call.
+    pub(crate) async fn catch_up(&self) -> Result<()> {
+        self.apply(StateKey::Barrier.tombstone()).await
+    }
+
+    /// Waits for a claim. With a user and its mailbox, that ends the user's earlier connection.
+    ///
+    /// Fails if another user has the name.
+    pub(crate) async fn claim(
+        self: &Arc<Self>,
+        name: &Arc<str>,
+        client: Option<(&str, &Arc<Mailbox>)>,
+    ) -> Result<Arc<Claim>> {
+        let ((user, mailbox), serial) = (
+            client.unzip(),
+            self.next_serial.fetch_add(1, Ordering::Relaxed),
+        );
+        // A thief's claim must not stand in the way of the owner's.
+        self.table().is_granted(name, serial, user)?;
+        lock(&self.claims).insert(serial, mailbox.cloned());
+        let claim = Claim {
+            store: Arc::clone(self),
+            name: Arc::clone(name),
+            serial,
+        };
+        self.append(claim.key().with(&user)).await?;
+        let decided = self.wait_for(|table| {
+            Some(table.is_granted(name, serial, user)).filter(|it| *it != Ok(false))
+        });
+        match timeout(WAIT_TIMEOUT, decided).await {
+            Ok(decided) => decided?.map(|_| Arc::new(claim)),
+            Err(_) => Err(MqttError::unavailable(
+                "the previous connection has not ended",
+            )),
+        }
+    }
+
+    /// Releases the dropped claims again whose tombstones have not arrived.
+    pub(crate) fn repeat_releases(&self) {
+        let in_use = lock(&self.claims);
+        for key in self
+            .table()
+            .claims_of(self.id, |serial| !in_use.contains_key(&serial))
+        {
+            drop(self.append(key.tombstone()));
+        }
+    }
+
+    fn close_connections(&self, reason: &MqttError) {
+        lock(&self.claims)
+            .values()
+            .flatten()
+            .for_each(|it| it.close(reason));
+    }
+
+    /// Ends all connections, and waits until other instances can take their sessions.
+    pub(crate) async fn close(&self) {
+        self.close_connections(&MqttError::ShuttingDown);
+        _ = self
+            .wait_for(|table| (!table.has_own_claims()).then_some(()))
+            .await;
+    }
+}

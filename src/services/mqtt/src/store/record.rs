@@ -1,0 +1,102 @@
+//! The records of the state topic. A key or value is a version byte followed by CBOR.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tailwater_client::Record;
+
+use super::STATE_TOPIC;
+use crate::error::{MqttError, Result};
+use crate::message::Message;
+use crate::session::{Location, Offsets, Session};
+
+const VERSION: u8 = 1;
+
+/// The random ID of an instance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct InstanceId(pub(super) u64);
+
+impl fmt::Display for InstanceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// The key of a record. Each variant names the type of its value.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum StateKey {
+    /// No value. Its writer waits until it has read it.
+    Barrier,
+    /// The [`InstanceId`] of the writer.
+    Heartbeat,
+    /// The [`InstanceId`] of an instance that must stop.
+    Fence,
+    /// The user who connects, or `None` for the gateway's own work. The key has the name and a serial number.
+    Claim(Arc<str>, InstanceId, u64),
+    /// The [`Session`] of a client ID.
+    Session(Arc<str>),
+    /// The [`Retained`] message of a name.
+    Retained(Arc<str>),
+    /// The [`Share`] of a [`share_name`].
+    Share(Arc<str>),
+}
+
+impl StateKey {
+    pub(crate) fn with(&self, value: &impl Serialize) -> Record {
+        Record::new(encode(value)).with_key(encode(self))
+    }
+
+    pub(crate) fn tombstone(&self) -> Record {
+        Record::default().with_key(encode(self))
+    }
+}
+
+/// A retained message.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Retained {
+    pub(crate) message: Message,
+    pub(crate) topic_id: u128,
+    pub(crate) location: Location,
+    pub(crate) principal: Arc<str>,
+}
+
+/// A shared subscription.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Share {
+    pub(crate) group: Arc<str>,
+    /// Where it begins, by topic ID.
+    pub(crate) starts: BTreeMap<u128, Offsets>,
+    pub(crate) principal: Arc<str>,
+}
+
+/// Returns the name under which a share group is stored and claimed. It is not a valid client ID.
+pub(crate) fn share_name(group: &str) -> Arc<str> {
+    format!("\0{group}").into()
+}
+
+/// Returns the record that stores or deletes a session.
+pub(crate) fn session_record(client_id: &Arc<str>, session: Option<&Session>) -> Record {
+    let key = StateKey::Session(Arc::clone(client_id));
+    session.map_or_else(|| key.tombstone(), |it| key.with(it))
+}
+
+fn encode(value: &impl Serialize) -> Bytes {
+    let mut bytes = vec![VERSION];
+    ciborium::into_writer(value, &mut bytes).expect("the stored types can be serialized");
+    bytes.into()
+}
+
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
+    let decoded = bytes
+        .strip_prefix(&[VERSION])
+        .and_then(|it| ciborium::from_reader(it).ok());
+    decoded.ok_or_else(|| {
+        MqttError::unavailable(format!(
+            "{STATE_TOPIC} has a record of a newer version or another program"
+        ))
+    })
+}

@@ -1,0 +1,293 @@
+//! One connection's state, and the loop that executes its commands. Replies are in the order of the commands.
+
+mod identity;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tailwater_service::{ServiceError, Socket};
+use tokio::task::JoinSet;
+use tokio::task::coop::consume_budget;
+
+use self::identity::Identity;
+use crate::command::{Command, Credentials, Hello};
+use crate::error::{RedisError, Result};
+use crate::gateway::{Gateway, User};
+use crate::pubsub::Subscriptions;
+use crate::resp::{Connection, Protocol, Reply, request_bytes};
+use crate::stream::{ReadRequest, Snapshot, StreamReader};
+use crate::transaction::Transaction;
+use crate::write::{Write, write_all};
+
+/// The version of Redis whose commands these are. Clients choose their handshake by it.
+const REDIS_VERSION: &str = "7.4.0";
+/// The size of the requests after which a session sends its writes, and attends to messages and its credentials.
+const TURN_BYTES: usize = 512 << 10;
+
+/// Serves a connection until it ends.
+pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
+    let mut session = Session {
+        connection: Connection::new(socket.stream, gateway.metrics.errors.clone()),
+        identity: Identity::new(Arc::clone(&gateway), socket.address, socket.permit),
+        gateway,
+        subscriptions: Subscriptions::default(),
+        transaction: None,
+        writes: Vec::new(),
+        blocked_read: JoinSet::new(),
+        has_quit: false,
+    };
+    let Err(reason) = session.run().await;
+    drop((session.subscriptions, session.blocked_read));
+    // The client may have left already.
+    _ = session.connection.close(reason).await;
+}
+
+struct Session {
+    gateway: Arc<Gateway>,
+    connection: Connection,
+    identity: Identity,
+    subscriptions: Subscriptions,
+    transaction: Option<Transaction>,
+    /// Consecutive writes, which are completed before any other command and at the end of a turn.
+    writes: Vec<Write>,
+    /// The `XREAD` that is waiting, if any. Later commands wait for it, but messages are still delivered.
+    blocked_read: JoinSet<Result<Reply>>,
+    has_quit: bool,
+}
+
+impl Session {
+    async fn run(&mut self) -> Result<Infallible> {
+        Box::pin(self.reset()).await?;
+        while !self.has_quit {
+            let is_blocked = !self.blocked_read.is_empty();
+            tokio::select! {
+                error = self.identity.expired() => return Err(error),
+                input = self.connection.input.wait(is_blocked) => {
+                    input?;
+                    let executed = self.execute_requests().await;
+                    self.complete_writes().await.and(executed)?;
+                }
+                Some(read) = self.blocked_read.join_next() => {
+                    self.connection.send(read.map_err(|_| ServiceError::Internal)?.into()).await?;
+                }
+                events = self.subscriptions.next_events() => {
+                    let user = self.user()?;
+                    self.subscriptions.deliver(&user, events, &mut self.connection).await?;
+                }
+            }
+            self.connection.flush().await?;
+        }
+        Err(RedisError::Disconnected)
+    }
+
+    fn user(&self) -> Result<Arc<User>> {
+        self.identity.user.clone().ok_or(RedisError::NoAuth)
+    }
+
+    fn is_resp2_subscriber(&self) -> bool {
+        self.connection.protocol == Protocol::Resp2 && self.subscriptions.count() > 0
+    }
+
+    /// Executes the requests that have arrived, for one turn. An error closes the connection.
+    async fn execute_requests(&mut self) -> Result<()> {
+        let mut turn_bytes = 0;
+        while turn_bytes < TURN_BYTES && self.blocked_read.is_empty() && !self.has_quit {
+            let Some(request) = self.connection.input.next_request()? else {
+                break;
+            };
+            consume_budget().await;
+            self.gateway.metrics.commands.inc();
+            turn_bytes += request_bytes(&request);
+            let admitted = self.admit(&request);
+            drop(request);
+            if !matches!(admitted, Ok(Some(Command::Write(_)))) {
+                self.complete_writes().await?;
+            }
+            let replies = match admitted {
+                Ok(Some(command)) => self.execute(command).await,
+                Ok(None) => Ok(vec![Reply::Status("QUEUED")]),
+                Err(error) => {
+                    if let Some(transaction) = &mut self.transaction {
+                        transaction.has_failed = true;
+                    }
+                    Err(error)
+                }
+            };
+            for reply in replies.unwrap_or_else(|error| vec![Reply::Error(error)]) {
+                self.connection.send(reply).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Parses a request and checks that it is allowed now. Returns `None` if it has become part of a transaction.
+    fn admit(&mut self, request: &[Bytes]) -> Result<Option<Command>> {
+        let command = Command::parse(request)?;
+        if self.is_resp2_subscriber() && !command.is_allowed_while_subscribed() {
+            return Err(RedisError::Subscribed);
+        }
+        match (&self.identity.user, &mut self.transaction) {
+            (None, _) if !command.is_allowed_before_authentication() => Err(RedisError::NoAuth),
+            (Some(user), Some(transaction)) if !command.controls_transaction() => transaction
+                .queue(user, command, request_bytes(request))
+                .map(|()| None),
+            _ => Ok(Some(command)),
+        }
+    }
+
+    async fn complete_writes(&mut self) -> Result<()> {
+        if !self.writes.is_empty() {
+            let (user, writes) = (self.user()?, std::mem::take(&mut self.writes));
+            for reply in Box::pin(write_all(&user, writes)).await {
+                self.connection.send(reply).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a command's replies, or none if its reply follows later.
+    async fn execute(&mut self, command: Command) -> Result<Vec<Reply>> {
+        let user = self.user();
+        let reply = match command {
+            Command::Write(write) => {
+                self.writes.push(write);
+                return Ok(Vec::new());
+            }
+            Command::Query(name, query) => {
+                let user = user?;
+                let stream = Box::pin(Snapshot::take(&user, &name)).await?;
+                Box::pin(query.execute(stream.as_ref())).await?
+            }
+            Command::Read(request) => return self.read(request).await.map(Vec::from_iter),
+            Command::Subscribe(kind, names) => {
+                return Box::pin(self.subscriptions.subscribe(&*user?, kind, names)).await;
+            }
+            Command::Unsubscribe(kind, names) => {
+                return self.subscriptions.unsubscribe(kind, names);
+            }
+            Command::Multi if self.transaction.is_some() => {
+                return Err(RedisError::Invalid("MULTI calls can not be nested"));
+            }
+            Command::Multi => {
+                self.transaction = Some(Transaction::default());
+                Reply::OK
+            }
+            Command::Exec => {
+                let transaction = self
+                    .transaction
+                    .take()
+                    .ok_or(RedisError::Invalid("EXEC without MULTI"))?;
+                Box::pin(transaction.execute(&*user?)).await?
+            }
+            Command::Discard => self
+                .transaction
+                .take()
+                .map(|_| Reply::OK)
+                .ok_or(RedisError::Invalid("DISCARD without MULTI"))?,
+            Command::Auth(credentials) => self.authenticate(&credentials).await?,
+            Command::Hello(hello) => self.hello(hello).await?,
+            Command::Ping(text) if self.is_resp2_subscriber() => Reply::Array(vec![
+                Reply::bulk("pong"),
+                Reply::Bulk(text.unwrap_or_default()),
+            ]),
+            Command::Ping(None) => Reply::Status("PONG"),
+            Command::Ping(Some(text)) | Command::Echo(text) => Reply::Bulk(text),
+            Command::Info => info(),
+            Command::ClientId => Reply::Integer(self.identity.id),
+            Command::GetName if self.identity.name.is_empty() => Reply::NullBulk,
+            Command::GetName => Reply::bulk(self.identity.name.clone()),
+            Command::SetName(name) => self.change_identity(|it| it.name = name),
+            Command::SetLibraryName(name) => self.change_identity(|it| it.library_name = name),
+            Command::SetLibraryVersion(version) => {
+                self.change_identity(|it| it.library_version = version)
+            }
+            Command::Select => Reply::OK,
+            Command::Reset => self.reset().await?,
+            Command::Quit => {
+                self.has_quit = true;
+                Reply::OK
+            }
+        };
+        Ok(vec![reply])
+    }
+
+    /// Executes `XREAD`. Returns `None` if it blocks.
+    async fn read(&mut self, request: ReadRequest) -> Result<Option<Reply>> {
+        let block = request.block;
+        let mut reader = StreamReader::new(self.user()?, request);
+        Ok(match (reader.read().await?, block) {
+            (None, Some(time)) => {
+                self.blocked_read.spawn(reader.block(time));
+                None
+            }
+            (reply, _) => reply.or(Some(Reply::NullArray)),
+        })
+    }
+
+    fn change_identity(&mut self, change: impl FnOnce(&mut Identity)) -> Reply {
+        change(&mut self.identity);
+        self.apply_identity();
+        Reply::OK
+    }
+
+    fn apply_identity(&mut self) {
+        self.connection.input.caller = self.identity.user.as_ref().map(|it| it.caller.clone());
+        self.identity.update_listing(self.connection.protocol);
+    }
+
+    async fn authenticate(&mut self, credentials: &Credentials) -> Result<Reply> {
+        // The subscriptions would keep the permissions of the previous user.
+        if self.subscriptions.count() > 0 {
+            return Err(RedisError::Invalid(
+                "unsubscribe before authenticating again",
+            ));
+        }
+        let authenticated = self.identity.authenticate(credentials).await;
+        self.apply_identity();
+        authenticated.map(|()| Reply::OK)
+    }
+
+    async fn hello(&mut self, hello: Hello) -> Result<Reply> {
+        if let Some(credentials) = &hello.credentials {
+            self.authenticate(credentials).await?;
+        }
+        if let Some(name) = hello.name {
+            self.identity.name = name;
+        }
+        self.connection.protocol = hello.protocol.unwrap_or(self.connection.protocol);
+        self.apply_identity();
+        let properties = [
+            ("server", Reply::bulk("tailwater")),
+            ("version", Reply::bulk(REDIS_VERSION)),
+            ("proto", Reply::Integer(self.connection.protocol as i64)),
+            ("id", Reply::Integer(self.identity.id)),
+            ("mode", Reply::bulk("standalone")),
+            ("role", Reply::bulk("master")),
+            ("modules", Reply::Array(Vec::new())),
+        ];
+        Ok(Reply::Map(
+            properties
+                .map(|(name, value)| [Reply::bulk(name), value])
+                .into(),
+        ))
+    }
+
+    async fn reset(&mut self) -> Result<Reply> {
+        self.subscriptions = Subscriptions::default();
+        self.transaction = None;
+        self.connection.protocol = Protocol::default();
+        self.identity.reset().await?;
+        self.apply_identity();
+        Ok(Reply::Status("RESET"))
+    }
+}
+
+/// Returns the fields of `INFO` that clients check before they use a connection.
+fn info() -> Reply {
+    Reply::bulk(format!(
+        "# Server\r\nredis_version:{REDIS_VERSION}\r\ntailwater_version:{}\r\nredis_mode:standalone\r\n\r\n\
+         # Persistence\r\nloading:0\r\n\r\n# Replication\r\nrole:master\r\n\r\n# Cluster\r\ncluster_enabled:0\r\n",
+        env!("CARGO_PKG_VERSION")
+    ))
+}

@@ -1,0 +1,146 @@
+//! Reading a range of entries. Offsets have gaps, so the size of a range says little about its number of entries.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use tailwater_client::Record;
+use tailwater_service::with_permit;
+
+use super::{Snapshot, id_of, to_fields};
+use crate::error::{RedisError, Result};
+use crate::gateway::User;
+use crate::memory::PeakReservation;
+use crate::resp::{Reply, put_bulk, put_header};
+
+/// The most memory for the entries of one reply, unless there is only one.
+pub(super) const REPLY_BYTES_MAX: usize = 32 << 20;
+/// The approximate memory for an entry, without its encoding.
+const ENTRY_BYTES: usize = 32;
+/// The most offsets in the first window of a backward read. Each further window is twice as wide.
+const FIRST_WINDOW_MAX: usize = 4096;
+
+/// The arguments of `XRANGE` or `XREVRANGE`.
+pub(crate) struct RangeQuery {
+    pub(crate) offsets: Range<i64>,
+    pub(crate) count: usize,
+    pub(crate) is_reversed: bool,
+}
+
+impl RangeQuery {
+    pub(super) async fn execute(&self, stream: &Snapshot<'_>) -> Result<Reply> {
+        if self.count == 0 {
+            return Ok(Reply::NullArray);
+        }
+        let offsets = stream.clamp(&self.offsets)?;
+        let entries = match self.is_reversed {
+            true => Entries::last(stream, offsets, self.count).await?,
+            false => Entries::first(stream, offsets, self.count, usize::MAX).await?,
+        };
+        Ok(entries.into_reply(stream.user))
+    }
+}
+
+/// The encoded entries of a reply.
+#[derive(Default)]
+pub(super) struct Entries {
+    encoded: VecDeque<Box<[u8]>>,
+    bytes: usize,
+    memory: PeakReservation,
+}
+
+impl Entries {
+    /// Reads the first `count` entries. Stops before one that would exceed `page_bytes`, unless it is the first.
+    pub(super) async fn first(
+        stream: &Snapshot<'_>,
+        mut offsets: Range<i64>,
+        count: usize,
+        page_bytes: usize,
+    ) -> Result<Self> {
+        let mut entries = Self::default();
+        while !offsets.is_empty() && entries.encoded.len() < count {
+            let records = stream.fetch(&mut offsets).await?;
+            for entry in records
+                .iter()
+                .take(count - entries.encoded.len())
+                .map(encode)
+            {
+                if !entries.is_empty() && entries.bytes + ENTRY_BYTES + entry.len() > page_bytes {
+                    return Ok(entries);
+                }
+                entries.push(stream.user, entry)?;
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Reads the last `count` entries, newest first. A log can only be read forward, so this reads windows from the end.
+    pub(super) async fn last(
+        stream: &Snapshot<'_>,
+        mut offsets: Range<i64>,
+        count: usize,
+    ) -> Result<Self> {
+        let (mut entries, mut width) = (Self::default(), count.min(FIRST_WINDOW_MAX) as i64);
+        while !offsets.is_empty() && entries.encoded.len() < count {
+            let mut window = (offsets.end - width).max(offsets.start)..offsets.end;
+            (offsets.end, width) = (window.start, width.saturating_mul(2));
+            let (mut newest, missing) = (Self::default(), count - entries.encoded.len());
+            while !window.is_empty() {
+                for record in stream.fetch(&mut window).await? {
+                    if newest.encoded.len() == missing {
+                        newest.remove_first();
+                    }
+                    newest.push(stream.user, encode(&record))?;
+                }
+            }
+            for entry in newest.encoded.into_iter().rev() {
+                entries.push(stream.user, entry)?;
+            }
+        }
+        Ok(entries)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.encoded.is_empty()
+    }
+
+    /// Adds an entry. Fails at the size limit, because a client takes a short reply for the end of the range.
+    fn push(&mut self, user: &User, entry: Box<[u8]>) -> Result<()> {
+        self.bytes += ENTRY_BYTES + entry.len();
+        if self.bytes > REPLY_BYTES_MAX && !self.is_empty() {
+            return Err(RedisError::Limit(
+                REPLY_BYTES_MAX,
+                "bytes fit in a reply: use a smaller COUNT",
+            ));
+        }
+        self.encoded.push_back(entry);
+        self.memory.cover(&user.caller, self.bytes)
+    }
+
+    fn remove_first(&mut self) {
+        self.bytes -= self
+            .encoded
+            .pop_front()
+            .map_or(0, |it| ENTRY_BYTES + it.len());
+    }
+
+    pub(super) fn into_reply(self, user: &User) -> Reply {
+        user.client.count_out(self.encoded.len() as u64);
+        let mut out = Vec::with_capacity(self.bytes);
+        put_header(&mut out, '*', self.encoded.len());
+        for entry in self.encoded {
+            out.extend_from_slice(&entry);
+        }
+        Reply::Encoded(with_permit(out, self.memory))
+    }
+}
+
+fn encode(record: &Record) -> Box<[u8]> {
+    let (mut out, fields) = (Vec::new(), to_fields(record).into_flattened());
+    put_header(&mut out, '*', 2);
+    put_bulk(&mut out, id_of(record.offset).as_bytes());
+    put_header(&mut out, '*', fields.len());
+    for part in fields {
+        put_bulk(&mut out, part);
+    }
+    out.into()
+}

@@ -1,0 +1,137 @@
+//! `XREAD`. Blocked clients share a topic's feed, which only wakes them, so they hold no connection to a broker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::select_all;
+use tailwater_feed::{FeedError, RETRY_PAUSE};
+use tailwater_service::GaugeGuard;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::range::{Entries, REPLY_BYTES_MAX};
+use super::{ReadStart, Snapshot, StreamName};
+use crate::error::{RedisError, Result};
+use crate::gateway::User;
+use crate::resp::Reply;
+
+/// The arguments of `XREAD`.
+pub(crate) struct ReadRequest {
+    /// At least one.
+    pub(crate) streams: Vec<(StreamName, ReadStart)>,
+    /// The most entries of each stream.
+    pub(crate) count: usize,
+    pub(crate) block: Option<Duration>,
+}
+
+/// The progress in one stream.
+struct Cursor {
+    name: StreamName,
+    start: ReadStart,
+    /// The ID of the topic, if it existed at the last read.
+    topic_id: Option<u128>,
+}
+
+impl Cursor {
+    /// Returns the next entries. If there are none, the next call continues where this one has ended.
+    async fn read(&mut self, user: &User, count: usize, page_bytes: usize) -> Result<Entries> {
+        let stream = Snapshot::take(user, &self.name).await?;
+        let topic_id = stream.as_ref().map(|it| it.topic.id.as_u128());
+        if self.topic_id.is_some() && self.topic_id != topic_id {
+            return Err(RedisError::Invalid("the stream's topic has been deleted"));
+        }
+        self.topic_id = topic_id;
+        let entries = match (&stream, self.start) {
+            (None, _) | (_, ReadStart::End) => Entries::default(),
+            (Some(stream), ReadStart::LastEntry) => {
+                Entries::last(stream, stream.offsets.clone(), 1).await?
+            }
+            (Some(stream), ReadStart::Offset(start)) => {
+                Entries::first(stream, stream.clamp(&(start..i64::MAX))?, count, page_bytes).await?
+            }
+        };
+        self.start = ReadStart::Offset(
+            stream
+                .map_or(0, |it| it.offsets.end)
+                .max(self.next_offset()),
+        );
+        Ok(entries)
+    }
+
+    fn next_offset(&self) -> i64 {
+        match self.start {
+            ReadStart::Offset(offset) => offset,
+            ReadStart::End | ReadStart::LastEntry => 0,
+        }
+    }
+
+    /// Waits until the stream has offsets that have not been read.
+    async fn wait_for_growth(&self, user: &User) -> Result<(), FeedError> {
+        let subscription = user.subscription(&self.name.topic);
+        let mut subscriber = subscription.subscribe(subscription.locate().await?)?;
+        let partition = self.name.partition() as usize;
+        while subscriber.position().offsets().get(partition) <= Some(&self.next_offset()) {
+            subscriber.next(&subscription).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until another read is due. Without a feed, as for a missing topic, that is after a pause, and the read then
+    /// reports any error.
+    async fn wait(&self, user: &User) {
+        if self.topic_id.is_none() || self.wait_for_growth(user).await.is_err() {
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+/// One execution of `XREAD`.
+pub(crate) struct StreamReader {
+    user: Arc<User>,
+    cursors: Vec<Cursor>,
+    count: usize,
+}
+
+impl StreamReader {
+    pub(crate) fn new(user: Arc<User>, request: ReadRequest) -> Self {
+        let cursors = request.streams.into_iter().map(|(name, start)| Cursor {
+            name,
+            start,
+            topic_id: None,
+        });
+        Self {
+            user,
+            cursors: cursors.collect(),
+            count: request.count,
+        }
+    }
+
+    /// Returns the reply if any stream has entries.
+    pub(crate) async fn read(&mut self) -> Result<Option<Reply>> {
+        let (page_bytes, mut found) = (REPLY_BYTES_MAX / self.cursors.len(), Vec::new());
+        for cursor in &mut self.cursors {
+            let entries = Box::pin(cursor.read(&self.user, self.count, page_bytes)).await?;
+            if !entries.is_empty() {
+                found.push([
+                    Reply::bulk(cursor.name.to_string()),
+                    entries.into_reply(&self.user),
+                ]);
+            }
+        }
+        Ok((!found.is_empty()).then_some(Reply::Pairs(found)))
+    }
+
+    /// Waits for entries, after [`Self::read`] has found none. Reads once more at the end of the time, so that an
+    /// unavailable stream is an error instead of seeming empty.
+    pub(crate) async fn block(mut self, time: Duration) -> Result<Reply> {
+        let _blocked = GaugeGuard::new(&self.user.gateway.metrics.blocked_clients);
+        let began = Instant::now();
+        while let Some(remaining) = time.checked_sub(began.elapsed()) {
+            let waits = Vec::from_iter(self.cursors.iter().map(|it| Box::pin(it.wait(&self.user))));
+            _ = timeout(remaining, select_all(waits)).await;
+            if let Some(reply) = self.read().await? {
+                return Ok(reply);
+            }
+        }
+        Ok(Reply::NullArray)
+    }
+}

@@ -1,0 +1,1 @@
+"""The gateways: MQTT, AMQP, Redis, gRPC and GraphQL."""

@@ -1,0 +1,75 @@
+"""Authentication, ACLs, TLS and the audit log of the AMQP gateway."""
+import contextlib
+import json
+
+import pytest
+from proton import ConnectionException, Message, SSLDomain, symbol
+
+from system.gateways.amqp_support import SASL_HEADER, AmqpGateway, Client, RawClient, detached
+from system.harness.cluster import Standalone
+from system.harness.deployment import unique
+from system.harness.services import SupervisedServices
+from system.harness.web import authority
+
+
+@pytest.fixture(scope="module")
+def services(unstarted_broker):
+    return SupervisedServices(unstarted_broker.enable_secure_mode(), ["amqp"], "--audit-log", unstarted_broker.work / "audit.log").start()
+
+
+@pytest.fixture
+def connect(services, cleanup):
+    domain = SSLDomain(SSLDomain.MODE_CLIENT)
+    domain.set_trusted_ca_db(str(services.ca))
+    domain.set_peer_authentication(SSLDomain.VERIFY_PEER)
+    return lambda user: cleanup.enter_context(Client(f"amqps://{user}@{authority(services.urls['amqp'])}", ssl_domain=domain))
+
+
+def test_acls_decide_and_are_audited(services, connect):
+    broker = services.broker
+    writer = connect(broker.user("writer", "topic:jobs=create,write", "topic:absent=write"))
+    reader = connect(broker.user("reader", "topic:jobs=read", "group:amqp.jobs=read"))
+    writer.send("jobs", bytes(300_000))
+    assert reader.bodies("jobs") == [bytes(300_000)]
+    for attach, address in [(writer.receiver, "jobs"), (writer.receiver, "/topics/jobs"), (writer.sender, "absent"), (reader.sender, "jobs"), (reader.receiver, "/topics/jobs/groups/other")]:
+        with detached("unauthorized-access"):
+            attach(address)
+    assert reader.try_send(None, Message(1, address="jobs")) == ["amqp:unauthorized-access"]
+    with pytest.raises(ConnectionException, match="unauthorized-access"):
+        connect("reader:wrong")
+
+    def audited():
+        entries = map(json.loads, (broker.work / "audit.log.services").read_text().split("\n")[:-1])
+        return {(it["message"], it.get("resources", [it.get("user")])[0]["name"]) for it in entries}
+
+    broker.wait("the audit log has all", lambda: audited() >= {("change", "jobs"), ("denial", "jobs"), ("denial", "other"), ("failed authentication", "reader")})
+
+
+def test_sasl_cannot_be_avoided(deploy):
+    with deploy("amqp_sasl", Standalone) as broker:
+        url = AmqpGateway(broker.enable_acls().start()).start().url
+        credentials = b"\0" + broker.user("alice").replace(":", "\0").encode()
+        with contextlib.closing(RawClient(url)) as raw:
+            assert raw.header + raw.input.read() == SASL_HEADER
+        for mechanism, response, code in [("ANONYMOUS", b"", 1), ("PLAIN", b"root" + credentials, 1), ("PLAIN", None, 0)]:
+            with contextlib.closing(RawClient(url, SASL_HEADER)) as raw:
+                assert list(raw.expect(0x40)[0]) == ["PLAIN"]
+                raw.send(0x41, symbol(mechanism), response, kind=1)
+                if response is None:
+                    raw.expect(0x42)
+                    raw.send(0x43, credentials, kind=1)
+                assert raw.expect(0x44)[0] == code
+
+
+@pytest.mark.slow
+def test_revocation_ends_links_and_connections(services, connect):
+    broker, name = services.broker, unique("user")
+    client = connect(broker.user(name, f"topic:{name}=create,read", "group:*=read"))
+    receivers = [client.receiver(name), client.receiver(f"/topics/{name}", credit=1)]
+    broker.cli.run("acls", "deny", name, "read", f"topic:{name}", *broker.admin_flags)
+    for _ in receivers:
+        with detached("unauthorized-access"):
+            client.wait(lambda: False)
+    broker.cli.run("users", "remove", name, "-y", *broker.admin_flags)
+    with pytest.raises(ConnectionException, match="no longer valid"):
+        client.wait(lambda: False)

@@ -1,0 +1,178 @@
+"""A device gains nothing from the MQTT gateway's own user."""
+import json
+
+import pytest
+
+from system.gateways.mqtt_client import PUBACK, Client, will
+from system.gateways.mqtt_gateway import BAD_CREDENTIALS, NOT_AUTHORIZED, PERSISTENT, QUOTA, REJECTED, Gateway, closing_reason, payloads_before
+from system.harness.cluster import Standalone
+from system.harness.deployment import unique
+from system.harness.node import Login
+from system.harness.services import GRANTS, SupervisedServices
+
+
+@pytest.fixture(scope="module")
+def broker(unstarted_broker):
+    return unstarted_broker.enable_acls().start()
+
+
+@pytest.fixture(scope="module")
+def gateway(broker):
+    own = broker.properties(broker.user("mqtt", *GRANTS["mqtt"], "topic:secrets=create,read,write"))
+    flags = ["--mqtt-client-config", own, "--services-routes=secret/#=secrets,#=messages", "--mqtt-prefixes=lamp=devices/%u/"]
+    return Gateway(broker, *flags, "--mqtt-state-memory=4MiB", "--mqtt-rate-limit=1000", "--services-audit-log", broker.work / "audit").start()
+
+
+@pytest.fixture(scope="module")
+def device(broker):
+    return broker.user("device", "topic:messages=read,write", "group:tailwater-mqtt.mine.*=read")
+
+
+def wait_for_denial(broker, user, resource):
+    def is_logged():
+        entries = map(json.loads, (broker.work / "audit").read_text().split("\n")[:-1])
+        return (user, resource) in [(it["actor"]["user"]["name"], it["resources"][0]["name"]) for it in entries if it["message"] == "denial"]
+
+    broker.wait("the denial is audited", is_logged)
+
+
+def test_credentials_are_required(gateway, device):
+    assert [gateway.open().connect(user=user).reason for user in (None, "device:wrong", b"device:\xff")] == [NOT_AUTHORIZED, BAD_CREDENTIALS, BAD_CREDENTIALS]
+    assert [gateway.open(4).connect(user=user).reason for user in (None, "device:wrong", device)] == [5, 4, 0]
+
+
+def test_user_without_acls_cannot_occupy_a_client_id(broker, gateway, device):
+    assert gateway.open().connect("wanted", user=broker.user("nobody"), **PERSISTENT).reason == NOT_AUTHORIZED
+    gateway.connect("wanted", user=device)
+    wait_for_denial(broker, "nobody", "#")
+
+
+def test_device_has_only_its_own_acls(broker, gateway, device):
+    root = gateway.subscriber("secret/#", user=broker.root)
+    root.publish("secret/a", b"original", 1, retain=True)
+    client = gateway.connect(user=device)
+    for options in [{"qos": 1, "topic_alias": 1}, {"qos": 2}, {"qos": 1, "retain": True}]:
+        assert client.publish("secret/a", b"forged", **options).reason == NOT_AUTHORIZED
+    assert client.publish("", b"forged", 1, topic_alias=1).reason == NOT_AUTHORIZED
+    assert client.subscribe("secret/a", "#", "+/a", "$share/mine/secret/a", "$share/other/open", "$share/mine/open") == [NOT_AUTHORIZED] * 5 + [0]
+    client.publish("secret/a", b"forged")
+    assert closing_reason(client) == NOT_AUTHORIZED
+    assert gateway.open().connect(user=device, will=will("secret/a")).reason == NOT_AUTHORIZED
+    broker.produce("messages", [("secret/a", "forged through the key")])
+    root.publish("secret/a", b"end", 1)
+    assert payloads_before(root, b"end") == [b"original"]
+    assert [record.value() for record in broker.consume("secrets")] == [b"original", b"end"]
+    wait_for_denial(broker, "device", "secrets")
+
+
+def test_device_is_confined_to_its_prefix(broker, gateway):
+    lamp = broker.user("lamp", "topic:*=read,write", "group:*=read")
+    client, outside = gateway.connect(user=lamp), ["devices/lamp2/a", "devices/lamp", "/devices/lamp/a"]
+    assert {client.publish(name, qos=1).reason for name in outside} == {NOT_AUTHORIZED}
+    assert set(client.subscribe(*outside, "#", "devices/+/a", "$share/devices/lamp/a")) == {NOT_AUTHORIZED}
+    assert gateway.open().connect(user=lamp, will=will(outside[0])).reason == NOT_AUTHORIZED
+    assert client.subscribe("devices/lamp/#") == [0]
+    client.publish("devices/lamp/a", b"on")
+    assert client.message().payload == b"on"
+
+
+def test_stolen_client_id_gets_nothing(broker, gateway, device):
+    def steal(victim):
+        assert {gateway.open().connect(victim.client_id, user=device, clean=clean).reason for clean in (True, False)} == {NOT_AUTHORIZED}
+
+    for options in [{}, PERSISTENT]:
+        steal(owner := gateway.subscriber("stolen", user=broker.root, **options))
+        owner.ping()
+    owner.disconnect()
+    gateway.connect(user=device).publish("stolen", b"queued", 1)
+    steal(owner)
+    assert gateway.resume(owner, user=broker.root).message().payload == b"queued"
+    wait_for_denial(broker, "device", owner.client_id)
+
+
+def test_user_at_its_state_quota_affects_no_other(broker, gateway, device):
+    user, large = broker.user("hoarder", "topic:messages=read,write"), bytes(60_000)
+    client = gateway.connect(user=user, **PERSISTENT)
+    reasons = [client.publish(f"hoard/{number}", large, 1, retain=True).reason for number in range(17)]
+    client.subscribe("waits-for-the-state")
+    assert [*reasons, client.publish("hoard/more", large, 1, retain=True).reason] == [0] * 17 + [QUOTA]
+    assert gateway.open().connect(user=user, will=will("hoard", large)).reason == QUOTA
+    assert gateway.connect(user=device).publish("modest", large, 1, retain=True).reason == 0
+    client = gateway.resume(client, user=user)
+    assert [client.publish("hoard/0", payload, 1, retain=True).reason for payload in (large, b"")] == [0, 0]
+    broker.wait("there is room again", lambda: client.publish("hoard/more", large, 1, retain=True).reason == 0)
+
+
+def test_expired_retained_message_uses_the_quota_until_it_is_cleared(broker, gateway):
+    user, large = broker.user("expiring", "topic:messages=read,write"), bytes(600_000)
+    client = gateway.subscriber("timer", user=broker.root)
+    publisher = gateway.connect(user=user, will=will("timer", will_delay=1), **PERSISTENT)
+    assert publisher.publish("expired/1", large, 1, retain=True, message_expiry=1).reason == 0
+    publisher.close()
+    client.message()
+    fresh = Gateway(broker, "--mqtt-client-config", broker.properties(broker.root), "--mqtt-state-memory=4MiB").start()
+    client = fresh.subscriber("expired/1", user=user)
+    assert client.publish("expired/2", large, 1, retain=True).reason == QUOTA
+    client.publish("expired/1", b"", 1, retain=True)
+    assert client.message().payload == b""
+    broker.wait("there is room again", lambda: client.publish("expired/2", large, 1, retain=True).reason == 0)
+    fresh.stop()
+
+
+def test_rejected_messages_delay_all_connections_of_their_user(broker):
+    broker.topic(name="tiny", configs={"max.message.bytes": "80"})
+    strict = Gateway(broker, "--mqtt-client-config", broker.properties(broker.root), "--services-routes=#=tiny").start()
+    first, second = (strict.connect(user=broker.root) for _ in range(2))
+    first.send(*(first.encode.publish("a", qos=1, id=id + 1) for id in range(200)))
+    assert {first.expect(PUBACK).reason for _ in range(200)} == {REJECTED}
+    throttled = strict.metric("throttled_packets_total")
+    second.ping()
+    assert strict.metric("throttled_packets_total") == throttled + 1
+    strict.stop()
+
+
+def test_rate_limit_covers_all_connections_of_a_user(broker, gateway, device):
+    slow = Gateway(broker, "--mqtt-client-config", broker.properties(broker.root), "--mqtt-rate-limit=2").start()
+    first, second, other = (slow.connect(user=user) for user in (device, device, broker.root))
+    first.publish("rate", bytes(900_000), 1)
+    second.publish("rate", b"last before the pause", 1)
+    second.publish("rate", b"delayed for minutes")
+    for _ in range(3):
+        other.publish("rate", b"other", 1)
+    assert [it.value() for it in broker.consume("messages") if it.key() == b"rate"][1:] == [b"last before the pause", *[b"other"] * 3]
+    assert slow.metric("throttled_packets_total") >= 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", ["read topic:messages", "write topic:messages", "read group:*", "password"])
+def test_revocation_closes_the_connection(broker, gateway, lost):
+    user = broker.user(name := unique("user"), "topic:messages=read,write", "group:*=read")
+    watcher, options = gateway.subscriber(name, user=broker.root), {"user": user, "will": will(name, b"will", 1), **PERSISTENT}
+    client = gateway.subscriber("$share/g/revoked" if "group" in lost else "revoked", **options)
+    broker.cli.run(*(["users", "remove", name, "-y"] if lost == "password" else ["acls", "deny", name, *lost.split()]))
+    assert closing_reason(client) == NOT_AUTHORIZED
+    assert gateway.open().connect(client.client_id, **options).reason == (BAD_CREDENTIALS if lost == "password" else NOT_AUTHORIZED)
+    watcher.publish(name, b"end", 1)
+    assert payloads_before(watcher, b"end") == [b"will"] * lost.startswith("read")
+
+
+def test_secure_mode_creates_the_user_and_protects_the_state(deploy):
+    with deploy("secure", Standalone) as broker:
+        broker.enable_secure_mode()
+        services = SupervisedServices(broker, ["mqtt"]).start()
+        user = broker.user("app", "topic:*=all", "group:*=read", "transactional-id:*=all")
+        with Client(services.urls["mqtt"], ca=broker.ca).connected(user=user, **PERSISTENT) as client:
+            assert client.subscribe("a", "$share/g/a", qos=1) == [1, 1]
+            client.publish("a", b"1", 2, retain=True)
+            assert [client.message().payload for _ in range(2)] == [b"1", b"1"]
+        login, write = Login(*user.split(":")), 1 << 4
+        request = {"topics": [{"name": "messages"}, {"name": "_tailwater_mqtt"}], "include_topic_authorized_operations": True}
+        topics = broker.node.call(3, 12, request, login)["topics"]
+        assert {it["name"]: it["topic_authorized_operations"] & write for it in topics} == {"messages": write, "_tailwater_mqtt": 0}
+        assert broker.node.call(22, 1, {"transactional_id": "tailwater-mqtt.1", "transaction_timeout_ms": 1000}, login)["error_code"] == 53
+
+
+def test_gateway_does_not_start_without_its_user(broker):
+    gateway = Gateway(broker)
+    gateway.spawn(broker.node.binary, "services", *gateway.flags)
+    gateway.expect_error("--mqtt-client-config")
