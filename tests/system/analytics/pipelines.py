@@ -1,6 +1,7 @@
 """A web server for HTTP sources and webhooks, and each kind of output with its reader."""
 import http.server
 import json
+import ssl
 import threading
 
 from system.analytics.lake import Delta
@@ -8,7 +9,7 @@ from system.harness.deployment import unique
 
 
 class WebServer(http.server.ThreadingHTTPServer):
-    """It records requests, and sends the status and the body that `respond` returns for each."""
+    """It records requests, and sends the status and the body that `respond` returns for each. `identity` is a certificate and its key."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_POST(self):
@@ -24,9 +25,12 @@ class WebServer(http.server.ThreadingHTTPServer):
 
         do_GET = do_POST
 
-    def __init__(self, cleanup, respond=lambda _: (200, b"")):
+    def __init__(self, cleanup, respond=lambda _: (200, b""), identity=None):
         super().__init__(("127.0.0.1", 0), self.Handler)
         self.url, self.requests, self.respond = f"http://127.0.0.1:{self.server_port}/hook", [], respond
+        if identity:
+            (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(*identity)
+            self.socket, self.url = context.wrap_socket(self.socket, server_side=True), self.url.replace("http", "https")
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
         cleanup.enter_context(self)
         cleanup.callback(self.shutdown)

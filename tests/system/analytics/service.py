@@ -1,9 +1,19 @@
 """The analytics service, and waiting for its jobs."""
+import subprocess
+
 import brokers
 from waiting import wait_until
 
 from system.harness.services import ServicesProcess
 from system.harness.web import request
+
+
+def self_signed(directory):
+    """Returns the files of a new certificate for 127.0.0.1, and of its key."""
+    certificate, key = directory / "server.pem", directory / "server-key.pem"
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    subprocess.run([*command.split(), "-out", certificate, "-keyout", key], check=True, capture_output=True)
+    return certificate, key
 
 
 class AnalyticsService(ServicesProcess):

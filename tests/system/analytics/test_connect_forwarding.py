@@ -53,7 +53,7 @@ def server():
 
 @pytest.fixture(scope="module")
 def service(new_service, server):
-    service = new_service("--connect-url", f"http://127.0.0.1:{server.server_port}", "--connect-secret", "connect")
+    service = new_service("--connect-url", f"http://127.0.0.1:{server.server_port}", "--connect-secret", "connect", "--connect-inline-secrets")
     (service.secrets / "connect").write_text("a:b\n")
     return service.start()
 
@@ -102,6 +102,25 @@ def test_no_response_has_a_secret(routes, call):
     assert call("GET", "/connectors/mongo/config").ok()["pin"] == MASK
     routes["GET /connectors/mongo/config"] = 200, {**CONFIG, **{f"{it}.password": f"p{it}" for it in range(300)}}
     assert call("GET", "/connectors/mongo/status").ok()["tasks"][1]["trace"] == MASK
+
+
+@pytest.mark.slow
+def test_new_inline_secrets_are_rejected_by_default(start_service, server):
+    strict = start_service("--connect-url", f"http://127.0.0.1:{server.server_port}")
+
+    def call(*request):
+        return strict.request(*request, user=strict.root)
+
+    for key, value in {**SECRETS, "mixed": "mongodb://${file:/a:user}:hunter@${file:/a:host}"}.items():
+        config = {"connector.class": "Mongo", key: value}
+        for request in [("POST", "/connectors", {"name": "new", "config": config}), ("PUT", "/connectors/new/config", config), ("POST", "/connectors/new/diff", config)]:
+            (response := call(*request)).rejected(400, f"secret in {key} in its config topic: write ${{file:")
+            assert b"hunter" not in response.body
+    call("PATCH", "/connectors/mongo/config", {"pin": "new"}).rejected(400, "config topic")
+    assert {it[0] for it in server.requests} == {"GET"}
+    call("PATCH", "/connectors/mongo/config", {"tasks.max": "2"}).ok()
+    provided = {"uri": "mongodb://${file:/a:u}:${file:/a:p}@db:1", "sasl.jaas.config": 'Plain required password="${env:P}";', "headers": "Authorization: Bearer ${env:T}"}
+    call("PUT", "/connectors/mongo/config", {**PUBLIC, **provided, "pin": "mongodb://db:1", "credentials.path": "/a", "password": ""}).ok()
 
 
 def test_unsafe_settings_are_refused(broker, service):

@@ -7,6 +7,7 @@ from waiting import wait_until
 
 from system.analytics.connectors import MASK, Connector, parquet_sink
 from system.analytics.jobs import orders
+from system.analytics.service import self_signed
 from system.harness import installation
 from system.harness.web import DISCONNECTED, local_url, request
 
@@ -15,12 +16,22 @@ FILE_SINK = "org.apache.kafka.connect.file.FileStreamSinkConnector"
 
 
 @pytest.fixture(scope="module")
-def worker(broker):
+def https(broker):
+    """The URL and the certificate of the worker's second listener."""
+    certificate, key = self_signed(broker.work)
+    subprocess.run(["openssl", "pkcs12", "-export", "-in", certificate, "-inkey", key, "-passout", "pass:keystore", "-out", broker.work / "worker.p12"], check=True)
+    return local_url().replace("http", "https"), certificate
+
+
+@pytest.fixture(scope="module")
+def worker(broker, https):
     """The URL of a worker in distributed mode."""
     pom, url, converter = Path(__file__).with_name("connect-worker") / "pom.xml", local_url(), "org.apache.kafka.connect.storage.StringConverter"
     installation.once("connect-worker", [pom], lambda jars: installation.run("mvn", "-q", "-B", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={jars}"))
-    settings = {"bootstrap.servers": broker.bootstrap, "group.id": "connect", "listeners": url, "key.converter": converter, "value.converter": converter, "plugin.discovery": "service_load",
-                "offset.flush.interval.ms": 200, **{f"{it}.storage.topic": broker.topic(configs={"cleanup.policy": "compact"}) for it in ("config", "offset", "status")}}
+    settings = {"bootstrap.servers": broker.bootstrap, "group.id": "connect", "listeners": f"{url},{https[0]}", "key.converter": converter, "value.converter": converter, "plugin.discovery": "service_load",
+                "listeners.https.ssl.keystore.location": broker.work / "worker.p12", "listeners.https.ssl.keystore.password": "keystore", "listeners.https.ssl.keystore.type": "PKCS12",
+                "config.providers": "file", "config.providers.file.class": "org.apache.kafka.common.config.provider.FileConfigProvider",
+                "offset.flush.interval.ms": 200, **{f"{it}.storage.topic": broker.topic(name=f"connect-{it}", configs={"cleanup.policy": "compact"}) for it in ("config", "offset", "status")}}
     (broker.work / "worker.properties").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
 
     def is_ready():
@@ -39,8 +50,8 @@ def worker(broker):
 
 
 @pytest.fixture(scope="module")
-def service(new_service, worker):
-    return new_service("--connect-url", worker).start()
+def service(new_service, worker, https):
+    return new_service("--connect-url", https[0], "--connect-ca", https[1]).start()
 
 
 def transcript(connector, config):
@@ -101,7 +112,7 @@ def test_classes_are_described_as_on_the_worker(service, worker):
 
 def test_failed_task_is_reported_without_secrets_and_restarted(broker, service, worker, cli, cleanup):
     connector, directory = Connector(service.url, cleanup), broker.work / "hunter2"
-    cli.run("connectors", "create", connector.name, "--class", "FileStreamSink", f"topics={broker.topic()}", f"file={directory}/lines", "db.password=hunter2")
+    request("PUT", f"{worker}/connectors/{connector.name}/config", {"connector.class": FILE_SINK, "topics": broker.topic(), "file": f"{directory}/lines", "db.password": "hunter2"}).ok(201)
     assert "hunter2" not in str(connector.wait_for("RUNNING", "FAILED"))
     [row] = cli.rows("connectors", "status", connector.name)
     assert (row["state"], row["config"]["db.password"]) == ("failed", MASK) and f"{MASK}/lines" in row["error"]
@@ -112,5 +123,22 @@ def test_failed_task_is_reported_without_secrets_and_restarted(broker, service, 
     assert request("GET", f"{worker}/connectors/{connector.name}/config").ok()["db.password"] == "hunter2"
 
 
+def test_provided_secret_reaches_the_connector_but_no_topic_or_response(broker, service, cli, cleanup):
+    connector, target, secrets = Connector(service.url, cleanup), broker.work / "hunter3", broker.work / "secrets.properties"
+    secrets.write_text(f"password={target}")
+    create = ["connectors", "create", connector.name, "--class", FILE_SINK, f"topics={broker.topic()}", f"file=${{file:{secrets}:password}}"]
+    cli.run(*create, "db.password=hunter3", status=1, says="FileConfigProvider")
+    cli.run(*create, f"db.password=${{file:{secrets}:password}}")
+    connector.wait_for("RUNNING", "RUNNING")
+    assert target.exists()
+    validated = service.request("PUT", f"/connector-plugins/{FILE_SINK}/config/validate", connector("GET", "/config").ok()).ok()
+    for shown in validated, connector("GET", "/tasks").ok(), [it.value() for it in broker.consume("connect-config")]:
+        assert "secrets.properties" in str(shown) and "hunter3" not in str(shown)
+
+
 def test_absent_worker_is_an_error(start_service):
     start_service("--connect-url", local_url()).request("GET", "/connectors").rejected(502, "--connect-url")
+
+
+def test_untrusted_worker_is_an_error(start_service, worker, https):
+    start_service("--connect-url", https[0]).request("GET", "/connectors").rejected(502, "certificate")

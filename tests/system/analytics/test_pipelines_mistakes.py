@@ -7,6 +7,7 @@ import pytest
 from visitor import Visitor, field
 
 from system.analytics.connectors import Connector
+from system.analytics.lake import change
 from system.analytics.mysql import MySql, MySqlDatabase
 from system.analytics.pipelines import database_source, postgres_output, written
 from system.harness.web import authority
@@ -26,6 +27,7 @@ def copying(database):
     (SELECT, "DELETE FROM t", "delete of id=1 .* drop it"),
     (SELECT, "UPDATE t SET status = 'paid'", "update of id=1 .* drop it"),
     (SELECT, "TRUNCATE t", "TRUNCATE of .* drop it"),
+    ("if .value.payload.after.note then .key = .value.payload.after.note end", "UPDATE t SET note = '7', status = 'paid'", "update of id=1 .* only from `.key`"),
     ('.value.payload.after.note = "x"', "DELETE FROM t", "delete of id=1 .* step 2: .* correct the steps"),
 ])
 def test_step_that_loses_a_change_fails_and_the_documented_steps_repair_it(cli, pipelines, database, copying, step, statement, says):
@@ -37,6 +39,45 @@ def test_step_that_loses_a_change_fails_and_the_documented_steps_repair_it(cli, 
     database.sql("INSERT INTO t VALUES (2, 'new', 'private', 1.25), (3, 'paid', '', 0)")
     cli.run("pipelines", "status", name, "--wait")
     assert database.sql("SELECT copy::text FROM copy") == [("(2,new,x,1.25)",)]
+
+
+@pytest.mark.parametrize("jq, records, outcome", [
+    ("select(.value)", [("1", {"v": 1}), ("1", None)], "keep deleted rows"),
+    (".value |= {v}", [("1", {"v": 1}), ("1", None)], "keep deleted rows"),
+    ("select(.value.after)", [change("c", id=1), change("d", id=1)], "keep deleted rows"),
+    ("select(.key)", [change("t")], "keep deleted rows"),
+    ("select(.value.v != 2)", [("1", {"v": 1}), ("1", {"v": 2})], "keep outdated rows"),
+    (".key = .value.v", [("1", {"v": 5})], "only from `.key`"),
+    (".key = (.value.id // 0)", [("1", {"id": 1}), ("1", None)], "only from `.key`"),
+    ("del(.key)", [("1", {"id": 5})], "only from `.key`"),
+    (".key += (10, 20)", [("1", {"v": 1}), ("2", {"v": 2}), ("1", None)], [(12,), (22,)]),
+    ('select(.value.op != "d")', [change("c", id=1), change("c", id=2), change("d", id=1)], [(2,)]),
+    ("select(.value.v > 1) | .key = .value.v", [{"v": 1}, {"v": 2}], [(2,)]),
+])
+def test_steps_leave_no_stale_row_of_a_topic(broker, cli, pipelines, database, jq, records, outcome):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, v int)")
+    broker.produce(topic := broker.topic(), records)
+    name = pipelines.create(source={"topics": [topic]}, steps=[{"jq": jq}], output=postgres_output(database, "t", mode="upsert"))
+    if isinstance(outcome, str):
+        pipelines.wait_for_state(name, "failed", outcome)
+        cli.run("pipelines", "alter", name, "--allow-stale-rows")
+    cli.run("pipelines", "status", name, "--wait")
+    if isinstance(outcome, list):
+        assert database.sql("SELECT id FROM t ORDER BY id") == outcome
+
+
+def test_truncate_among_partitions_is_rejected(broker, pipelines, copying):
+    broker.produce(topic := broker.topic(2), [change("t")], partition=0)
+    pipelines.wait_for_state(pipelines.create(**copying | {"source": {"topics": [topic]}}), "failed", "no order")
+
+
+def test_apply_knows_that_an_unreachable_database_has_changed_nothing(cli, tmp_path):
+    for section, settings in [
+        ("cdc", {"postgres": "postgres://u@127.0.0.1:1/d", "tables": ["s.t"]}),
+        ("cdc", {"mysql": "mysql://u@127.0.0.1:1", "tables": ["s.t"]}),
+    ]:
+        (file := tmp_path / "jobs.yaml").write_text(json.dumps({section: {"unreachable": settings}}))
+        cli.run("apply", "-f", file, status=1, says="failed: create")
 
 
 def test_buffered_record_is_replaced_by_a_snapshot_and_a_used_table_is_rejected(cli, pipelines, database, copying):

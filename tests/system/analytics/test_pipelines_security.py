@@ -3,6 +3,7 @@ import pytest
 
 from system.analytics.console import sign_in
 from system.analytics.pipelines import WebServer, written
+from system.analytics.service import self_signed
 from system.harness.deployment import unique
 
 GENERATOR = {"generator": {"value": "{{i}}", "count": 1}}
@@ -18,9 +19,9 @@ def test_pipeline_has_its_owners_permissions(broker, cli, pipelines, cleanup):
     state = f"_tailwater-state-{name}..*"
     owner = broker.user(name, f"topic:{topic}=read", f"topic:{state}=create,read,write,delete,describe-configs", f"transactional-id:{state}=write")
     local, database = {"source": {"topics": [topic]}, "output": {"topic": "out"}}, "postgres://u@127.0.0.1:1/d"
-    for source in ({"file": {"path": "/etc/passwd"}}, {"http": {"url": server.url}}, {"database": {"postgres": database, "tables": ["s.t"]}}):
+    for source in ({"file": {"path": "/etc/passwd"}}, {"http": {"url": server.url}}, {"mqtt": {"url": "mqtt://h", "filters": ["#"]}}, {"database": {"postgres": database, "tables": ["s.t"]}}):
         pipelines.post(name, owner, **local | {"source": source}).rejected(40301, "Alter on the cluster")
-    for output in ({"webhook": {"url": server.url}}, {"lake": {"delta": "/x"}}, {"kafka": {"bootstrap": "127.0.0.1:1", "topic": "t"}}, {"postgres": {"url": database, "table": "s.t"}}):
+    for output in ({"webhook": {"url": server.url}}, {"lake": {"delta": "/x"}}, {"mqtt": {"url": "mqtt://h"}}, {"kafka": {"bootstrap": "127.0.0.1:1", "topic": "t"}}, {"postgres": {"url": database, "table": "s.t"}}):
         pipelines.post(name, owner, **local | {"output": output}).rejected(40301, "Alter on the cluster")
     pipelines.post(name, owner, **local).rejected(40301, "Write on topic out")
     pipelines.post(name, owner, **local | {"source": {"topics": [broker.topic()]}}).rejected(40301, "Read on topic")
@@ -60,6 +61,20 @@ def test_secrets_reach_only_their_servers(broker, service, pipelines, cleanup, t
         shown.append(pipelines.post(**{"source": GENERATOR, "output": {"topic": topic}} | settings).json["message"])
         assert says in shown[-1]
     assert "hunter2" not in str([shown, service.log.read_text(), [it.value() for it in broker.consume("_tailwater_jobs")]])
+
+
+@pytest.mark.slow
+def test_secret_urls_reach_only_a_verified_https_server(broker, service, pipelines, cleanup, tmp_path):
+    server = WebServer(cleanup, lambda _: (200, b'{"next": 1}'), identity := self_signed(tmp_path))
+    for name, text in {"ca": identity[0].read_text(), "hook": f"{server.url}?token=hunter2", "pages": f"{server.url}?token=hunter2&after={{cursor}}", "misnamed": server.url.replace("127.0.0.1", "localhost")}.items():
+        (service.secrets / name).write_text(text)
+    for wrong in {"url_secret": "hook"}, {"url_secret": "misnamed", "ca_secret": "ca"}:
+        for ends in {"source": GENERATOR, "output": {"webhook": wrong}}, {"source": {"http": wrong}, "output": {"topic": broker.topic()}}:
+            pipelines.wait_for_state(pipelines.create(**ends), "retrying", "certificate")
+    assert not server.requests
+    written(pipelines, pipelines.create(source={"http": {"url_secret": "pages", "cursor": "/next", "ca_secret": "ca"}}, output={"webhook": {"url_secret": "hook", "ca_secret": "ca"}}), 1)
+    assert [(it.path, it.body) for it in server.requests[:2]] == [("/hook?token=hunter2&after=", b""), ("/hook?token=hunter2", b'{"next": 1}')]
+    assert "hunter2" not in str([pipelines.request("GET", "").body, service.log.read_text(), [it.value() for it in broker.consume("_tailwater_jobs")]])
 
 
 def test_output_logs_in_to_another_cluster(broker, service, pipelines):

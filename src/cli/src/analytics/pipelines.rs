@@ -22,15 +22,18 @@ pub(crate) struct StartOptions {
 
 #[derive(Debug, Args, Serialize)]
 pub(crate) struct PipelineOptions {
-    /// One of topics, database, file, http and generator, such as `topics: [orders]`
+    /// One of topics, database, file, http, mqtt and generator, such as `topics: [orders]`
     #[arg(long, value_name = "YAML", value_parser = parse_yaml)]
     source: Option<Value>,
     /// All steps, such as `[jq: del(.value.card), wasm: mask.wasm]`
     #[arg(long, value_name = "YAML", value_parser = parse_yaml)]
     steps: Option<Value>,
-    /// One of topic, kafka, lake, postgres and webhook, such as `topic: paid`
+    /// One of topic, kafka, lake, mqtt, postgres and webhook, such as `topic: paid`
     #[arg(long, value_name = "YAML", value_parser = parse_yaml)]
     output: Option<Value>,
+    /// Let steps drop changes and replace keys, although an output that merges or upserts then keeps the earlier rows
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    allow_stale_rows: Option<bool>,
     #[command(flatten)]
     #[serde(flatten)]
     common: CommonOptions,

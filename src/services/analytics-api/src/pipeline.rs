@@ -20,6 +20,9 @@ pub struct PipelineSpec {
     /// The size of the undelivered results at which the source waits for an external output. The default is 1 GiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub buffer_bytes: Option<u64>,
+    /// Whether steps may drop changes and replace keys, although an output that merges or upserts then keeps the earlier rows.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_stale_rows: bool,
 }
 
 impl PipelineSpec {
@@ -42,6 +45,9 @@ impl PipelineSpec {
                 .or((self.output.is_keyed() && old.tables != new.tables).then_some("tables")),
             (PipelineSource::Http(_), PipelineSource::Http(_))
             | (PipelineSource::Generator(_), PipelineSource::Generator(_)) => None,
+            (PipelineSource::Mqtt(old), PipelineSource::Mqtt(new)) => (old.filters != new.filters)
+                .then_some("filters")
+                .or((old.client_id != new.client_id).then_some("client_id")),
             (old, new) => (old != new).then_some("source"),
         };
         source.or(match (&self.output, &new.output) {
@@ -70,6 +76,8 @@ pub enum PipelineSource {
     File(FileSource),
     /// The responses of a URL.
     Http(HttpSource),
+    /// The messages of an MQTT server.
+    Mqtt(Box<MqttSource>),
     /// Generated records.
     Generator(GeneratorSource),
 }
@@ -91,7 +99,11 @@ impl PipelineSource {
             Self::Topics(_) => self.topics(),
             Self::Database(cdc) => format!("{} {}", without_query(cdc.url()), cdc.tables.join(",")),
             Self::File(file) => format!("file {}", file.path),
-            Self::Http(http) => without_query(&http.url).to_owned(),
+            Self::Http(http) => {
+                let url = http.url.as_deref().or(http.url_secret.as_deref());
+                without_query(url.unwrap_or_default()).to_owned()
+            }
+            Self::Mqtt(mqtt) => format!("{} {}", mqtt.url, mqtt.filters.join(",")),
             Self::Generator(_) => "generator".to_owned(),
         }
     }
@@ -110,7 +122,11 @@ pub struct FileSource {
 #[serde(deny_unknown_fields)]
 pub struct HttpSource {
     /// The URL, in whose query `{cursor}` stands for the last cursor.
-    pub url: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
+    /// Instead, the secret with a URL that contains a credential.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub url_secret: Option<String>,
     /// The time between requests. The default is a minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_ms: Option<u64>,
@@ -126,6 +142,31 @@ pub struct HttpSource {
     /// The time limit of a request. The default is 30 seconds, and the maximum 60.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timeout_ms: Option<u64>,
+}
+
+/// Subscriptions on an MQTT 5 server. A message's topic is the key of a record, and its payload the value.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MqttSource {
+    /// `mqtt://[USER@]HOST[:PORT]`, or the same with `mqtts` for TLS.
+    pub url: String,
+    /// Up to 100 topic filters, such as `sensors/#`.
+    pub filters: Vec<String>,
+    /// How long the server keeps the session of a stopped pipeline. The default is 7 days.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_expiry_s: Option<u32>,
+    /// The client identifier. The default contains the job's ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_id: Option<String>,
+    /// The secret with the user's password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_secret: Option<String>,
+    /// The secret with the CAs of the server's certificate, in PEM. The default is the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_secret: Option<String>,
+    /// The secret with the client's certificate chain and private key, in PEM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate_secret: Option<String>,
 }
 
 /// Records from the templates of `tailwater produce`.
@@ -177,6 +218,8 @@ pub enum PipelineOutput {
     Postgres(PostgresOutput),
     /// A URL.
     Webhook(WebhookOutput),
+    /// An MQTT server.
+    Mqtt(Box<MqttOutput>),
 }
 
 impl PipelineOutput {
@@ -198,6 +241,7 @@ impl PipelineOutput {
             Self::Kafka(remote) => format!("{} at {}", remote.topic, remote.bootstrap),
             Self::Lake(sink) => sink.destination(),
             Self::Postgres(table) => format!("{} {}", without_query(&table.url), table.table),
+            Self::Mqtt(mqtt) => mqtt.url.clone(),
             Self::Webhook(hook) => format!(
                 "webhook {}",
                 without_query(
@@ -252,6 +296,32 @@ pub enum PostgresMode {
     Insert,
     /// Each record inserts, updates or deletes a row by the table's primary key.
     Upsert,
+}
+
+/// An MQTT 5 server that gets the value of each record with QoS 1.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MqttOutput {
+    /// `mqtt://[USER@]HOST[:PORT]`, or the same with `mqtts` for TLS.
+    pub url: String,
+    /// The topic name, in which `{key}` stands for the record's key. The default is `{key}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
+    /// Whether the server retains the last message of each topic.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retain: bool,
+    /// The client identifier. The default contains the job's ID.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_id: Option<String>,
+    /// The secret with the user's password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password_secret: Option<String>,
+    /// The secret with the CAs of the server's certificate, in PEM. The default is the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca_secret: Option<String>,
+    /// The secret with the client's certificate chain and private key, in PEM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate_secret: Option<String>,
 }
 
 /// A URL that gets the value of each record with `POST`.

@@ -96,4 +96,10 @@ pub(crate) const KEYS: &[Key] = &[
         default: None,
         doc: "File in --analytics-secrets-dir with the USER:PASSWORD for the Kafka Connect cluster. Default: no authentication.",
     },
+    Key {
+        name: "connect-inline-secrets",
+        shape: SWITCH,
+        default: Some("false"),
+        doc: "Allow passwords in the properties of forwarded connectors. Kafka Connect stores them in its config topic.",
+    },
 ];

@@ -184,6 +184,7 @@ struct ConnectSettings {
     url: String,
     ca: Option<PathBuf>,
     login: Option<(Secrets, String)>,
+    allows_inline_secrets: bool,
 }
 
 impl ConnectSettings {
@@ -194,6 +195,7 @@ impl ConnectSettings {
             url: text("connect-url").unwrap_or_default(),
             ca: settings.path("connect-ca"),
             login: text("connect-secret").map(|name| (secrets, name)),
+            allows_inline_secrets: settings.switch("connect-inline-secrets")?,
         };
         if own.ca.is_some() && !own.url.starts_with("https://") {
             return Err("connect-ca requires a connect-url with https://".to_owned());
@@ -215,8 +217,13 @@ impl ConnectSettings {
 
     fn cluster(&self) -> Result<ConnectCluster, String> {
         let trust = self.ca.clone().map(|path| Keystore::File(path, None));
-        ConnectCluster::new(&self.url, trust.as_ref(), self.login.clone())
-            .map_err(|reason| format!("connect-url: {reason}"))
+        ConnectCluster::new(
+            &self.url,
+            trust.as_ref(),
+            self.login.clone(),
+            self.allows_inline_secrets,
+        )
+        .map_err(|reason| format!("connect-url: {reason}"))
     }
 }
 

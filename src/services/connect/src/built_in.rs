@@ -146,7 +146,7 @@ impl BuiltIn {
                 Value::from_iter(position.map(|lsn| json!({"partition": {"server": spec.name}, "offset": {"lsn": lsn}})))
             }
             // A pipeline commits its input before it has delivered the results.
-JobOutput::Sink(_) if status.omitted_partitions == 0 => Value::from_iter(status.partitions.iter().map(|it| {
+            JobOutput::Sink(_) if status.omitted_partitions == 0 => Value::from_iter(status.partitions.iter().map(|it| {
                 let topic = it.topic.as_ref().unwrap_or(&spec.topic);
                 json!({"partition": {"kafka_topic": topic, "kafka_partition": it.partition}, "offset": {"kafka_offset": it.committed_offset}})
             })),

@@ -27,12 +27,13 @@ const RESPONSE_BYTES_MAX: usize = 8 << 20;
 pub struct ConnectCluster {
     rest: RestClient,
     login: Option<(Secrets, String)>,
+    allows_inline_secrets: bool,
     sessions: Budget,
 }
 
 impl ConnectCluster {
     /// Creates a client without connecting. HTTPS trusts `trust`, or else the system's CAs. `login` names the secret with
-    /// `USER:PASSWORD` for basic authentication.
+    /// `USER:PASSWORD` for basic authentication. Unless it `allows_inline_secrets`, connectors must use config providers.
     ///
     /// # Errors
     /// The URL or the truststore is invalid.
@@ -40,11 +41,13 @@ impl ConnectCluster {
         url: &str,
         trust: Option<&Keystore>,
         login: Option<(Secrets, String)>,
+        allows_inline_secrets: bool,
     ) -> std::result::Result<Self, String> {
         let rest = RestClient::new(url, trust, "application/json").map_err(reason)?;
         Ok(Self {
             rest,
             login,
+            allows_inline_secrets,
             sessions: Budget::new(SESSIONS_MAX),
         })
     }
@@ -70,6 +73,7 @@ impl ConnectCluster {
             work(&Session {
                 rest,
                 caller,
+                allows_inline_secrets: cluster.allows_inline_secrets,
                 deadline: Instant::now() + SESSION_TIMEOUT,
             })
         });
@@ -81,6 +85,7 @@ impl ConnectCluster {
 pub(crate) struct Session {
     rest: RestClient,
     pub(crate) caller: Caller,
+    pub(crate) allows_inline_secrets: bool,
     deadline: Instant,
 }
 

@@ -7,12 +7,12 @@ use serde_json::{Map, Value, json};
 use tailwater_analytics_api::{ConnectorConfig, ConnectorDiff, TargetState, connector_config};
 use tailwater_schema::rest::escape;
 
-use crate::classes;
 use crate::cluster::{Session, unusable};
 use crate::masking::{MASK, Masker};
 use crate::messages::{
     ConnectError, Endpoint, Reply, Result, Submission, changes, class_of, patched,
 };
+use crate::{classes, inline_secrets};
 
 fn malformed() -> ConnectError {
     unusable("its response does not follow Kafka Connect's API")
@@ -114,10 +114,21 @@ impl<'a> Forwarded<'a> {
         })
     }
 
-    fn unmask(&mut self, class: &str, config: &mut ConnectorConfig) -> Result<()> {
-        self.masker
-            .learn(config, password_keys(self.session, class)?);
-        self.masker.restore(config, self.stored.as_ref())
+    /// Restores masked secrets, and returns the properties that the class is known to declare as passwords.
+    fn unmask(&mut self, class: &str, config: &mut ConnectorConfig) -> Result<BTreeSet<String>> {
+        let keys = password_keys(self.session, class)?;
+        self.masker.learn(config, keys.clone());
+        self.masker.restore(config, self.stored.as_ref())?;
+        Ok(keys.unwrap_or_default())
+    }
+
+    /// Unmasks and checks a configuration that the cluster is to store.
+    fn prepare(&mut self, class: &str, config: &mut ConnectorConfig) -> Result<()> {
+        let keys = self.unmask(class, config)?;
+        match self.session.allows_inline_secrets {
+            true => Ok(()),
+            false => inline_secrets::check(config, self.stored.as_ref(), &keys),
+        }
     }
 
     fn send(&self, method: &Method, path: &str, body: &Value) -> Result<Reply> {
@@ -142,11 +153,27 @@ impl<'a> Forwarded<'a> {
 
     pub(crate) fn validate(&mut self, class: &str, mut config: ConnectorConfig) -> Result<Reply> {
         self.unmask(class, &mut config)?;
-        self.send(
+        let mut reply = self.send(
             &Method::PUT,
             &format!("/connector-plugins/{}/config/validate", escape(class)),
             &json!(config),
-        )
+        )?;
+        // The cluster returns the values that its config providers have supplied.
+        let results = reply.1.get_mut("configs").and_then(Value::as_array_mut);
+        for result in results
+            .into_iter()
+            .flatten()
+            .filter_map(|it| it.get_mut("value"))
+        {
+            if let Some((key, value)) = result["name"]
+                .as_str()
+                .and_then(|it| config.get_key_value(it))
+                && inline_secrets::has_reference(value)
+            {
+                result["value"] = self.masker.property(key, value).into();
+            }
+        }
+        Ok(reply)
     }
 
     pub(crate) fn submit(
@@ -155,7 +182,7 @@ impl<'a> Forwarded<'a> {
         mut config: ConnectorConfig,
     ) -> Result<Reply> {
         let class = class_of(&config).to_owned();
-        self.unmask(&class, &mut config)?;
+        self.prepare(&class, &mut config)?;
         match submission {
             Submission::Create(state) => {
                 let mut body = json!({"name": self.name, "config": config});
@@ -235,7 +262,7 @@ impl<'a> Forwarded<'a> {
                 for (key, value) in config.iter_mut().filter(|it| body.get(it.0).is_none()) {
                     *value = self.masker.property(key, value);
                 }
-                self.unmask(&class, &mut config)?;
+                self.prepare(&class, &mut config)?;
                 config.retain(|key, _| body.get(key).is_some());
                 config
                     .into_iter()

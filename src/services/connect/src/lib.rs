@@ -1,7 +1,8 @@
 //! Kafka Connect's REST API (docs/connectors.md, docs/decisions/connectors.md).
 //!
 //! `routes` authorizes a request and finds its connector. One of the built-in `classes` is a job (`built_in`). Any other is
-//! `forwarded` to a stock Connect `cluster`, whose responses pass through `masking`. This crate stores nothing itself.
+//! checked for `inline_secrets` and `forwarded` to a stock Connect `cluster`, whose responses pass through `masking`. This crate
+//! stores nothing itself.
 //!
 //! ```
 //! let router: axum::Router = tailwater_connect::router(tailwater_jobs::JobDirectory::default(), None);
@@ -11,6 +12,7 @@ mod built_in;
 mod classes;
 mod cluster;
 mod forwarded;
+mod inline_secrets;
 mod masking;
 mod messages;
 mod routes;

@@ -45,11 +45,13 @@ impl ConnectError {
 
 /// Replaces the flags that a job's message recommends with a connector's properties.
 pub(crate) fn reword(message: &str) -> String {
-    const PROPERTIES: [(&str, &str); 8] = [
+    const PROPERTIES: [(&str, &str); 10] = [
         ("--on-error to skip or dead-letter", "errors.tolerance=all"),
         ("--on-error to skip", "errors.tolerance=all"),
         ("--on-error skip", "errors.tolerance=all"),
         ("--ignore-cascades", "ignore.cascades=true"),
+        ("--auto-snapshot", "auto.snapshot=true"),
+        ("`allow_stale_rows`", "allow.stale.rows=true"),
         ("--text-columns ", "column.text.list="),
         ("--credentials-secret", "kafka.credentials"),
         ("--partition-by", "partition.by"),

@@ -41,7 +41,7 @@ pub(crate) fn check_spec(runtime: &JobRuntime, spec: &JobSpec) -> Result<(), Job
     check_name(&spec.kind().to_string(), &spec.name)?;
     let written = spec.written_topics();
     let is_internal = |topic: &String| {
-        [log::TOPIC, "_schemas"].contains(&topic.as_str())
+        [log::TOPIC, "_schemas", "_tailwater_mqtt"].contains(&topic.as_str())
             || topic.starts_with("__")
             || topic.starts_with(STATE_TOPIC_PREFIX)
     };

@@ -1,62 +1,249 @@
-//! The check of what steps do to a database's changes.
+//! The check of what steps do to the changes for an output that merges or upserts.
+//!
+//! **Invariant:** each change of a source's key reaches the rows that earlier records with that key have written. No keys are
+//! stored: a result's key depends only on the source's if the steps also give it to a tombstone, which has nothing else.
 
+use std::collections::BTreeSet;
+
+use tailwater_analytics_api::{JobStatus, PipelineSource};
 use tailwater_client::Record;
-use tailwater_source::RegistryClient;
+use tailwater_jobs::{
+    InputPartition, Inputs, Outputs, Processed, Processor, ProcessorContext, RequestHandler,
+};
+use tailwater_source::SourceError;
 use tailwater_table::RowReader;
 
 use crate::Result;
+use crate::derived::settings;
 
 pub(crate) const REMEDY: &str = "correct the steps with `tailwater pipelines alter`, because skipping would lose the change. A delete and a TRUNCATE have no `after`, and a tombstone has no value";
-const DROPPED: &str = "the steps drop it, so the output would keep outdated rows (to filter, replace `select` with `if .value.payload.after and UNWANTED then .value = null else . end`)";
+const DROPPED: &str = "the steps drop it, so the output would keep outdated rows (to filter, replace `select` with `if UNWANTED then .value = null else . end`; if rows never change, set `allow_stale_rows`)";
+const NOT_REMOVED: &str = "the steps drop it or turn it into a row, so the output would keep deleted rows (let deletes, tombstones and TRUNCATEs pass, or set `allow_stale_rows`)";
+const REKEYED: &str = "the steps give it a key that they do not give its tombstone, so an update or a delete could leave an outdated row (compute the key only from `.key` and let tombstones pass; if the new key never changes, set `allow_stale_rows`)";
+const UNORDERED: &str = "it is a TRUNCATE, which has no order among the source's topics and partitions, and would delete the rows of all";
 
-/// A check that steps drop no change to a row that the output may have.
-pub(crate) struct ChangeCheck {
+/// The results of one record, or the reason to reject it.
+type Outcome = Result<Vec<Record>, String>;
+
+/// Steps that reject a record if their results would leave an outdated row.
+#[allow(clippy::struct_excessive_bools, reason = "they are independent")]
+pub(crate) struct CheckedSteps {
+    chain: Box<dyn Processor>,
+    topic: String,
+    /// The results that have not been checked yet.
+    pending: Outputs,
     rows: RowReader,
-    is_output_keyed: bool,
-    /// Whether the last record had no result. A tombstone follows its delete in the same transaction, and either one suffices.
-    was_dropped: bool,
+    /// Whether the source is a database, where a tombstone follows each delete in the same commit. Either one then suffices.
+    is_database: bool,
+    /// Whether the database's last record has reached the output, if it was a delete.
+    has_passed: bool,
+    has_several_inputs: bool,
+    /// Whether a key that the steps have kept is known not to have been rebuilt from the value.
+    is_key_verified: bool,
 }
 
-impl ChangeCheck {
-    pub(crate) fn new(registry: Option<RegistryClient>, is_output_keyed: bool) -> Self {
-        Self {
-            rows: RowReader::new(registry),
-            is_output_keyed,
-            was_dropped: false,
+impl CheckedSteps {
+    /// Adds the check to steps that write to `topic`, if the pipeline needs it.
+    pub(crate) fn wrap(
+        context: &ProcessorContext,
+        chain: Box<dyn Processor>,
+        topic: &str,
+    ) -> Box<dyn Processor> {
+        let (pipeline, partitions) = (
+            settings(&context.setup.spec),
+            context.setup.initial_partitions(),
+        );
+        let is_database = matches!(pipeline.source, PipelineSource::Database(_));
+        if !pipeline.output.is_keyed()
+            || pipeline.allow_stale_rows
+            || !is_database && partitions == 0
+        {
+            return chain;
+        }
+        Box::new(Self {
+            chain,
+            topic: topic.to_owned(),
+            pending: Outputs::detached(vec![topic.to_owned()]),
+            rows: RowReader::new(context.registry.clone()),
+            is_database,
+            has_passed: false,
+            is_key_verified: false,
+            has_several_inputs: partitions > 1,
+        })
+    }
+
+    /// Runs the steps. Only their log lines reach `outputs`.
+    fn run(
+        &mut self,
+        input: &InputPartition,
+        record: &Record,
+        outputs: &mut Outputs,
+    ) -> Result<Outcome> {
+        let processed =
+            self.chain
+                .process(input, std::slice::from_ref(record), &mut self.pending)?;
+        let results = self.pending.take_results(outputs);
+        Ok(match processed {
+            Processed::Rejected(reason) => Err(reason),
+            _ => Ok(results.into_iter().map(|it| it.1).collect()),
+        })
+    }
+
+    /// Returns the results for a tombstone with the record's key.
+    fn run_tombstone(
+        &mut self,
+        input: &InputPartition,
+        record: &Record,
+        outputs: &mut Outputs,
+    ) -> Result<Vec<Record>> {
+        let tombstone = Record {
+            value: None,
+            ..record.clone()
+        };
+        Ok(self.run(input, &tombstone, outputs)?.unwrap_or_default())
+    }
+
+    /// Returns the `op` of a change event, or `d` for a tombstone.
+    fn operation(&mut self, record: &Record) -> Result<Option<String>> {
+        match self.rows.value(record) {
+            Err(SourceError::Undecodable(_)) => Ok(None),
+            row => Ok(row?.operation),
         }
     }
 
-    /// Takes each record in order, and returns the reason to reject it.
-    pub(crate) fn check(&mut self, record: &Record, is_dropped: bool) -> Result<Option<String>> {
-        let was_dropped = std::mem::replace(&mut self.was_dropped, is_dropped);
-        let is_lost = self.is_output_keyed
-            && is_dropped
-            && match record.value {
-                None => was_dropped,
-                Some(_) => matches!(
-                    self.rows.value(record)?.operation.as_deref(),
-                    Some("u" | "t")
-                ),
-            };
-        Ok(is_lost.then(|| DROPPED.to_owned()))
+    fn contains(&mut self, results: &[Record], operation: &str) -> Result<bool> {
+        for result in results {
+            if self.operation(result)?.as_deref() == Some(operation) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
-    /// Returns a phrase such as `the delete of id=7 in shop.public.orders`.
-    pub(crate) fn describe(&mut self, table: &str, record: &Record) -> Result<String> {
-        let operation = match self.rows.value(record)?.operation.as_deref() {
-            Some("t") => return Ok(format!("the TRUNCATE of {table}")),
-            Some("d") => "delete",
-            Some("u") => "update",
-            Some("c") => "insert",
-            _ => "snapshot",
-        };
-        let fields = self.rows.key(record)?.fields.into_iter();
-        let key = fields
-            .map(|(name, json)| format!("{name}={}", json.unwrap_or_default()))
-            .reduce(|all, it| all + "," + &it);
-        Ok(format!(
-            "the {operation} of {:.100} in {table}",
-            key.as_deref().unwrap_or("a row")
-        ))
+    /// Returns the reason to reject a record that has these results.
+    fn check(
+        &mut self,
+        input: &InputPartition,
+        record: &Record,
+        results: &mut Vec<Record>,
+        outputs: &mut Outputs,
+    ) -> Result<Option<&'static str>> {
+        let was_deleted = std::mem::take(&mut self.has_passed);
+        self.has_several_inputs |= input.1 > 0;
+        let keeps_key = results.iter().all(|it| it.key == record.key);
+        if keeps_key && !self.is_key_verified && record.key.is_some() && !results.is_empty() {
+            let deletes = self.run_tombstone(input, record, outputs)?;
+            if deletes.iter().any(|it| it.key != record.key) {
+                return Ok(Some(REKEYED));
+            }
+            self.is_key_verified = true;
+        }
+        // A record that the steps leave as it is need not be decoded. A TRUNCATE has no key.
+        if keeps_key
+            && record.key.is_some()
+            && results.last().is_some_and(|it| it.value == record.value)
+        {
+            self.has_passed = self.is_database;
+            return Ok(None);
+        }
+        Ok(match self.operation(record)?.as_deref() {
+            Some("t") if self.has_several_inputs => Some(UNORDERED),
+            Some("t") => (!self.contains(results, "t")?).then_some(NOT_REMOVED),
+            Some("d") if self.is_database && record.value.is_some() => {
+                self.has_passed = keeps_key && self.contains(results, "d")?;
+                None
+            }
+            Some("d") if record.value.is_none() => {
+                let is_done = was_deleted || record.key.is_none() || self.contains(results, "d")?;
+                (!is_done).then_some(NOT_REMOVED)
+            }
+            Some("d") if keeps_key && self.contains(results, "d")? => None,
+            // In a topic, no tombstone need follow.
+            Some("d") => {
+                *results = self.run_tombstone(input, record, outputs)?;
+                (!self.contains(results, "d")?).then_some(NOT_REMOVED)
+            }
+            // It is an event, which replaces no other.
+            None if record.key.is_none() => None,
+            // An insert has no earlier row. That of a snapshot can be a repetition.
+            operation if results.is_empty() => (operation != Some("c")).then_some(DROPPED),
+            _ if keeps_key => None,
+            _ => {
+                let deletes = self.run_tombstone(input, record, outputs)?;
+                let [ours, theirs] = [&*results, &deletes]
+                    .map(|all| BTreeSet::from_iter(all.iter().map(|it| it.key.as_deref())));
+                (ours != theirs || ours.contains(&None)).then_some(REKEYED)
+            }
+        })
     }
+}
+
+impl Processor for CheckedSteps {
+    fn needs_tombstones(&self, _: &str) -> bool {
+        true
+    }
+
+    fn restore(&mut self, record: &Record) -> Result<()> {
+        self.chain.restore(record)
+    }
+
+    fn start(&mut self, outputs: &mut Outputs) -> Result<Option<RequestHandler>> {
+        self.chain.start(outputs)
+    }
+
+    fn process(
+        &mut self,
+        input: &InputPartition,
+        records: &[Record],
+        outputs: &mut Outputs,
+    ) -> Result<Processed> {
+        let mut results = match self.run(input, &records[0], outputs)? {
+            Ok(results) => results,
+            Err(reason) => {
+                self.has_passed = false;
+                return Ok(Processed::Rejected(reason));
+            }
+        };
+        if let Some(reason) = self.check(input, &records[0], &mut results, outputs)? {
+            return Ok(Processed::Rejected(reason.to_owned()));
+        }
+        if let Err(reason) = results
+            .iter()
+            .try_for_each(|it| outputs.check(&self.topic, it))
+        {
+            return Ok(Processed::Rejected(reason));
+        }
+        for result in results {
+            outputs.push(&self.topic, input.1, result);
+        }
+        Ok(Processed::Records(1))
+    }
+
+    fn flush(
+        &mut self,
+        inputs: &mut Inputs,
+        outputs: &mut Outputs,
+        status: &mut JobStatus,
+    ) -> Result<()> {
+        self.chain.flush(inputs, outputs, status)
+    }
+}
+
+/// Returns a phrase such as `the delete of id=7 in shop.public.orders`.
+pub(crate) fn describe(rows: &mut RowReader, table: &str, record: &Record) -> Result<String> {
+    let operation = match rows.value(record)?.operation.as_deref() {
+        Some("t") => return Ok(format!("the TRUNCATE of {table}")),
+        Some("d") => "delete",
+        Some("u") => "update",
+        Some("c") => "insert",
+        _ => "snapshot",
+    };
+    let fields = rows.key(record)?.fields.into_iter();
+    let key = fields
+        .map(|(name, json)| format!("{name}={}", json.unwrap_or_default()))
+        .reduce(|all, it| all + "," + &it);
+    Ok(format!(
+        "the {operation} of {:.100} in {table}",
+        key.as_deref().unwrap_or("a row")
+    ))
 }

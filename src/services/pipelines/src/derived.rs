@@ -28,6 +28,8 @@ pub(crate) fn capture(spec: &JobSpec) -> Option<JobSpec> {
 pub(crate) fn reword(message: &str) -> String {
     message
         .replace("--text-columns ", "`text_columns` with ")
+        .replace("--auto-snapshot", "the source's `auto_snapshot`")
+        .replace("--ignore-cascades", "`ignore_cascades`")
         .replace("tailwater cdc ", "tailwater pipelines ")
         .replace("--keep-slot`", "--source ...` with `keep_slot: true`")
 }

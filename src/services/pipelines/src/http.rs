@@ -31,6 +31,19 @@ pub(crate) struct HttpClient {
     headers: Vec<(HeaderName, HeaderValue)>,
 }
 
+/// Returns the URL that the settings have either directly or in a secret.
+pub(crate) fn read_url(
+    url: Option<&str>,
+    secret: Option<&str>,
+    secrets: &Secrets,
+) -> Result<String> {
+    match (url, secret) {
+        (Some(url), None) => Ok(url.to_owned()),
+        (None, Some(name)) => Ok(secrets.read(name)?.0),
+        _ => invalid("set either `url` or `url_secret`"),
+    }
+}
+
 fn read_headers(name: &str, secrets: &Secrets) -> Result<Vec<(HeaderName, HeaderValue)>> {
     let parse = |line: &str| {
         let (name, value) = line.split_once(':')?;
@@ -87,7 +100,7 @@ impl HttpClient {
             )
             .or_else(invalid)?,
             server: if settings.is_url_secret {
-                "the webhook"
+                "the URL in `url_secret`"
             } else {
                 url.authority()
             }

@@ -20,6 +20,7 @@ use crate::{Result, invalid, on_thread, sources};
 
 const STEPS_MAX: usize = 8;
 const BUFFER_BYTES_MIN: u64 = 1 << 20;
+const END_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The job type `pipeline`: a [`ProcessorType`] for the source and the steps, and a [`JobType`] for an external output.
 pub struct Pipelines {
@@ -62,25 +63,25 @@ fn check(spec: &JobSpec) -> Result<()> {
         {
             "precise decimals cannot be read without their schema: set `decimals: string`, or another encoding"
         }
-        (PipelineSource::Http(http), _) if is_url_with_credential(&http.url) => {
-            "the source's `url` contains a credential, which would be stored in a topic: send it with `headers_secret`"
+        (PipelineSource::Http(http), _)
+            if http.url.as_deref().is_some_and(is_url_with_credential) =>
+        {
+            "the source's `url` contains a credential, which would be stored in a topic: use `url_secret` or `headers_secret`"
         }
         (_, PipelineOutput::Webhook(hook))
             if hook.url.as_deref().is_some_and(is_url_with_credential) =>
         {
             "the webhook's `url` contains a credential, which would be stored in a topic: use `url_secret` or `headers_secret`"
         }
+        (PipelineSource::Mqtt(source), PipelineOutput::Mqtt(output))
+            if source.client_id.is_some()
+                && (&source.url, &source.client_id) == (&output.url, &output.client_id) =>
+        {
+            "the output would discard the source's session: give it another `client_id`"
+        }
         _ => return Ok(()),
     };
     invalid(reason)
-}
-
-/// Makes a failed check a rejection, from which a client knows that the job is unchanged.
-fn as_rejection(error: JobError) -> JobError {
-    match error {
-        JobError::Unavailable(reason) => JobError::Invalid(reason),
-        other => other,
-    }
 }
 
 impl Pipelines {
@@ -163,12 +164,14 @@ impl ProcessorType for Pipelines {
         check(spec)?;
         let mut prepared = self.prepare_steps(spec, old.map(settings), caller).await?;
         let (source, secrets) = (settings(spec).source.clone(), self.secrets.clone());
-        on_thread(move || sources::open(&source, &secrets, Value::Null).map(drop))
+        on_thread(move || sources::open(&source, Uuid::nil(), &secrets, Value::Null).map(drop))
             .await
-            .map_err(as_rejection)?;
+            .map_err(JobError::into_rejection)?;
         // Other settings can be changed while the output is down.
         if old.is_none_or(|it| settings(it).output != settings(spec).output) {
-            self.validate(spec, caller).await.map_err(as_rejection)?;
+            self.validate(spec, caller)
+                .await
+                .map_err(JobError::into_rejection)?;
         }
         let output = &settings(spec).output;
         if old.is_none()
@@ -179,7 +182,7 @@ impl ProcessorType for Pipelines {
             let (table, secrets) = (table.clone(), self.secrets.clone());
             on_thread(move || outputs::check_empty(&table, &secrets))
                 .await
-                .map_err(as_rejection)?;
+                .map_err(JobError::into_rejection)?;
         }
         if let (Some(mut job), Some(cdc)) = (derived::capture(spec), spec.capture_mut()) {
             let old = old.and_then(derived::capture);
@@ -187,8 +190,7 @@ impl ProcessorType for Pipelines {
                 .captures
                 .prepare(&mut job, old.as_ref(), caller)
                 .await
-                .map_err(derived::reword_error)
-                .map_err(as_rejection)?;
+                .map_err(derived::reword_error)?;
             prepared.plan = own.plan;
             prepared.records.extend(own.records);
             cdc.clone_from(job.capture().expect("a job keeps its kind"));
@@ -219,6 +221,14 @@ impl ProcessorType for Pipelines {
     }
 
     async fn release(&self, id: Uuid, spec: &JobSpec) -> Result<()> {
+        if let PipelineSource::Mqtt(source) = &settings(spec).source {
+            let (source, secrets) = (source.clone(), self.secrets.clone());
+            let ending = on_thread(move || sources::end_mqtt_session(&source, id, &secrets));
+            let outcome = tokio::time::timeout(END_SESSION_TIMEOUT, ending).await;
+            if !matches!(outcome, Ok(Ok(()))) {
+                tracing::warn!(job = %spec.name, ?outcome, "the MQTT session remains until it expires");
+            }
+        }
         match derived::capture(spec) {
             Some(capture) => self
                 .captures

@@ -11,9 +11,10 @@ use tailwater_jobs::{
     DeadLetterOrigin, InputPartition, Inputs, JobError, Outputs, Processed, Processor,
     ProcessorContext, RequestHandler, Secrets,
 };
+use tailwater_table::RowReader;
 use uuid::Uuid;
 
-use crate::changes::{ChangeCheck, REMEDY};
+use crate::changes::{CheckedSteps, REMEDY, describe};
 use crate::derived::{self, reword_error, settings};
 use crate::{Item, Result, Source, sources};
 
@@ -34,6 +35,7 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
         .map(|it| derived::transform(it.clone(), &topic))
         .collect();
     let chain = tailwater_transforms::open_chain(context, programs, vec![topic.clone()]);
+    let chain = CheckedSteps::wrap(context, chain, &topic);
     if let PipelineSource::Topics(_) = settings(spec).source {
         return Ok(chain);
     }
@@ -51,7 +53,7 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
         chain,
         changes: spec
             .capture()
-            .map(|_| ChangeCheck::new(context.registry.clone(), settings(spec).output.is_keyed())),
+            .map(|_| RowReader::new(context.registry.clone())),
         id: setup.id,
         spec: spec.clone(),
         next_offset: 0,
@@ -86,7 +88,7 @@ enum Reader {
 struct Steps {
     chain: Box<dyn Processor>,
     /// `None` unless the source is a database.
-    changes: Option<ChangeCheck>,
+    changes: Option<RowReader>,
     id: Uuid,
     spec: JobSpec,
     /// The number of items so far, which steps see as the offset.
@@ -108,7 +110,6 @@ impl Steps {
             record.timestamp = tailwater_service::now_ms().cast_signed();
         }
         let (input, has_content) = ((origin, 0), rejection.is_none());
-        let written = outputs.written();
         if has_content
             && let Processed::Rejected(reason) =
                 self.chain
@@ -116,12 +117,9 @@ impl Steps {
         {
             rejection = Some(reason);
         }
-        if let Some(changes) = &mut self.changes {
-            rejection = rejection.or(changes.check(&record, outputs.written() == written)?);
-        }
         if let Some(reason) = rejection {
             let (subject, remedy) = match &mut self.changes {
-                Some(changes) => (changes.describe(&input.0, &record)?, REMEDY),
+                Some(changes) => (describe(changes, &input.0, &record)?, REMEDY),
                 None => (
                     format!("record {} of the source", record.offset),
                     "to get past it, set --on-error to skip or dead-letter",
@@ -185,6 +183,7 @@ impl Processor for ExternalPipeline {
             Reader::Restoring(secrets) => {
                 let source = sources::open(
                     &settings(&self.steps.spec).source,
+                    self.steps.id,
                     secrets,
                     self.stored.position.clone(),
                 )?;
@@ -268,7 +267,8 @@ impl Processor for ExternalPipeline {
     fn committed(&mut self, offset: i64) -> Result<()> {
         match &mut self.reader {
             Reader::Capture(capture, _) => capture.committed(offset),
-            _ => Ok(()),
+            Reader::Source(source) => source.committed(),
+            Reader::Restoring(_) => unreachable!("the job has started"),
         }
     }
 }

@@ -46,13 +46,15 @@ pub(super) const CLASSES: &[Class] = &[
     Class { name: "tailwater.MySqlSource", groups: &[CAPTURE, MYSQL_SOURCE], complete: complete_mysql },
     Class { name: "tailwater.MariaDbSource", groups: &[CAPTURE, MYSQL_SOURCE], complete: complete_mysql },
     Class { name: "tailwater.FileSource", groups: &[FILE, SOURCE, PIPELINE], complete: complete_pipeline },
-    Class { name: "tailwater.HttpSource", groups: &[HTTP, SOURCE, PIPELINE], complete: complete_pipeline },
+    Class { name: "tailwater.HttpSource", groups: &[HTTP, SOURCE, PIPELINE], complete: complete_http },
+    Class { name: "tailwater.MqttSource", groups: &[MQTT_SOURCE, SOURCE, PIPELINE], complete: complete_pipeline },
     Class { name: "tailwater.GeneratorSource", groups: &[GENERATOR, SOURCE, PIPELINE], complete: complete_pipeline },
     Class { name: "tailwater.IcebergSink", groups: &[ICEBERG, SINK, LAKE], complete: complete_lake },
     Class { name: "tailwater.DeltaSink", groups: &[DELTA, SINK, LAKE], complete: complete_lake },
     Class { name: "tailwater.ParquetSink", groups: &[PARQUET, SINK, LAKE], complete: complete_lake },
     Class { name: "tailwater.PostgresSink", groups: &[POSTGRES_SINK, SINK, PIPELINE], complete: complete_pipeline },
-    Class { name: "tailwater.WebhookSink", groups: &[WEBHOOK, SINK, PIPELINE], complete: complete_webhook },
+    Class { name: "tailwater.WebhookSink", groups: &[WEBHOOK, SINK, PIPELINE], complete: complete_http },
+    Class { name: "tailwater.MqttSink", groups: &[MQTT_SINK, SINK, PIPELINE], complete: complete_pipeline },
     Class { name: "tailwater.KafkaSink", groups: &[KAFKA, SINK, PIPELINE], complete: complete_pipeline },
 ];
 
@@ -81,6 +83,7 @@ const CAPTURE: &[Property] = &[
     optional("key.converter.schemas.enable", "", Boolean, "The same as value.converter.schemas.enable."),
     optional("value.converter.schemas.enable", "", Boolean, "Whether JSON includes the schema, as it does by default."),
     optional("snapshot.mode", "", OneOf(&["initial"]), "Each table starts with a snapshot."),
+    optional("auto.snapshot", "cdc.auto_snapshot", Boolean, "Whether to read a table again when DDL changes its rows, instead of failing or warning."),
     optional("skipped.operations", "", OneOf(&["none"]), "TRUNCATE is captured too."),
     optional("tombstones.on.delete", "", OneOf(&["true"]), "A tombstone follows each delete."),
     optional("include.schema.changes", "", OneOf(&["false"]), "There is no topic with DDL."),
@@ -167,12 +170,24 @@ const FILE: &[Property] = &[required(
 
 #[rustfmt::skip]
 const HTTP: &[Property] = &[
-    required("http.url", "pipeline.source.http.url", Text, "The URL to poll, in whose query {cursor} stands for the last cursor."),
+    optional("http.url", "pipeline.source.http.url", Text, "The URL to poll, in whose query {cursor} stands for the last cursor."),
+    optional("http.url.secret", "pipeline.source.http.url_secret", Secret, "Instead, a URL that contains a credential."),
     optional("poll.interval.ms", "pipeline.source.http.interval_ms", Number, "The time between requests. The default is a minute."),
     optional("http.cursor", "pipeline.source.http.cursor", Text, "The JSON pointer to the next cursor in a response."),
     optional("http.headers", "pipeline.source.http.headers_secret", Secret, "Request headers, one on each line."),
     optional("http.ca", "pipeline.source.http.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
     optional("http.timeout.ms", "pipeline.source.http.timeout_ms", Number, "The time limit of a request. The default is 30 seconds, and the maximum 60."),
+];
+
+#[rustfmt::skip]
+const MQTT_SOURCE: &[Property] = &[
+    required("mqtt.server.uri", "pipeline.source.mqtt.url", Text, "mqtt://[USER@]HOST[:PORT], or the same with mqtts for TLS."),
+    required("mqtt.topics", "pipeline.source.mqtt.filters", List, "The topic filters."),
+    optional("mqtt.session.expiry.seconds", "pipeline.source.mqtt.session_expiry_s", Number, "How long the server keeps the session. The default is 7 days."),
+    optional("mqtt.client.id", "pipeline.source.mqtt.client_id", Text, "The client identifier. The default contains the job's ID."),
+    optional("mqtt.password", "pipeline.source.mqtt.password_secret", Secret, "The user's password."),
+    optional("mqtt.ca", "pipeline.source.mqtt.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
+    optional("mqtt.certificate", "pipeline.source.mqtt.certificate_secret", Secret, "The client's certificate chain and private key in PEM."),
 ];
 
 #[rustfmt::skip]
@@ -190,6 +205,7 @@ const POSTGRES_SINK: &[Property] = &[
     optional("connection.ca", "pipeline.output.postgres.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
     required("table", "pipeline.output.postgres.table", Text, "An existing table, as SCHEMA.TABLE."),
     optional("mode", "pipeline.output.postgres.mode", OneOf(&["insert", "upsert"]), "How records change the table. The default is insert."),
+    optional("allow.stale.rows", "pipeline.allow_stale_rows", Boolean, "Whether jq may drop changes and replace keys in the mode upsert."),
 ];
 
 #[rustfmt::skip]
@@ -199,6 +215,17 @@ const WEBHOOK: &[Property] = &[
     optional("http.headers", "pipeline.output.webhook.headers_secret", Secret, "Request headers, one on each line."),
     optional("http.ca", "pipeline.output.webhook.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
     optional("http.timeout.ms", "pipeline.output.webhook.timeout_ms", Number, "The time limit of a request. The default is 30 seconds, and the maximum 60."),
+];
+
+#[rustfmt::skip]
+const MQTT_SINK: &[Property] = &[
+    required("mqtt.server.uri", "pipeline.output.mqtt.url", Text, "mqtt://[USER@]HOST[:PORT], or the same with mqtts for TLS."),
+    optional("mqtt.topic", "pipeline.output.mqtt.topic", Text, "The topic name, in which {key} stands for the record's key. The default is {key}."),
+    optional("mqtt.retained.enabled", "pipeline.output.mqtt.retain", Boolean, "Whether the server retains the last message of each topic."),
+    optional("mqtt.client.id", "pipeline.output.mqtt.client_id", Text, "The client identifier. The default contains the job's ID."),
+    optional("mqtt.password", "pipeline.output.mqtt.password_secret", Secret, "The user's password."),
+    optional("mqtt.ca", "pipeline.output.mqtt.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
+    optional("mqtt.certificate", "pipeline.output.mqtt.certificate_secret", Secret, "The client's certificate chain and private key in PEM."),
 ];
 
 #[rustfmt::skip]
@@ -326,7 +353,7 @@ fn complete_pipeline(config: &ConnectorConfig, spec: &mut Value, _: &mut Errors<
     }
 }
 
-fn complete_webhook(config: &ConnectorConfig, spec: &mut Value, errors: &mut Errors<'_>) {
+fn complete_http(config: &ConnectorConfig, spec: &mut Value, errors: &mut Errors<'_>) {
     if config.contains_key("http.url") == config.contains_key("http.url.secret") {
         errors.insert("http.url", "set either this or http.url.secret".to_owned());
     }

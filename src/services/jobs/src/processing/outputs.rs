@@ -333,12 +333,6 @@ impl Outputs {
         );
     }
 
-    /// Returns a count that each [`push`](Self::push) increases.
-    #[must_use]
-    pub fn written(&self) -> u64 {
-        self.written
-    }
-
     /// Returns whether the next commit has no records yet.
     #[must_use]
     pub fn is_empty(&self) -> bool {

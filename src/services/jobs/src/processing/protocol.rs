@@ -40,6 +40,14 @@ pub struct ProcessorSetup {
     pub limits: ProcessorLimits,
 }
 
+impl ProcessorSetup {
+    /// Returns the number of partitions that its input topics had when the job was created.
+    #[must_use]
+    pub fn initial_partitions(&self) -> usize {
+        self.inputs.values().map(|it| it.start.len().max(1)).sum()
+    }
+}
+
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct InputSetup {
     pub(super) id: Uuid,

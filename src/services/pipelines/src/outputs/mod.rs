@@ -2,6 +2,7 @@
 
 mod column;
 mod kafka;
+mod mqtt;
 mod postgres;
 mod statements;
 mod webhook;
@@ -78,6 +79,7 @@ pub(crate) fn open(
     Ok(Some(match spec {
         PipelineOutput::Topic(_) | PipelineOutput::Lake(_) => return Ok(None),
         PipelineOutput::Kafka(spec) => Box::new(kafka::RemoteTopic::new(spec, secrets)?),
+        PipelineOutput::Mqtt(spec) => Box::new(mqtt::MqttPublisher::new(spec, secrets)?),
         PipelineOutput::Postgres(spec) => Box::new(postgres::PostgresTable::new(
             spec, capture, secrets, registry,
         )?),

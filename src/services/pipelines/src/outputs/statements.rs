@@ -160,12 +160,21 @@ impl StatementBuilder {
     /// Converts a record's key, which must be exactly the primary key so that deletes find their rows.
     fn key_cells(&self, key: &RowFields) -> Result<Vec<Cell<'_>>> {
         let primary = Vec::from_iter(self.columns.iter().filter(|it| it.is_key));
+        let mismatch = || {
+            let names = Vec::from_iter(primary.iter().map(|it| it.name.as_str())).join(", ");
+            format!(
+                "its key does not consist of the table's primary key ({names}), so outdated rows would stay: give the source and the table the same key"
+            )
+        };
         let cells = primary.iter().map(|column| {
-match key.fields.get(&column.name).and_then(Option::as_ref).or(key.scalar.as_ref()) {
-Some(json) if key.fields.len().max(1) == primary.len() => self.cell(column, json, key),
-_ => rejected(format!("its key does not consist of the table's primary key ({}), so outdated rows would stay: give the source and the table the same key", Vec::from_iter(primary.iter().map(|it| it.name.as_str())).join(", "))),
-}
-});
+            let field = key.fields.get(&column.name).and_then(Option::as_ref);
+            match field.or(key.scalar.as_ref()) {
+                Some(json) if key.fields.len().max(1) == primary.len() => {
+                    self.cell(column, json, key)
+                }
+                _ => rejected(mismatch()),
+            }
+        });
         cells.collect()
     }
 
@@ -190,7 +199,7 @@ _ => rejected(format!("its key does not consist of the table's primary key ({}),
                 Some(own) if own.literal == cell.literal => {}
                 Some(own) => {
                     return rejected(format!(
-                        "field {} is {:.100}, but {:.100} in its key, so a tombstone would miss the row: correct or remove the key in a step",
+                        "field {} is {:.100}, but {:.100} in its key, so a tombstone would miss the row: correct the key in a step, or remove it and set `allow_stale_rows`",
                         cell.column.name, own.literal, cell.literal
                     ));
                 }

@@ -11,8 +11,8 @@ use tailwater_source::{RegistryClient, SourceError, ValueDecoder};
 use ureq::http::StatusCode;
 use uuid::Uuid;
 
-use crate::http::{HttpClient, HttpSettings};
-use crate::{Output, Result, Written, invalid};
+use crate::http::{HttpClient, HttpSettings, read_url};
+use crate::{Output, Result, Written};
 
 /// The statuses that blame the record. Others, such as 401 and 404, would reject every record, so they are retried.
 const REJECTIONS: [u16; 4] = [400, 413, 422, 431];
@@ -34,11 +34,7 @@ impl Webhook {
         secrets: &Secrets,
         registry: Option<RegistryClient>,
     ) -> Result<Self> {
-        let url = match (&spec.url, &spec.url_secret) {
-            (Some(url), None) => url.clone(),
-            (None, Some(name)) => secrets.read(name)?.0,
-            _ => return invalid("a webhook needs either `url` or `url_secret`"),
-        };
+        let url = read_url(spec.url.as_deref(), spec.url_secret.as_deref(), secrets)?;
         let settings = HttpSettings {
             url: &url,
             is_url_secret: spec.url_secret.is_some(),

@@ -2,15 +2,17 @@
 
 mod file;
 mod generator;
+mod mqtt;
 mod polling;
 mod rotation;
 
 use ring::digest::{SHA256, digest};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tailwater_analytics_api::PipelineSource;
+use tailwater_analytics_api::{MqttSource, PipelineSource};
 use tailwater_client::Record;
 use tailwater_jobs::{JobError, Secrets};
+use uuid::Uuid;
 
 use crate::Result;
 
@@ -18,7 +20,7 @@ use crate::Result;
 const VALUE_BYTES_MAX: usize = 8 << 20;
 
 /// What a source has at its position.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub enum Item {
     /// A record. The pipeline sets its offset, and its timestamp if it has none.
     Record(Record),
@@ -43,6 +45,14 @@ pub trait Source {
     /// Returns the position, of at most 1 MiB.
     fn position(&mut self) -> Value;
 
+    /// Acknowledges the items before the position, which has just been committed.
+    ///
+    /// # Errors
+    /// Fails like [`Source::read`].
+    fn committed(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     /// Returns a warning for the job's status.
     fn warning(&self) -> Option<String> {
         None
@@ -52,6 +62,7 @@ pub trait Source {
 /// Checks the settings, and creates a source that has read nothing yet. The first position is null.
 pub(crate) fn open(
     spec: &PipelineSource,
+    id: Uuid,
     secrets: &Secrets,
     position: Value,
 ) -> Result<Option<Box<dyn Source>>> {
@@ -63,10 +74,20 @@ pub(crate) fn open(
         PipelineSource::Http(spec) => {
             Box::new(polling::HttpPoller::new(spec, secrets, parse(position)?)?)
         }
+        PipelineSource::Mqtt(spec) => Box::new(mqtt::MqttSubscriber::new(
+            spec,
+            id,
+            secrets,
+            parse(position)?,
+        )?),
         PipelineSource::Generator(spec) => {
             Box::new(generator::Generator::new(spec, parse(position)?)?)
         }
     }))
+}
+
+pub(crate) fn end_mqtt_session(spec: &MqttSource, id: Uuid, secrets: &Secrets) -> Result<()> {
+    mqtt::MqttSubscriber::new(spec, id, secrets, mqtt::Position::default())?.end_session()
 }
 
 fn parse<T: DeserializeOwned + Default>(position: Value) -> Result<T> {

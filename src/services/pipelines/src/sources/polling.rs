@@ -11,7 +11,7 @@ use tailwater_jobs::Secrets;
 use tailwater_service::now_ms;
 
 use super::{VALUE_BYTES_MAX, fingerprint};
-use crate::http::{HttpClient, HttpSettings};
+use crate::http::{HttpClient, HttpSettings, read_url};
 use crate::{Item, Result, Source, invalid};
 
 const PLACEHOLDER: &str = "{cursor}";
@@ -30,6 +30,7 @@ pub(super) struct Position {
 
 pub(super) struct HttpPoller {
     spec: HttpSource,
+    url: String,
     client: HttpClient,
     position: Position,
     /// The position after the item that was just read.
@@ -38,7 +39,8 @@ pub(super) struct HttpPoller {
 
 impl HttpPoller {
     pub(super) fn new(spec: &HttpSource, secrets: &Secrets, position: Position) -> Result<Self> {
-        let (address, query) = spec.url.split_once('?').unwrap_or((&spec.url, ""));
+        let url = read_url(spec.url.as_deref(), spec.url_secret.as_deref(), secrets)?;
+        let (address, query) = url.split_once('?').unwrap_or((&url, ""));
         if address.contains(PLACEHOLDER)
             || query.contains(PLACEHOLDER) != spec.cursor.is_some()
             || spec.cursor.as_ref().is_some_and(|it| !it.starts_with('/'))
@@ -50,8 +52,8 @@ impl HttpPoller {
             return invalid(format!("`interval_ms` must be at least {INTERVAL_MS_MIN}"));
         }
         let settings = HttpSettings {
-            url: &spec.url.replace(PLACEHOLDER, ""),
-            is_url_secret: false,
+            url: &url.replace(PLACEHOLDER, ""),
+            is_url_secret: spec.url_secret.is_some(),
             headers_secret: spec.headers_secret.as_deref(),
             ca_secret: spec.ca_secret.as_deref(),
             timeout_ms: spec.timeout_ms,
@@ -59,6 +61,7 @@ impl HttpPoller {
         Ok(Self {
             spec: spec.clone(),
             client: HttpClient::new(&settings, secrets)?,
+            url,
             position,
             next: Position::default(),
         })
@@ -67,7 +70,7 @@ impl HttpPoller {
     /// Returns the body of a response, up to one byte beyond the limit.
     fn get(&self) -> Result<Vec<u8>> {
         let (client, mut body) = (&self.client, Vec::new());
-        let url = self.spec.url.replace(
+        let url = self.url.replace(
             PLACEHOLDER,
             &utf8_percent_encode(&self.position.cursor, NON_ALPHANUMERIC).to_string(),
         );

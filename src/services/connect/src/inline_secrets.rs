@@ -1,0 +1,70 @@
+//! Keeping secrets out of the Connect cluster's config topic.
+
+use std::collections::BTreeSet;
+
+use tailwater_analytics_api::ConnectorConfig;
+use tailwater_jobs::secret_patterns::{REFERENCE, embedded_secrets, is_secret_key};
+
+use crate::messages::{ConnectError, Result};
+
+/// The replacement for a reference to a config provider. It has no delimiters, so the patterns take it for one word.
+const PROVIDED: char = '\u{fffc}';
+/// The ends of the names of properties that only say where a secret is.
+const LOCATIONS: [&str; 6] = [".path", ".file", ".location", ".name", ".field", ".arn"];
+
+fn without_references(value: &str) -> String {
+    let mut text = String::new();
+    for part in value.split_inclusive('}') {
+        match part
+            .rfind("${")
+            .filter(|at| REFERENCE.is_match(&part[*at..]))
+        {
+            Some(at) => text.extend(part[..at].chars().chain([PROVIDED])),
+            None => text.push_str(part),
+        }
+    }
+    text
+}
+
+/// Returns whether a config provider (KIP-297) supplies part of a value.
+pub(crate) fn has_reference(value: &str) -> bool {
+    without_references(value) != value
+}
+
+fn is_inline_secret(key: &str, value: &str, is_declared: bool) -> bool {
+    let text = without_references(value.trim());
+    let is_literal = |part: &str| !part.is_empty() && !part.contains(PROVIDED);
+    let is_named = is_secret_key(key)
+        && text.parse::<bool>().is_err()
+        && !LOCATIONS.iter().any(|it| key.ends_with(it));
+    // Classes declare these as passwords because they can contain one. The path of an HTTP URL can be a secret by itself.
+    let is_container = key.ends_with("jaas.config")
+        || text.starts_with("jdbc:")
+        || text.contains("://") && !text.contains("http");
+    (is_declared || is_named) && !is_container && is_literal(&text)
+        || embedded_secrets(&text)
+            .into_iter()
+            .any(|it| is_literal(&text[it]))
+}
+
+/// Rejects the secrets that the config topic does not have yet. `password_keys` are those that the class declares.
+pub(crate) fn check(
+    config: &ConnectorConfig,
+    stored: Option<&ConnectorConfig>,
+    password_keys: &BTreeSet<String>,
+) -> Result<()> {
+    let found = config.iter().filter(|&(key, value)| {
+        stored.and_then(|it| it.get(key)) != Some(value)
+            && is_inline_secret(key, value, password_keys.contains(key))
+    });
+    let keys = Vec::from_iter(found.map(|it| it.0.as_str())).join(", ");
+    if keys.is_empty() {
+        return Ok(());
+    }
+    Err(ConnectError::invalid(format!(
+        "Kafka Connect would store the secret in {keys} in its config topic: write ${{file:/PATH/secrets.properties:KEY}} in its place, \
+         and give the workers that file, config.providers=file and \
+         config.providers.file.class=org.apache.kafka.common.config.provider.FileConfigProvider. \
+         To accept the risk, start the service with --connect-inline-secrets"
+    )))
+}

@@ -1,0 +1,342 @@
+//! The blocking MQTT 5 client of the MQTT source and output.
+
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::num::NonZeroU16;
+use std::time::{Duration, Instant};
+
+use bytes::{Buf as _, BytesMut};
+use percent_encoding::percent_decode_str;
+use rmqtt_codec::v5::{Codec, Connect, ConnectAck, ConnectAckReason, Packet};
+use tailwater_cdc::Transport;
+use tailwater_jobs::{JobError, Secrets};
+use tailwater_security::tls::{ClientTls, Keystore, Secret};
+use tokio_util::codec::{Decoder as _, Encoder as _};
+use url::Url;
+
+use crate::{Result, invalid};
+
+/// The headers for the properties Content Type, Correlation Data and Response Topic, as in the gateways.
+pub(crate) const CONTENT_TYPE: &str = "content-type";
+pub(crate) const CORRELATION_ID: &str = "correlation-id";
+pub(crate) const REPLY_TO: &str = "reply-to";
+
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+const KEEP_ALIVE_S: u16 = 60;
+/// This is not sent as Maximum Packet Size, with which the server would discard larger messages silently.
+const PACKET_BYTES_MAX: usize = 8 << 20;
+/// The Receive Maximum, which limits the messages of one commit.
+const UNACKNOWLEDGED_MAX: u16 = 8192;
+const PUBLISH_TYPE: u8 = 3;
+
+/// Returns whether every server accepts a string. They may disconnect for control characters and noncharacters (section 1.5.4).
+pub(crate) fn is_valid_string(text: &str) -> bool {
+    let is_noncharacter = |code: u32| code & 0xFFFE == 0xFFFE || (0xFDD0..=0xFDEF).contains(&code);
+    u16::try_from(text.len()).is_ok()
+        && !text.contains(|it: char| it.is_control() || is_noncharacter(u32::from(it)))
+}
+
+pub(crate) struct MqttSettings<'a> {
+    pub(crate) url: &'a str,
+    pub(crate) client_id: Option<&'a str>,
+    pub(crate) password_secret: Option<&'a str>,
+    pub(crate) ca_secret: Option<&'a str>,
+    pub(crate) certificate_secret: Option<&'a str>,
+}
+
+/// The address and the credentials of a server.
+#[derive(Clone)]
+pub(crate) struct MqttServer {
+    host: String,
+    port: u16,
+    user: String,
+    password: Option<Secret>,
+    tls: Option<ClientTls>,
+}
+
+impl MqttServer {
+    /// Checks the settings. No error quotes the URL, which may have a password by mistake.
+    pub(crate) fn new(settings: &MqttSettings<'_>, secrets: &Secrets) -> Result<Self> {
+        let is_valid = |url: &Url| {
+            matches!((url.scheme(), url.path()), ("mqtt" | "mqtts", "" | "/"))
+                && url.has_host()
+                && url.password().or(url.query()).or(url.fragment()).is_none()
+        };
+        let Some(url) = Url::parse(settings.url).ok().filter(is_valid) else {
+            return invalid(
+                "expected the URL mqtt://[USER@]HOST[:PORT] or mqtts://[USER@]HOST[:PORT]; a password belongs in `password_secret`",
+            );
+        };
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
+        let has_tls = url.scheme() == "mqtts";
+        let needs_tls = settings.ca_secret.or(settings.certificate_secret).is_some()
+            || settings.password_secret.is_some() && !is_local;
+        if needs_tls && !has_tls {
+            return invalid(
+                "the URL must start with mqtts:// to use a CA or a certificate, or to send a password to another host",
+            );
+        } else if settings
+            .client_id
+            .is_some_and(|it| it.is_empty() || !is_valid_string(it))
+        {
+            return invalid("`client_id` must have 1 to 65535 bytes, without control characters");
+        }
+        let read = |name: Option<&str>| name.map(|it| secrets.read(it)).transpose();
+        let tls = ClientTls {
+            trust: read(settings.ca_secret)?.map(Keystore::Text),
+            identity: read(settings.certificate_secret)?
+                .map(|it| (Keystore::Text(it.clone()), Keystore::Text(it))),
+            ..ClientTls::default()
+        };
+        if has_tls {
+            tls.load().map_err(JobError::Invalid)?;
+        }
+        Ok(Self {
+            host: host.to_owned(),
+            port: url.port().unwrap_or(if has_tls { 8883 } else { 1883 }),
+            user: percent_decode_str(url.username())
+                .decode_utf8_lossy()
+                .into_owned(),
+            password: read(settings.password_secret)?,
+            tls: has_tls.then_some(tls),
+        })
+    }
+
+    /// Opens a connection, and sends no packet yet.
+    pub(crate) fn open(&self) -> Result<MqttConnection> {
+        let mut transport =
+            Transport::connect(&self.host, self.port).map_err(|it| self.failed(it))?;
+        if let Some(tls) = &self.tls {
+            transport
+                .handshake(&self.host, tls.load().map_err(|it| self.failed(it))?)
+                .map_err(|it| {
+                    self.failed(format!(
+                        "TLS failed: {it}; check the host name and `ca_secret`"
+                    ))
+                })?;
+        }
+        Ok(MqttConnection {
+            server: self.clone(),
+            transport,
+            connack: Box::default(),
+            unsent: BytesMut::new(),
+            last_sent: Instant::now(),
+            bytes_to_skip: 0,
+        })
+    }
+
+    pub(crate) fn failed(&self, error: impl Display) -> JobError {
+        JobError::Unavailable(format!("MQTT server {}:{}: {error}", self.host, self.port))
+    }
+
+    pub(crate) fn unexpected(&self, incoming: Option<&Incoming>) -> JobError {
+        match incoming {
+            Some(Incoming::Packet(Packet::Disconnect(packet))) => {
+                self.failed(format!("it has disconnected with {:?}", packet.reason_code))
+            }
+            Some(_) => self.failed("it has sent an unexpected packet"),
+            None => self.failed(format!("no response within {RESPONSE_TIMEOUT:?}")),
+        }
+    }
+}
+
+/// What a server has sent.
+pub(crate) enum Incoming {
+    Packet(Packet),
+    /// A message that is too large or has malformed properties. Its publisher is at fault, so the connection remains usable.
+    Unreadable {
+        id: Option<NonZeroU16>,
+        reason: String,
+    },
+}
+
+pub(crate) struct MqttConnection {
+    server: MqttServer,
+    transport: Transport,
+    /// The response to [`Self::connect`].
+    pub(crate) connack: Box<ConnectAck>,
+    unsent: BytesMut,
+    last_sent: Instant,
+    /// The unread rest of an oversized message.
+    bytes_to_skip: usize,
+}
+
+impl MqttConnection {
+    /// Resumes or creates a session. An expiry of 0 discards an existing one.
+    pub(crate) fn connect(&mut self, client_id: &str, session_expiry_s: u32) -> Result<()> {
+        let MqttServer { user, password, .. } = &self.server;
+        let connect = Connect {
+            clean_start: session_expiry_s == 0,
+            keep_alive: KEEP_ALIVE_S,
+            session_expiry_interval_secs: session_expiry_s,
+            receive_max: NonZeroU16::new(UNACKNOWLEDGED_MAX),
+            client_id: client_id.into(),
+            username: (!user.is_empty()).then(|| user.as_str().into()),
+            password: password.as_ref().map(|it| it.0.clone().into()),
+            ..Connect::default()
+        };
+        self.send([connect.into()])?;
+        match self.receive(Instant::now() + RESPONSE_TIMEOUT)? {
+            Some(Incoming::Packet(Packet::ConnectAck(connack))) => self.connack = connack,
+            other => return Err(self.server.unexpected(other.as_ref())),
+        }
+        if self.was_rejected() {
+            let reason = self.connack.reason_code;
+            return Err(self
+                .server
+                .failed(format!("it rejects the connection with {reason:?}")));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn was_rejected(&self) -> bool {
+        self.connack.reason_code != ConnectAckReason::Success
+    }
+
+    /// Returns whether nothing was sent for half of the keep alive interval.
+    pub(crate) fn is_idle(&self) -> bool {
+        let keep_alive_s = self
+            .connack
+            .server_keepalive_sec
+            .unwrap_or(KEEP_ALIVE_S)
+            .clamp(1, KEEP_ALIVE_S);
+        self.last_sent.elapsed() >= Duration::from_secs(keep_alive_s.into()) / 2
+    }
+
+    /// Adds a packet to the next [`Self::send`], or returns why the server would not accept it.
+    pub(crate) fn enqueue(&mut self, packet: Packet) -> Result<(), String> {
+        let (start, limit) = (
+            self.unsent.len(),
+            self.connack.max_packet_size.unwrap_or(u32::MAX),
+        );
+        let reason = match Codec::default().encode(packet, &mut self.unsent) {
+            Ok(()) if self.unsent.len() - start <= limit as usize => return Ok(()),
+            Ok(()) => format!("the packet exceeds the server's limit of {limit} bytes"),
+            Err(error) => format!("the packet cannot be encoded: {error}"),
+        };
+        self.unsent.truncate(start);
+        Err(reason)
+    }
+
+    /// Sends the enqueued packets, and then `packets`.
+    pub(crate) fn send(&mut self, packets: impl IntoIterator<Item = Packet>) -> Result<()> {
+        for packet in packets {
+            self.enqueue(packet).map_err(|it| self.server.failed(it))?;
+        }
+        if !self.unsent.is_empty() {
+            self.transport
+                .send(&self.unsent.split())
+                .map_err(|it| self.server.failed(it))?;
+            self.last_sent = Instant::now();
+        }
+        Ok(())
+    }
+
+    /// Returns the next packet, or `None` at the deadline.
+    pub(crate) fn receive(&mut self, deadline: Instant) -> Result<Option<Incoming>> {
+        loop {
+            let incoming = self.decode()?;
+            if incoming.is_some()
+                || !self
+                    .transport
+                    .fill(deadline)
+                    .map_err(|it| self.server.failed(it))?
+            {
+                return Ok(incoming);
+            }
+        }
+    }
+
+    fn decode(&mut self) -> Result<Option<Incoming>> {
+        let malformed = || self.server.failed("its response is not valid MQTT 5");
+        let received = &mut self.transport.received;
+        let skipped = self.bytes_to_skip.min(received.len());
+        received.advance(skipped);
+        self.bytes_to_skip -= skipped;
+        let mut rest = received.get(1..).unwrap_or_default();
+        let Some(length) = take_varint(&mut rest) else {
+            return if received.len() < 5 {
+                Ok(None)
+            } else {
+                Err(malformed())
+            };
+        };
+        let size = received.len() - rest.len() + length;
+        if received.len() < size.min(PACKET_BYTES_MAX) {
+            return Ok(None);
+        }
+        let mut frame = received.split_to(size.min(PACKET_BYTES_MAX));
+        self.bytes_to_skip = size - frame.len();
+        let header = PublishHeader::parse(&frame);
+        // The codec rejects this valid value, which a message has in its last second.
+        if let Some(index) = header.as_ref().and_then(|it| it.zero_expiry_index) {
+            frame[index] = 1;
+        }
+        let reason = if size > PACKET_BYTES_MAX {
+            format!("the message has {size} bytes, and the limit is {PACKET_BYTES_MAX}")
+        } else if let Ok(Some((packet, _))) = Codec::default().decode(&mut frame) {
+            return Ok(Some(Incoming::Packet(packet)));
+        } else {
+            "the message is malformed".to_owned()
+        };
+        let id = header.ok_or_else(malformed)?.id;
+        Ok(Some(Incoming::Unreadable { id, reason }))
+    }
+}
+
+/// The parts of a PUBLISH packet that are needed where the codec fails (section 3.3.2).
+struct PublishHeader {
+    id: Option<NonZeroU16>,
+    /// The position of a Message Expiry Interval of 0.
+    zero_expiry_index: Option<usize>,
+}
+
+impl PublishHeader {
+    fn parse(frame: &[u8]) -> Option<Self> {
+        let (first, mut rest) = frame.split_first().filter(|it| it.0 >> 4 == PUBLISH_TYPE)?;
+        take_varint(&mut rest)?;
+        take_string(&mut rest)?;
+        let has_qos = first & 0b110 != 0;
+        Some(Self {
+            id: NonZeroU16::new(if has_qos { rest.try_get_u16().ok()? } else { 0 }),
+            zero_expiry_index: find_expiry(rest)
+                .filter(|it| it.starts_with(&[0; 4]))
+                .map(|it| frame.len() - it.len()),
+        })
+    }
+}
+
+/// Skips properties up to the value of the Message Expiry Interval.
+fn find_expiry(mut rest: &[u8]) -> Option<&[u8]> {
+    let length = take_varint(&mut rest)?;
+    let payload_bytes = rest.len().checked_sub(length)?;
+    while rest.len() > payload_bytes {
+        match rest.get_u8() {
+            0x02 => return Some(rest),
+            // Payload Format Indicator
+            0x01 => rest.split_off(..1),
+            // Content Type, Response Topic and Correlation Data
+            0x03 | 0x08 | 0x09 => take_string(&mut rest),
+            // User Property
+            0x26 => take_string(&mut rest).and_then(|_| take_string(&mut rest)),
+            _ => None,
+        }?;
+    }
+    None
+}
+
+fn take_varint(rest: &mut &[u8]) -> Option<usize> {
+    let last = rest.iter().take(4).position(|it| *it < 0x80)?;
+    let digits = rest.split_off(..=last)?;
+    Some(
+        digits
+            .iter()
+            .rfold(0, |sum, it| (sum << 7) | usize::from(it & 0x7F)),
+    )
+}
+
+fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = rest.try_get_u16().ok()?;
+    rest.split_off(..usize::from(length))
+}

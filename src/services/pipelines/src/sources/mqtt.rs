@@ -1,0 +1,294 @@
+//! The messages of a persistent session on an MQTT server, which are acknowledged after their commit.
+
+use std::num::NonZeroU16;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use rmqtt_codec::types::{Publish, QoS};
+use rmqtt_codec::v5::{
+    Disconnect, Packet, PublishAck, RetainHandling, Subscribe, SubscribeAckReason,
+    SubscriptionOptions,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tailwater_analytics_api::MqttSource;
+use tailwater_client::{Header, Record};
+use tailwater_feed::is_valid_filter;
+use tailwater_jobs::Secrets;
+use uuid::Uuid;
+
+use crate::mqtt::{
+    CONTENT_TYPE, CORRELATION_ID, Incoming, MqttConnection, MqttServer, MqttSettings, REPLY_TO,
+    RESPONSE_TIMEOUT, is_valid_string,
+};
+use crate::{Item, Result, Source, invalid};
+
+const SESSION_EXPIRY_S: u32 = 7 * 24 * 3600;
+const FILTERS_MAX: usize = 100;
+const READ_WAIT: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum SessionState {
+    #[default]
+    Absent,
+    Active,
+    /// The error policy has yet to get past the loss.
+    Lost,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Position {
+    session: SessionState,
+    /// CONNECT replaces a lost session, so only one CONNACK reports the loss. This counts those that may have been missed.
+    unconfirmed_connects: u32,
+    /// Whether a session was resumed after such a CONNECT.
+    is_uncertain: bool,
+}
+
+/// The progress of a connection.
+#[derive(Clone, Copy, PartialEq)]
+enum Phase {
+    /// `unconfirmed_connects` must be committed first. That also keeps a fenced instance from taking the session over.
+    AwaitingCommit,
+    ReadyToConnect,
+    AwaitingSuback,
+    Subscribed,
+}
+
+pub(super) struct MqttSubscriber {
+    spec: MqttSource,
+    server: MqttServer,
+    client_id: String,
+    position: Position,
+    connection: Option<MqttConnection>,
+    phase: Phase,
+    /// The time of a PINGREQ after which nothing has arrived.
+    pinged: Option<Instant>,
+    /// The item that was just read, with its packet ID.
+    current: Option<(Item, Option<NonZeroU16>)>,
+    /// The packet IDs of the items since the last commit.
+    uncommitted: Vec<NonZeroU16>,
+}
+
+impl MqttSubscriber {
+    pub(super) fn new(
+        spec: &MqttSource,
+        id: Uuid,
+        secrets: &Secrets,
+        position: Position,
+    ) -> Result<Self> {
+        if !(1..=FILTERS_MAX).contains(&spec.filters.len()) {
+            return invalid(format!("`filters` needs 1 to {FILTERS_MAX} topic filters"));
+        } else if let Some(filter) = spec
+            .filters
+            .iter()
+            .find(|it| !is_valid_filter(it) || !is_valid_string(it))
+        {
+            return invalid(format!("{filter:?} is not an MQTT topic filter"));
+        } else if spec.session_expiry_s == Some(0) {
+            return invalid("`session_expiry_s` must be at least 1");
+        }
+        let settings = MqttSettings {
+            url: &spec.url,
+            client_id: spec.client_id.as_deref(),
+            password_secret: spec.password_secret.as_deref(),
+            ca_secret: spec.ca_secret.as_deref(),
+            certificate_secret: spec.certificate_secret.as_deref(),
+        };
+        Ok(Self {
+            spec: spec.clone(),
+            server: MqttServer::new(&settings, secrets)?,
+            client_id: spec
+                .client_id
+                .clone()
+                .unwrap_or_else(|| format!("tailwater-source-{id}")),
+            position,
+            connection: None,
+            phase: Phase::ReadyToConnect,
+            pinged: None,
+            current: None,
+            uncommitted: Vec::new(),
+        })
+    }
+
+    /// Makes the server discard the session and its queue.
+    pub(super) fn end_session(&self) -> Result<()> {
+        let mut connection = self.server.open()?;
+        connection.connect(&self.client_id, 0)?;
+        connection.send([Disconnect::default().into()])
+    }
+
+    fn connect(&mut self) -> Result<()> {
+        let connection = self.connection.as_mut().expect("`read` has opened it");
+        let position = &mut self.position;
+        let outcome = connection.connect(
+            &self.client_id,
+            self.spec.session_expiry_s.unwrap_or(SESSION_EXPIRY_S),
+        );
+        if outcome.is_ok() || connection.was_rejected() {
+            position.unconfirmed_connects -= 1;
+        }
+        outcome?;
+        let has_missed_connack = std::mem::take(&mut position.unconfirmed_connects) > 0;
+        match position.session {
+            SessionState::Absent => position.session = SessionState::Active,
+            _ if connection.connack.session_present => position.is_uncertain |= has_missed_connack,
+            _ => position.session = SessionState::Lost,
+        }
+        // A resumed session may lack the subscriptions. Repeating them loses nothing, and repeats no retained message.
+        let options = SubscriptionOptions {
+            qos: QoS::AtLeastOnce,
+            retain_handling: RetainHandling::AtSubscribeNew,
+            ..SubscriptionOptions::default()
+        };
+        self.phase = Phase::AwaitingSuback;
+        connection.send([Packet::Subscribe(Subscribe {
+            packet_id: NonZeroU16::MIN,
+            id: None,
+            user_properties: Vec::new(),
+            topic_filters: self
+                .spec
+                .filters
+                .iter()
+                .map(|it| (it.as_str().into(), options))
+                .collect(),
+        })])
+    }
+
+    /// Handles at most one packet.
+    fn receive(&mut self) -> Result<()> {
+        let connection = self.connection.as_mut().expect("`read` has opened it");
+        if connection.is_idle() {
+            connection.send([Packet::PingRequest])?;
+            self.pinged.get_or_insert_with(Instant::now);
+        }
+        let is_subscribed = self.phase == Phase::Subscribed;
+        let wait = if is_subscribed {
+            READ_WAIT
+        } else {
+            RESPONSE_TIMEOUT
+        };
+        match connection.receive(Instant::now() + wait)? {
+            None if is_subscribed
+                && self.pinged.is_none_or(|it| it.elapsed() < RESPONSE_TIMEOUT) =>
+            {
+                return Ok(());
+            }
+            Some(Incoming::Unreadable { id, reason }) => {
+                self.current = Some((Item::Rejected(reason), id))
+            }
+            Some(Incoming::Packet(Packet::Publish(message))) if message.qos != QoS::ExactlyOnce => {
+                let id = message.packet_id;
+                self.current = Some((Item::Record(to_record(*message)), id));
+            }
+            Some(Incoming::Packet(Packet::SubscribeAck(suback)))
+                if suback.status.len() == self.spec.filters.len() =>
+            {
+                let mut results = self.spec.filters.iter().zip(suback.status);
+                if let Some((filter, reason)) =
+                    results.find(|it| it.1 != SubscribeAckReason::GrantedQos1)
+                {
+                    return Err(self.server.failed(format!(
+                        "cannot subscribe to {filter} with QoS 1: {reason:?}"
+                    )));
+                }
+                self.phase = Phase::Subscribed;
+            }
+            Some(Incoming::Packet(Packet::PingResponse)) => {}
+            other => return Err(self.server.unexpected(other.as_ref())),
+        }
+        self.pinged = None;
+        Ok(())
+    }
+}
+
+fn to_record(message: Publish) -> Record {
+    let properties = message.properties.unwrap_or_default();
+    let common = [
+        (
+            CONTENT_TYPE,
+            properties.content_type.map(|it| it.into_bytes()),
+        ),
+        (CORRELATION_ID, properties.correlation_data),
+        (
+            REPLY_TO,
+            properties.response_topic.map(|it| it.into_bytes()),
+        ),
+    ];
+    let user = properties
+        .user_properties
+        .into_iter()
+        .map(|(name, value)| (name.into_bytes(), value.into_bytes()));
+    Record {
+        key: Some(message.topic.into_bytes()),
+        headers: common
+            .into_iter()
+            .filter_map(|(name, value)| Some((Bytes::from(name), value?)))
+            .chain(user)
+            .map(|(key, value)| Header {
+                key,
+                value: Some(value),
+            })
+            .collect(),
+        ..Record::new(message.payload)
+    }
+}
+
+impl Source for MqttSubscriber {
+    fn read(&mut self) -> Result<Option<Item>> {
+        if self.connection.is_none() {
+            self.connection = Some(self.server.open()?);
+            self.position.unconfirmed_connects += 1;
+            if self.position.session != SessionState::Absent {
+                self.phase = Phase::AwaitingCommit;
+            }
+        }
+        match self.phase {
+            Phase::AwaitingCommit => return Ok(None),
+            Phase::ReadyToConnect => self.connect()?,
+            Phase::AwaitingSuback | Phase::Subscribed => {}
+        }
+        if self.current.is_none() {
+            self.receive()?;
+        }
+        Ok(if self.position.session == SessionState::Lost {
+            let reason = "the MQTT server has lost the session, so messages may be missing";
+            Some(Item::Rejected(reason.to_owned()))
+        } else {
+            self.current.as_ref().map(|it| it.0.clone())
+        })
+    }
+
+    fn advance(&mut self) {
+        if self.position.session == SessionState::Lost {
+            self.position.session = SessionState::Active;
+        } else {
+            self.uncommitted
+                .extend(self.current.take().and_then(|it| it.1));
+        }
+    }
+
+    fn position(&mut self) -> Value {
+        json!(self.position)
+    }
+
+    fn committed(&mut self) -> Result<()> {
+        if self.phase == Phase::AwaitingCommit {
+            self.phase = Phase::ReadyToConnect;
+        }
+        let acks = self.uncommitted.drain(..).map(|packet_id| {
+            Packet::PublishAck(PublishAck {
+                packet_id,
+                ..PublishAck::default()
+            })
+        });
+        self.connection.as_mut().map_or(Ok(()), |it| it.send(acks))
+    }
+
+    fn warning(&self) -> Option<String> {
+        let warning = "a reconnection was interrupted, so it is unknown whether the MQTT server had kept the session and its messages";
+        self.position.is_uncertain.then(|| warning.to_owned())
+    }
+}
