@@ -89,7 +89,7 @@ class Graphql:
         return gql.Client(transport=RequestsHTTPTransport(self.url, headers=self.credentials, verify=str(self.ca) if self.ca else True), **options)
 
     def websocket_client(self, protocol):
-        transport = WebsocketsTransport(self.websocket_url, subprotocols=[protocol], init_payload=self.credentials, ssl=self.tls or False, ack_timeout=None)
+        transport = WebsocketsTransport(self.websocket_url, subprotocols=protocol and [protocol], init_payload=self.credentials, ssl=self.tls or False, ack_timeout=None)
         return gql.Client(transport=transport, execute_timeout=None)
 
     def __call__(self, query, **variables):

@@ -111,7 +111,7 @@ def test_failed_record_is_an_error_and_spares_the_others(broker, api):
     assert [each and each["offset"] for each in caught.value.data["produce"]] == ["0", None, "1"]
 
 
-@pytest.mark.parametrize("protocol", [CURRENT, LEGACY])
+@pytest.mark.parametrize("protocol", [CURRENT, LEGACY, None])
 def test_subscribes_and_resumes(broker, services, api, protocol):
     topic, texts = broker.topic(3), [f"v{index:02}" for index in range(30)]
     api.produce(topic, "old")

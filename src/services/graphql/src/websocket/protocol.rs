@@ -61,8 +61,8 @@ pub(super) enum Protocol {
 }
 
 impl Protocol {
-    /// In order of preference.
-    pub(super) const ALL: [Self; 2] = [Self::Current, Self::Legacy];
+    /// In order of preference. gql offers both, misses the lower-case response header, and then assumes the older one.
+    pub(super) const ALL: [Self; 2] = [Self::Legacy, Self::Current];
 
     pub(super) fn name(self) -> &'static str {
         match self {
