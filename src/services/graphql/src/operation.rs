@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use juniper::parser::parse_document_source;
 use juniper::{
-    DefaultScalarValue, ExecutionError, GraphQLError, OperationType, ValidatedOperation, Value,
-    ValuesStream, Variables,
+    DefaultScalarValue, Definition, ExecutionError, GraphQLError, OperationType,
+    ValidatedOperation, Value, ValuesStream, Variables,
 };
 use serde::{Deserialize, Serialize};
 use tailwater_feed::api::error::ApiError;
@@ -60,10 +60,33 @@ impl Request {
         // Parsed twice, because a validated operation hides its document.
         let document =
             parse_document_source(&self.query, &SCHEMA.schema).map_err(GraphQLError::from)?;
+        document
+            .iter()
+            .try_for_each(check_variable_types)
+            .map_err(of_document)?;
         let cost = measure(&document, &self.variables).map_err(of_document)?;
         let name = self.operation_name.as_deref().filter(|it| !it.is_empty());
         Ok((Validated::new(&self.query, name, &SCHEMA)?, cost))
     }
+}
+
+/// Rejects variables of unknown types, on whose defaults juniper's validation panics.
+fn check_variable_types(definition: &Definition<'_, DefaultScalarValue>) -> Result<(), ApiError> {
+    let Definition::Operation(operation) = definition else {
+        return Ok(());
+    };
+    for (_, variable) in operation
+        .item
+        .variables_definition
+        .iter()
+        .flat_map(|it| &it.item.items)
+    {
+        let name = variable.var_type.item.innermost_name();
+        if SCHEMA.schema.concrete_type_by_name(name).is_none() {
+            return Err(ApiError::bad_request(format!("unknown type {name:.100}")));
+        }
+    }
+    Ok(())
 }
 
 fn of_document(error: ApiError) -> RequestError {
