@@ -51,6 +51,8 @@ pub struct ShareOutcome {
     pub partitions: BTreeMap<TopicPartition, ShareFetchedPartition>,
     /// The duration of the locks.
     pub lock_duration: Duration,
+    /// Whether the delivery limit is waived, if the request asked for that.
+    pub is_delivery_limit_waived: Option<bool>,
     /// The memory of the records, to be held until they are sent.
     pub reservation: Option<ResponseReservation>,
 }
@@ -124,13 +126,10 @@ impl Broker {
             }
             other => other?,
         };
-        let lock_duration = session
-            .settings
-            .get(&self.image(), &key.0)
-            .rules
-            .lock_duration;
+        let rules = session.settings.get(&self.image(), &key.0).rules;
         let mut outcome = ShareOutcome {
-            lock_duration,
+            lock_duration: rules.lock_duration,
+            is_delivery_limit_waived: request.waive_delivery_limit.map(|it| !rules.has_limit(it)),
             ..ShareOutcome::default()
         };
         session
@@ -517,6 +516,7 @@ fn new_acquisition(holder: HolderId, request: &ShareFetchRequest) -> Acquisition
         holder,
         records_left: request.max_records.into(),
         is_strict,
+        waives_limit: request.waive_delivery_limit == Some(true),
         batch_size: match is_strict {
             true => request.max_records.into(),
             false => request.batch_size.into(),

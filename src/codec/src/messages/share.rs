@@ -90,7 +90,8 @@ crate::flexible_structs! {
         partitions: Vec<i32>,
     }
 
-    /// The request of ShareFetch.
+    /// The request of ShareFetch. With Tailwater's `waive_delivery_limit`, the acquired records are not archived at the
+    /// delivery limit unless the group has a dead-letter topic.
     pub struct ShareFetchRequest {
         group_id: Option<Text>,
         member_id: Option<Text>,
@@ -104,6 +105,7 @@ crate::flexible_structs! {
         is_renew_ack: bool [since 2],
         topics: Vec<AcknowledgeTopic>,
         forgotten_topics_data: Vec<TopicIdPartitions>,
+        [tag 10000] waive_delivery_limit: bool,
     }
 
     /// A topic of a ShareFetch or ShareAcknowledge request.
@@ -125,7 +127,7 @@ crate::flexible_structs! {
         acknowledge_types: Vec<i8>,
     }
 
-    /// The response of ShareFetch.
+    /// The response of ShareFetch. It has `is_delivery_limit_waived` if the request asked for that.
     pub struct ShareFetchResponse {
         throttle_time_ms: i32,
         error_code: i16,
@@ -133,6 +135,7 @@ crate::flexible_structs! {
         acquisition_lock_timeout_ms: i32,
         responses: Vec<ShareFetchedTopic>,
         node_endpoints: Vec<LeaderEndpoint>,
+        [tag 10000] is_delivery_limit_waived: bool,
     }
 
     /// A topic of a ShareFetch response.

@@ -41,6 +41,13 @@ pub struct DeliveryRules {
     pub has_dead_letter_topic: bool,
 }
 
+impl DeliveryRules {
+    /// Returns whether the delivery limit applies to a fetch. It can be waived only where it would lose records.
+    pub fn has_limit(&self, waives_limit: bool) -> bool {
+        !waives_limit || self.has_dead_letter_topic
+    }
+}
+
 /// The progress of one fetch in one partition.
 #[derive(Debug, Clone)]
 pub struct Acquisition {
@@ -50,6 +57,8 @@ pub struct Acquisition {
     pub records_left: i64,
     /// Whether `records_left` also applies within a batch (KIP-1206).
     pub is_strict: bool,
+    /// Whether its records should stay available beyond the delivery limit, however their locks end.
+    pub waives_limit: bool,
     /// The size up to which the ranges of adjacent batches are merged.
     pub batch_size: i64,
     /// Whether the fetch has acquired any record, in any partition.
@@ -70,13 +79,17 @@ pub struct DeadLetter {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Lock {
+    holder: HolderId,
+    deadline: Duration,
+    waives_limit: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Available,
-    /// Locked until a deadline.
-    Held(HolderId, Duration),
-    Archiving {
-        is_rejected: bool,
-    },
+    Held(Lock),
+    Archiving { is_rejected: bool },
     Finished,
 }
 
@@ -98,9 +111,16 @@ impl OffsetRun {
     }
 
     fn release(&mut self, rules: &DeliveryRules) {
+        let waives_limit = matches!(self.state, State::Held(lock) if lock.waives_limit);
         self.state = State::Available;
-        if self.deliveries >= rules.deliveries_max {
+        if self.deliveries >= rules.deliveries_max && rules.has_limit(waives_limit) {
             self.archive(false, rules);
+        }
+    }
+
+    fn renew(&mut self, deadline: Duration) {
+        if let State::Held(lock) = &mut self.state {
+            lock.deadline = deadline;
         }
     }
 
@@ -233,7 +253,7 @@ impl DeliveryWindow {
         self.runs
             .values()
             .filter_map(|run| match run.state {
-                State::Held(_, deadline) => Some(deadline),
+                State::Held(lock) => Some(lock.deadline),
                 _ => None,
             })
             .min()
@@ -308,13 +328,19 @@ impl DeliveryWindow {
             if count <= 0 {
                 continue;
             }
-            let throttle = run.throttle(count, rules);
+            let throttle = run
+                .throttle(count, rules)
+                .filter(|_| rules.has_limit(fetch.waives_limit));
             if throttle.is_some() && fetch.has_records {
                 return false;
             }
             let (count, delivery_count) =
                 (throttle.unwrap_or(count), run.deliveries.saturating_add(1));
-            let state = State::Held(fetch.holder, now + rules.lock_duration);
+            let state = State::Held(Lock {
+                holder: fetch.holder,
+                deadline: now + rules.lock_duration,
+                waives_limit: fetch.waives_limit,
+            });
             self.update(first..first + count, |run| {
                 (run.state, run.deliveries) = (state, delivery_count)
             });
@@ -387,7 +413,7 @@ impl DeliveryWindow {
             if offsets.end > self.end
                 || !self
                     .overlapping(&offsets)
-                    .all(|(_, run)| matches!(run.state, State::Held(it, _) if it == holder))
+                    .all(|(_, run)| matches!(run.state, State::Held(it) if it.holder == holder))
             {
                 return Err(GroupError::InvalidRecordState);
             }
@@ -403,7 +429,7 @@ impl DeliveryWindow {
                 self.update(first..end, |run| match types[0] {
                     RELEASE => run.release(rules),
                     REJECT => run.archive(true, rules),
-                    RENEW => run.state = State::Held(holder, now + rules.lock_duration),
+                    RENEW => run.renew(now + rules.lock_duration),
                     _ => run.state = State::Finished,
                 });
                 self.version += u64::from(types[0] != RENEW);
@@ -419,7 +445,9 @@ impl DeliveryWindow {
         rules: &DeliveryRules,
         has_ended: impl Fn(HolderId, Duration) -> bool,
     ) {
-        let ended = self.runs.iter().filter(|(_, run)| matches!(run.state, State::Held(holder, deadline) if has_ended(holder, deadline)));
+        let ended = self.runs.iter().filter(
+            |(_, run)| matches!(run.state, State::Held(it) if has_ended(it.holder, it.deadline)),
+        );
         for offsets in Vec::from_iter(ended.map(|(first, run)| *first..run.end)) {
             self.update(offsets, |run| run.release(rules));
             self.touch();

@@ -14,16 +14,22 @@ const RULES: DeliveryRules = DeliveryRules {
 };
 const LOG_END: i64 = 64;
 
-/// Fetches from a log with batches of eight records, and returns the acquired offsets.
-fn fetch(window: &mut DeliveryWindow, holder: u64, records: i64, is_strict: bool) -> Vec<i64> {
-    let mut fetch = Acquisition {
+/// Returns a fetch that asks to waive the delivery limit, which the dead-letter topic of [`RULES`] overrides.
+fn acquisition(holder: u64, records: i64, is_strict: bool) -> Acquisition {
+    Acquisition {
         holder: HolderId(holder),
         records_left: records,
         is_strict,
+        waives_limit: true,
         batch_size: 10,
         has_records: false,
         acquired: Vec::new(),
-    };
+    }
+}
+
+/// Fetches from a log with batches of eight records, and returns the acquired offsets.
+fn fetch(window: &mut DeliveryWindow, holder: u64, records: i64, is_strict: bool) -> Vec<i64> {
+    let mut fetch = acquisition(holder, records, is_strict);
     let from = window.next_available(&RULES).unwrap_or(LOG_END);
     _ = (from / 8..LOG_END / 8)
         .all(|batch| window.acquire(8 * batch..8 * batch + 8, &mut fetch, Duration::ZERO, &RULES));
@@ -63,6 +69,30 @@ fn record_that_crashes_its_consumers_is_the_only_dead_letter() {
     assert_eq!(window.start(), 11);
     window.archive(11);
     assert_eq!(window.start(), LOG_END);
+}
+
+#[test]
+fn waived_delivery_limit_neither_archives_nor_throttles() {
+    let rules = DeliveryRules {
+        has_dead_letter_topic: false,
+        ..RULES
+    };
+    let mut window = DeliveryWindow::default();
+    // More deliveries than their counter can hold.
+    for _ in 0..33_000 {
+        window.acquire(0..8, &mut acquisition(0, 8, true), Duration::ZERO, &rules);
+        assert_eq!(window.held(), 8);
+        assert!(acknowledge(&mut window, 0, 3, 4));
+        window.release(&rules, |_, _| true);
+        assert!(window.to_state().is_valid());
+    }
+    let mut ordinary = Acquisition {
+        waives_limit: false,
+        ..acquisition(1, 8, true)
+    };
+    window.acquire(0..8, &mut ordinary, Duration::ZERO, &rules);
+    window.release(&rules, |_, _| true);
+    assert_eq!(window.start(), 1);
 }
 
 #[test]

@@ -214,6 +214,7 @@ fn respond(
         acquisition_lock_timeout_ms: outcome.lock_duration.as_millis() as i32,
         responses,
         node_endpoints: nodes.collect(),
+        is_delivery_limit_waived: outcome.is_delivery_limit_waived,
     };
     (response, outcome.reservation)
 }

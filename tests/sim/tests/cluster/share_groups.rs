@@ -1,6 +1,6 @@
 //! Deliveries of a share group across changes of the leader.
 
-use tailwater_client::AcknowledgeType::Accept;
+use tailwater_client::AcknowledgeType::{Accept, Release};
 use tailwater_metadata::config::ResourceKind;
 use tailwater_shards::sleep;
 use tailwater_sim::cluster::{KafkaClient, ShareSession, SimCluster};
@@ -109,4 +109,24 @@ fn delivery_resumes_when_a_suspended_coordinator_is_replaced() {
         member.fetch(client, A).await.unwrap()
     });
     cluster.require(records.len() == 2, "the records are delivered");
+}
+
+#[test]
+fn records_outlast_a_waived_delivery_limit_and_a_change_of_leader() {
+    let mut cluster = start_with_group("18000");
+    let exceed_limit = async |client: &mut KafkaClient, leader: i32| {
+        let mut member = join(client, &format!("member-{leader}")).await;
+        member.request.waive_delivery_limit = Some(true);
+        for _ in 0..6 {
+            assert_eq!(member.fetch(client, leader).await.unwrap().len(), 2);
+            let outcomes = [(0, Release), (1, Release)];
+            member.acknowledge(client, leader, &outcomes).await.unwrap();
+        }
+        // These locks expire.
+        assert_eq!(member.fetch(client, leader).await.unwrap().len(), 2);
+    };
+    cluster.run(async move |client| exceed_limit(client, A).await);
+    cluster.run_for(ms(31_000));
+    cluster.move_leader(TOPIC, 0, B);
+    cluster.run(async move |client| exceed_limit(client, B).await);
 }
