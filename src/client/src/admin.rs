@@ -18,6 +18,7 @@ use kafka_protocol::messages::{
     IncrementalAlterConfigsResponse,
 };
 use kafka_protocol::protocol::Request;
+use tailwater_security::Operation;
 
 use crate::client::{text, topic_name};
 use crate::retry::retry;
@@ -101,6 +102,10 @@ pub(crate) fn check_altered(
         Error::check(changed.error_code, changed.error_message.as_deref(), || {
             format!("changing configurations of {what}")
         })
+        .map_err(|it| {
+            it.on_topic(Operation::AlterConfigs, &changed.resource_name)
+                .on_group(Operation::AlterConfigs, &changed.resource_name)
+        })
     })
 }
 
@@ -159,6 +164,7 @@ impl<R: Runtime> Client<R> {
             Error::check(made.error_code, made.error_message.as_deref(), || {
                 format!("creating topic {}", topic.name)
             })
+            .map_err(|it| it.on_topic(Operation::Create, &made.name))
         })
     }
 
@@ -178,6 +184,7 @@ impl<R: Runtime> Client<R> {
             Error::check(result.error_code, result.error_message.as_deref(), || {
                 format!("deleting topic {name}")
             })
+            .map_err(|it| it.on_topic(Operation::Delete, name))
         })
     }
 
@@ -207,6 +214,7 @@ impl<R: Runtime> Client<R> {
             Error::check(made.error_code, made.error_message.as_deref(), || {
                 format!("adding partitions to {name}")
             })
+            .map_err(|it| it.on_topic(Operation::Alter, name))
         })
     }
 
@@ -260,7 +268,8 @@ impl<R: Runtime> Client<R> {
             let name = found.resource_name.to_string();
             let checked = Error::check(found.error_code, found.error_message.as_deref(), || {
                 format!("describing configurations of {}", key.unwrap_or(&name))
-            });
+            })
+            .map_err(|it| it.on_topic(Operation::DescribeConfigs, &name));
             let entries = found.configs.into_iter().map(|config| ConfigEntry {
                 name: config.name.to_string(),
                 value: config.value.map(|value| value.to_string()),
@@ -386,7 +395,8 @@ impl<R: Runtime> Client<R> {
             for done in done {
                 Error::check(done.error_code, None, || {
                     format!("trimming {topic}-{partition}")
-                })?;
+                })
+                .map_err(|it| it.on_topic(Operation::Delete, topic))?;
                 first = done.low_watermark;
             }
             Ok(first)

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kafka_protocol::messages::FetchRequest;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
+use tailwater_security::Operation;
 
 use crate::client::topic_name;
 use crate::retry::retry;
@@ -42,7 +43,8 @@ impl<R: Runtime> Client<R> {
                 .flat_map(|topic| topic.partitions)
                 .next();
             let found = found.ok_or_else(|| client.missing_from_response(topic))?;
-            Error::check(found.error_code, None, what)?;
+            Error::check(found.error_code, None, what)
+                .map_err(|it| it.on_topic(Operation::Read, topic))?;
             Ok(found.records.unwrap_or_default())
         })
         .await

@@ -13,10 +13,11 @@ use kafka_protocol::messages::{
     BrokerId, FindCoordinatorRequest, ListOffsetsRequest, MetadataRequest, TopicName,
 };
 use kafka_protocol::protocol::{Request, StrBytes};
+use tailwater_security::Operation;
 
 use crate::cluster::{Cluster, Topic};
 use crate::retry::retry;
-use crate::{Address, Config, Connection, Error, ErrorCode, Runtime};
+use crate::{AclHosts, Address, Config, Connection, Error, ErrorCode, Runtime};
 
 /// The error code for a partition without a leader.
 const LEADER_NOT_AVAILABLE: i16 = 5;
@@ -110,6 +111,12 @@ impl<R: Runtime> Client<R> {
     /// while the client is not connected, and with brokers other than Tailwater.
     pub fn token_owner(&self) -> Option<&str> {
         self.bootstrap.as_ref()?.token_owner.as_deref()
+    }
+
+    /// Returns the hosts that the user's ACLs named when the client connected. Returns `None` without
+    /// [`Config::forwarded_for`], while the client is not connected, and if the broker ignores that setting.
+    pub fn acl_hosts(&self) -> Option<Arc<AclHosts>> {
+        self.bootstrap.as_ref()?.acl_hosts.clone()
     }
 
     /// Creates a client that connects on first use.
@@ -366,7 +373,8 @@ impl<R: Runtime> Client<R> {
                 format!("finding the coordinator of transactional ID {key}")
             }
         };
-        Error::check(found.error_code, found.error_message.as_deref(), what)?;
+        Error::check(found.error_code, found.error_message.as_deref(), what)
+            .map_err(|it| it.on_group(Operation::Describe, key))?;
         self.coordinators.insert(cache_key, found.node_id.0);
         Ok(found.node_id.0)
     }
@@ -425,7 +433,8 @@ impl<R: Runtime> Client<R> {
         let error = topic
             .as_ref()
             .map_or(UNKNOWN_TOPIC_OR_PARTITION, |topic| topic.error);
-        Error::check(error, None, || format!("topic {name}"))?;
+        Error::check(error, None, || format!("topic {name}"))
+            .map_err(|it| it.on_topic(Operation::Describe, name))?;
         Ok(topic.expect("a topic without an error code is present"))
     }
 
@@ -593,7 +602,8 @@ impl<R: Runtime> Client<R> {
                     let index = partition.partition_index;
                     Error::check(partition.error_code, None, || {
                         format!("listing offsets of {name}-{index}")
-                    })?;
+                    })
+                    .map_err(|it| it.on_topic(Operation::Describe, &name))?;
                     found.insert((Arc::clone(&name), index), partition.offset);
                 }
             }

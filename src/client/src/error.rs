@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_record::RecordError;
+use tailwater_security::Operation;
 
 use crate::{Address, ErrorCode};
 
@@ -222,6 +223,46 @@ impl Error {
                 message: message.map(str::to_owned),
             })),
         }
+    }
+
+    /// Names the missing permission in a `TOPIC_AUTHORIZATION_FAILED`, which brokers do not. Other errors are unchanged.
+    #[must_use]
+    pub fn on_topic(self, needed: Operation, topic: &str) -> Error {
+        self.explain_denial(ErrorCode::TopicAuthorizationFailed, needed, "topic", topic)
+    }
+
+    /// Like [`Error::on_topic`], for `GROUP_AUTHORIZATION_FAILED`.
+    #[must_use]
+    pub fn on_group(self, needed: Operation, group: &str) -> Error {
+        self.explain_denial(ErrorCode::GroupAuthorizationFailed, needed, "group", group)
+    }
+
+    fn explain_denial(
+        mut self,
+        code: ErrorCode,
+        needed: Operation,
+        kind: &str,
+        name: &str,
+    ) -> Error {
+        let is_generic =
+            |it: &str| it.is_empty() || it.to_lowercase().contains("authorization failed");
+        if let Error::Broker(response) = &mut self
+            && response.code == code.code()
+            && response.message.as_deref().is_none_or(is_generic)
+        {
+            // A lookup fails before the request that the user cares about.
+            let hint = match (needed, code) {
+                (Operation::Describe, ErrorCode::TopicAuthorizationFailed) => {
+                    ", which Read and Write include"
+                }
+                (Operation::Describe, _) => ", which Read includes",
+                _ => "",
+            };
+            response.message = Some(format!(
+                "requires the {needed:?} permission on {kind} {name}{hint}"
+            ));
+        }
+        self
     }
 
     /// Combines the errors of consecutive connection attempts. Returns `None` if there were none.

@@ -13,6 +13,7 @@ use kafka_protocol::messages::{
     ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest,
 };
 use tailwater_codec::consumer_protocol::{Assignment, ElementBudget};
+use tailwater_security::Operation;
 
 use crate::client::{text, topic_name};
 use crate::replicas::indexes_by_topic;
@@ -329,7 +330,8 @@ impl<R: Runtime> Client<R> {
             };
             let response = client.request_coordinator(group, 7, request).await?;
             let what = || format!("fetching committed offsets of group {group}");
-            Error::check(response.error_code, None, what)?;
+            Error::check(response.error_code, None, what)
+                .map_err(|it| it.on_group(Operation::Describe, group))?;
             let mut committed = BTreeMap::new();
             for topic in response.topics {
                 let name: Arc<str> = Arc::from(&*topic.name.0);
@@ -425,8 +427,14 @@ impl<R: Runtime> Client<R> {
         };
         let response = self.request_coordinator(group, 7, request).await?;
         let what = || format!("committing offsets of group {group}");
-        let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
-        partitions.try_for_each(|partition| Error::check(partition.error_code, None, what))
+        for topic in &response.topics {
+            for partition in &topic.partitions {
+                Error::check(partition.error_code, None, what)
+                    .map_err(|it| it.on_group(Operation::Read, group))
+                    .map_err(|it| it.on_topic(Operation::Read, &topic.name))?;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes an empty group and its committed offsets.
@@ -440,7 +448,10 @@ impl<R: Runtime> Client<R> {
             let response = client.request_coordinator(group, 2, request).await?;
             let what = || format!("deleting group {group}");
             let mut results = response.results.iter();
-            results.try_for_each(|result| Error::check(result.error_code, None, what))
+            results.try_for_each(|result| {
+                Error::check(result.error_code, None, what)
+                    .map_err(|it| it.on_group(Operation::Delete, group))
+            })
         })
         .await
     }

@@ -14,6 +14,7 @@ use kafka_protocol::protocol::StrBytes;
 use tailwater_codec::consumer_protocol::{
     Assignment, ElementBudget, NamedPartitions, Subscription,
 };
+use tailwater_security::Operation;
 
 use crate::client::{millis, text};
 use crate::consumer::{Consumer, Fetched, OffsetReset, Position, Start};
@@ -365,7 +366,8 @@ impl<R: Runtime> Member<R> {
             let joined = client.request_coordinator_with_wait(&group, 5, rebalance, request);
             let joined = joined.await?;
             if joined.error_code != MEMBER_ID_REQUIRED {
-                Error::check(joined.error_code, None, || format!("joining group {group}"))?;
+                Error::check(joined.error_code, None, || format!("joining group {group}"))
+                    .map_err(|it| it.on_group(Operation::Read, &group))?;
             }
             self.identity.member_id = joined.member_id.to_string();
             if joined.error_code == 0 {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use tailwater_codec::messages as m;
+use tailwater_security::Operation;
 use tailwater_wire::Flexible;
 
 use crate::groups::partitions_of;
@@ -178,7 +179,8 @@ impl<R: Runtime> Client<R> {
             let response = client
                 .request_coordinator(group, 0, |_| request.clone())
                 .await?;
-            Error::check(response.error_code, response.error_message.as_deref(), what)?;
+            Error::check(response.error_code, response.error_message.as_deref(), what)
+                .map_err(|it| it.on_group(Operation::Read, group))?;
             response
                 .responses
                 .iter()

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{ProduceRequest, TransactionalId};
+use tailwater_security::Operation;
 
 use super::Acks;
 use crate::client::{millis, text};
@@ -85,7 +86,8 @@ impl ProduceParams {
             if found.error_code != ErrorCode::DuplicateSequenceNumber.code() {
                 Error::check(found.error_code, found.error_message.as_deref(), || {
                     format!("writing to {topic}-{index}")
-                })?;
+                })
+                .map_err(|it| it.on_topic(Operation::Write, topic))?;
             }
             Ok(found.base_offset)
         };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_client::{Client, Error, ErrorCode, NewTopic, Tokio, Topic};
+use tailwater_security::Operation;
 use tokio::time::{Instant, sleep};
 
 use crate::FeedError;
@@ -21,7 +22,8 @@ pub async fn describe(client: &mut Client<Tokio>, name: &str) -> Result<Arc<Topi
     let topic = client.describe(Some(&[name])).await?.topics.remove(name);
     let topic = topic.filter(|topic| topic.error != 0 || !topic.partitions.is_empty());
     let topic = topic.ok_or_else(|| FeedError::UnknownTopic(name.into()))?;
-    Error::check(topic.error, None, || format!("topic {name}"))?;
+    Error::check(topic.error, None, || format!("topic {name}"))
+        .map_err(|it| it.on_topic(Operation::Describe, name))?;
     Ok(topic)
 }
 
