@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tailwater_codec::messages as m;
+use tailwater_security::Operation;
 use tailwater_wire::Flexible;
 use uuid::Uuid;
 
 use crate::client::millis;
-use crate::consumer::select_records;
+use crate::decode::DecodeQueue;
 use crate::retry::Backoff;
+use crate::share_decoder::{ShareDecoder, SharePollReport};
 use crate::{Client, Connection, Error, ErrorCode, Record, Runtime};
 
 /// The version with a strict record limit and lock renewal, from Kafka 4.2.
@@ -20,8 +22,6 @@ const FETCH_WAIT: Duration = Duration::from_millis(500);
 const TURN_WAIT: Duration = Duration::from_millis(100);
 const FETCH_BYTES_MAX: i32 = 4 << 20;
 const DECODED_BYTES_MAX: usize = 256 << 20;
-/// The most records of one partition that a broker can lock.
-const ACQUIRED_MAX: usize = 10_000;
 
 /// What becomes of a delivered record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +86,10 @@ struct Session<R: Runtime> {
 pub struct ShareConsumer<R: Runtime> {
     /// The approximate memory for the records of one poll, 256 MiB by default. Further acquired records are released.
     pub poll_bytes_max: usize,
+    /// Asks that this consumer's records are not archived at the delivery limit, unless the group has a dead-letter
+    /// topic. Apache Kafka ignores this, as [`SharePollReport::is_limit_waived`] shows.
+    pub waives_delivery_limit: bool,
+    decoder: ShareDecoder,
     client: Client<R>,
     /// The next heartbeat, with the member's ID and epoch.
     heartbeat: m::ShareGroupHeartbeatRequest,
@@ -146,6 +150,8 @@ impl<R: Runtime> ShareConsumer<R> {
         let names = topics.iter().map(|name| Arc::from(*name)).collect();
         Self {
             poll_bytes_max: DECODED_BYTES_MAX,
+            waives_delivery_limit: false,
+            decoder: ShareDecoder::new(),
             client,
             heartbeat: m::ShareGroupHeartbeatRequest {
                 group_id: group.into(),
@@ -181,6 +187,7 @@ impl<R: Runtime> ShareConsumer<R> {
         let (deadline, mut backoff) =
             (self.client.runtime.now() + wait, Backoff::new(&self.client));
         loop {
+            self.decoder.report.clear();
             Box::pin(self.commit()).await?;
             match Box::pin(self.fetch(records_max, FETCH_WAIT)).await {
                 Err(error) if self.received.is_empty() => {
@@ -206,6 +213,7 @@ impl<R: Runtime> ShareConsumer<R> {
         records_max: usize,
         wait: Duration,
     ) -> Result<Vec<ShareRecord>, Error> {
+        self.decoder.report.clear();
         for asked in 1_usize.. {
             let leaders = match records_max {
                 0 => Box::pin(self.send_due_heartbeat()).await.map(|()| 0),
@@ -223,6 +231,22 @@ impl<R: Runtime> ShareConsumer<R> {
     /// fetching delays no records. Polls fail with `UnknownTopicId` if the topic is recreated.
     pub fn read_whole_topic(&mut self, topic_id: Uuid) {
         self.whole_topic = Some(topic_id);
+    }
+
+    /// Protects a process that serves several users from hostile batches, as [`DecodeQueue`] describes. Undecodable
+    /// records are then rejected. The caller must use [`poll_once`](Self::poll_once), and read its [`report`](Self::report).
+    pub fn limit_decoding(&mut self, queue: Arc<dyn DecodeQueue>) {
+        self.decoder.batches.queue = Some(queue);
+    }
+
+    /// Frees the decompression buffers and the permit for the last poll's records.
+    pub fn release_buffers(&mut self) {
+        self.decoder.batches.release();
+    }
+
+    /// Returns what the last [`poll_once`](Self::poll_once) found besides its records, also if it failed.
+    pub fn report(&self) -> &SharePollReport {
+        &self.decoder.report
     }
 
     /// Returns the duration of the locks that the last fetch reported, or zero before the first.
@@ -285,6 +309,12 @@ impl<R: Runtime> ShareConsumer<R> {
     fn check(&self, code: i16, message: &Option<Arc<str>>) -> Result<(), Error> {
         Error::check(code, message.as_deref(), || {
             format!("share group {}", self.heartbeat.group_id)
+        })
+        .map_err(|error| {
+            let topics = self.heartbeat.subscribed_topic_names.as_deref();
+            error
+                .on_group(Operation::Read, &self.heartbeat.group_id)
+                .on_topic(Operation::Read, &topics.unwrap_or_default().join(", "))
         })
     }
 
@@ -413,7 +443,7 @@ impl<R: Runtime> ShareConsumer<R> {
             .runtime
             .reauthenticate(&mut session.connection)
             .await?;
-        let max_records = records_max.clamp(1, ACQUIRED_MAX) as i32;
+        let max_records = records_max.clamp(1, self.decoder.records_max) as i32;
         let request = m::ShareFetchRequest {
             group_id: Some(self.heartbeat.group_id.clone()),
             member_id: Some(self.heartbeat.member_id.clone()),
@@ -425,6 +455,7 @@ impl<R: Runtime> ShareConsumer<R> {
             batch_size: max_records,
             share_acquire_mode: 1,
             is_renew_ack: false,
+            waive_delivery_limit: self.waives_delivery_limit.then_some(true),
             topics: topics_of(
                 partitions
                     .difference(&session.partitions)
@@ -459,66 +490,47 @@ impl<R: Runtime> ShareConsumer<R> {
         self.sessions.insert(node, session);
         self.lock_duration =
             Duration::from_millis(response.acquisition_lock_timeout_ms.max(0) as u64);
+        self.decoder.report.is_limit_waived = response.is_delivery_limit_waived;
+        self.decoder.batches.begin_poll(self.poll_bytes_max);
         let mut result = Ok(());
         for topic in response.responses {
             for partition in topic.partitions {
-                result = result.and(self.decode((node, topic.topic_id), partition));
+                result = result.and(self.decode((node, topic.topic_id), partition).await);
             }
         }
+        self.decoder.end_fetch(self.received.len());
         result.inspect_err(|_| self.client.clear_cache())
     }
 
-    fn decode(
+    async fn decode(
         &mut self,
         source: (i32, Uuid),
-        mut found: m::ShareFetchedPartition,
+        found: m::ShareFetchedPartition,
     ) -> Result<(), Error> {
         self.check(found.error_code, &found.error_message)?;
-        let (topic, partition) = (
-            self.names.get(&source.1).cloned().unwrap_or_default(),
-            found.partition_index,
-        );
-        let counts = found.acquired_records.iter().flat_map(|it| {
-            (it.first_offset..=it.last_offset).map(|offset| (offset, it.delivery_count))
-        });
-        let mut counts = BTreeMap::from_iter(counts.take(ACQUIRED_MAX));
-        let offsets = Vec::from_iter(counts.keys().copied());
-        let Some((batches, &offset)) = found.records.0.pop().zip(offsets.first()) else {
+        if found.acquired_records.is_empty() {
             return Ok(());
-        };
+        }
         self.empty_fetches = 0;
-        let used: usize = self.received.iter().map(|it| it.record.bytes()).sum();
-        let bytes_left = self.poll_bytes_max.saturating_sub(used);
-        let (records, unread) =
-            select_records(&batches, &offsets, bytes_left).map_err(|error| Error::Records {
-                topic: topic.to_string(),
-                partition,
-                offset,
-                error,
-            })?;
-        for record in records {
+        let topic = self.names.get(&source.1).cloned().unwrap_or_default();
+        let partition = found.partition_index;
+        let decoded = self.decoder.decode::<R::Stream>(&topic, found).await?;
+        for (record, delivery_count) in decoded.records {
             self.received.push(ShareRecord {
                 topic: topic.clone(),
                 partition,
-                delivery_count: counts.remove(&record.offset).unwrap_or(1),
+                delivery_count,
                 record,
                 source,
                 fetch: self.fetches,
             });
         }
-        // What was read and has no record is a gap, which has type 0.
-        for offset in counts.into_keys() {
-            let outcome = if unread.binary_search(&offset).is_ok() {
-                AcknowledgeType::Release as i8
-            } else {
-                0
-            };
-            self.unsent
-                .entry(source.0)
-                .or_default()
+        if !decoded.outcomes.is_empty() {
+            let partitions = self.unsent.entry(source.0).or_default();
+            partitions
                 .entry((source.1, partition))
                 .or_default()
-                .insert(offset, outcome);
+                .extend(decoded.outcomes);
         }
         Ok(())
     }

@@ -82,7 +82,12 @@ class Client(BlockingConnection):
 
     def bodies(self, address, *options):
         with contextlib.closing(self.receiver(address, *options)) as receiver:
-            return [it.body for it in self.drain(receiver)]
+            return [body_of(it) for it in self.drain(receiver)]
+
+
+def body_of(message):
+    """Proton returns a binary body as a view of memory that is freed with the message."""
+    return bytes(message.body) if isinstance(message.body, memoryview) else message.body
 
 
 def described(code, *fields):
@@ -104,8 +109,8 @@ def condition_of(error):
 
 
 class RawClient:
-    def __init__(self, url, header=AMQP_HEADER):
-        self.socket = socket.create_connection(("127.0.0.1", urllib.parse.urlsplit(url).port), TIMEOUT_S)
+    def __init__(self, url, header=AMQP_HEADER, source=None):
+        self.socket = socket.create_connection(("127.0.0.1", urllib.parse.urlsplit(url).port), TIMEOUT_S, source and (source, 0))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.input = self.socket.makefile("rb")
         self.socket.sendall(header)

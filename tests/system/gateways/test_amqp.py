@@ -96,14 +96,6 @@ def test_rejected_message_becomes_a_dead_letter(broker, client):
     assert client.receiver(dead_letters).receive().body == "bad"
 
 
-def test_prefetching_does_not_use_up_the_deliveries(gateway, client):
-    client.send(queue := gateway.queue(), *range(10))
-    for number in range(10):
-        with contextlib.closing(client.receiver(queue, credit=100)) as receiver:
-            assert receiver.receive().body == number
-            receiver.accept()
-
-
 def test_refused_links_leave_the_session_usable(broker, client):
     topic = broker.topic()
     for condition, *arguments in [
@@ -112,12 +104,15 @@ def test_refused_links_leave_the_session_usable(broker, client):
         ("invalid-field", "/queues/a b"),
         ("invalid-field", topic, start_at("soon")),
         ("not-implemented", "/exchanges/amq.topic/a"),
+        ("not-implemented", "/management"),
         ("not-implemented", topic, Selector("a = 1")),
         ("not-implemented", topic, Copy()),
         ("not-implemented", f"/topics/{topic}", DurableSubscription()),
     ]:
         with detached(condition):
             client.receiver(*arguments)
+    with detached("not-implemented"):
+        client.create_receiver(None, dynamic=True)
     client.send(topic, 1)
 
 
@@ -131,13 +126,18 @@ def test_bad_message_fails_alone(gateway, client):
             client.wait(lambda: False)
 
 
-def test_other_versions_get_the_supported_header(gateway):
-    with contextlib.closing(RawClient(gateway.url, b"AMQP\0\0\x09\x01")) as raw:
-        assert raw.header + raw.input.read() == AMQP_HEADER
+def test_other_versions_get_the_supported_header_and_one_warning(broker):
+    gateway = AmqpGateway(broker).start()
+    for _ in range(3):
+        with contextlib.closing(RawClient(gateway.url, b"AMQP\0\0\x09\x01")) as raw:
+            assert raw.header + raw.input.read() == AMQP_HEADER
+    gateway.stop()
+    assert gateway.log.read_text().count("use an AMQP 1.0 client") == 1
 
 
 BAD_FRAMES = {
     "huge": (b"\xff\xff\xff\xff\2\0\0\0", "connection:framing-error"),
+    "above 64 KiB": (frame(bytes(65_537 - 8)), "connection:framing-error"),
     "short": (b"\0\0\0\4\2\0\0\0", "connection:framing-error"),
     "nested": (frame(bytes(60_000)), "decode-error"),
     "huge count": (frame(b"\0\x53\x13\xd0\0\0\0\4\xff\xff\xff\xff"), "decode-error"),
@@ -162,6 +162,12 @@ def test_transactions_are_refused(raw):
     raw.begin().send(ATTACH, "coordinator", 0, False, None, None, None, described(0x30))
     assert raw.expect(ATTACH)[6] is None
     assert raw.expect(DETACH)[2].value[1] == "transactions are not supported"
+
+
+def test_resumed_deliveries_are_refused(raw):
+    raw.begin().attach_sender(None)
+    raw.send(TRANSFER, 0, 0, b"t", *[None] * 5, True, payload=BODY)
+    assert condition_of(raw.expect(DETACH)[2]) == "not-implemented"
 
 
 def test_malformed_aborted_and_split_messages(gateway, client, raw):

@@ -71,6 +71,16 @@ def test_outcomes(server, client):
     assert sorted(client.bodies(queue)) == ["modified", "released", "unsettled"]
 
 
+def test_message_that_is_undeliverable_here_does_not_return(server, client):
+    client.send(queue := server.queue(), "undeliverable", "next")
+    receiver = client.receiver(queue)
+    receiver.receive()
+    receiver.fetcher.unsettled[0].local.undeliverable = True
+    receiver.settle(Delivery.MODIFIED)
+    receiver.close()
+    assert client.bodies(queue) == ["next"]
+
+
 def test_receivers_get_only_their_credit(server, client):
     client.send(queue := server.queue(), *range(5))
     idle, first, second = (client.receiver(queue) for _ in range(3))

@@ -4,6 +4,7 @@ import json
 
 import pytest
 from proton import ConnectionException, Message, SSLDomain, symbol
+from proton.utils import LinkDetached
 
 from system.gateways.amqp_support import SASL_HEADER, AmqpGateway, Client, RawClient, detached
 from system.harness.cluster import Standalone
@@ -45,13 +46,20 @@ def test_acls_decide_and_are_audited(services, connect):
     broker.wait("the audit log has all", lambda: audited() >= {("change", "jobs"), ("denial", "jobs"), ("denial", "other"), ("failed authentication", "reader")})
 
 
+def test_denials_name_the_missing_permission(services, connect):
+    client = connect(services.broker.user("denied", "topic:open=create,read", "topic:absent=read", "group:visible=describe"))
+    for address, missing in [("absent", "Create permission on topic absent"), ("open", "on group amqp.open, which Read includes"), ("/topics/open/groups/visible", "Read permission on group visible")]:
+        with pytest.raises(LinkDetached, match=missing):
+            client.receiver(address)
+
+
 def test_sasl_cannot_be_avoided(deploy):
     with deploy("amqp_sasl", Standalone) as broker:
         url = AmqpGateway(broker.enable_acls().start()).start().url
         credentials = b"\0" + broker.user("alice").replace(":", "\0").encode()
         with contextlib.closing(RawClient(url)) as raw:
             assert raw.header + raw.input.read() == SASL_HEADER
-        for mechanism, response, code in [("ANONYMOUS", b"", 1), ("PLAIN", b"root" + credentials, 1), ("PLAIN", None, 0)]:
+        for mechanism, response, code in [("ANONYMOUS", b"", 1), ("EXTERNAL", b"", 1), ("PLAIN", b"root" + credentials, 1), ("PLAIN", None, 0)]:
             with contextlib.closing(RawClient(url, SASL_HEADER)) as raw:
                 assert list(raw.expect(0x40)[0]) == ["PLAIN"]
                 raw.send(0x41, symbol(mechanism), response, kind=1)

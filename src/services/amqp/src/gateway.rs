@@ -1,15 +1,16 @@
 //! The state that all connections share, and the state that the links of one connection share.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
-use tailwater_feed::Feeds;
+use tailwater_feed::{Feeds, QueueMetrics};
 use tailwater_service::{
     Caller, ConnectedClient, MemoryReservation, Quota, ServiceContext, reserve_memory,
 };
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
 use crate::error::{Failure, Result};
 use crate::worker::{LinkId, WorkerEvent};
@@ -32,6 +33,9 @@ pub(crate) struct Gateway {
     pub(crate) open_links: Gauge,
     pub(crate) rejected_messages: Counter,
     pub(crate) failed_settlements: Counter,
+    pub(crate) queues: QueueMetrics,
+    /// When a client of an older protocol version was last logged.
+    pub(crate) old_version_logged: Mutex<Option<Instant>>,
 }
 
 impl Gateway {
@@ -65,6 +69,8 @@ impl Gateway {
                 "failed_settlements",
                 "Outcomes of queue messages that could not be stored",
             ),
+            queues: QueueMetrics::new(&context),
+            old_version_logged: Mutex::default(),
             context,
         }
     }

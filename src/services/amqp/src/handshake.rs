@@ -9,16 +9,20 @@ use fe2o3_amqp_types::performatives::{ChannelMax, MaxFrameSize, Open};
 use fe2o3_amqp_types::sasl::{SaslChallenge, SaslCode, SaslMechanisms, SaslOutcome};
 use serde::Serialize;
 use serde_amqp::primitives::{Array, Symbol};
-use tailwater_service::{Caller, ClientStream, ServiceContext, ServiceError};
+use tailwater_service::{Caller, ClientStream, ServiceContext, ServiceError, lock};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::Instant;
 
 use crate::codec::frame::{FRAME_BYTES_MAX, Frame, FrameType, Output};
 use crate::codec::value::Value;
 use crate::error::Result;
+use crate::gateway::Gateway;
 use crate::protocol::CHANNEL_MAX;
 
 const AMQP_HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
 const SASL_HEADER: &[u8] = b"AMQP\x03\x01\x00\x00";
+/// The shortest time between two warnings about protocol versions.
+const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A socket with its buffers.
 pub(crate) struct Transport {
@@ -38,6 +42,15 @@ pub(crate) fn plain_credentials(response: &[u8]) -> Option<(&str, &str)> {
     let (acts_as, rest) = str::from_utf8(response).ok()?.split_once('\0')?;
     rest.split_once('\0')
         .filter(|(user, _)| acts_as.is_empty() || acts_as == *user)
+}
+
+/// Logs why a client is refused. It can only be sent a protocol header, which most report as a lost connection.
+fn log_old_version(gateway: &Gateway, address: IpAddr) {
+    let mut logged = lock(&gateway.old_version_logged);
+    if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        *logged = Some(Instant::now());
+        tracing::warn!(%address, "refused a client of AMQP 0-9-1 or another old version, such as pika or amqplib; use an AMQP 1.0 client, such as Qpid Proton");
+    }
 }
 
 impl Transport {
@@ -77,11 +90,14 @@ impl Transport {
     /// The socket must be flushed and closed.
     pub(crate) async fn handshake(
         &mut self,
-        context: &ServiceContext,
+        gateway: &Gateway,
         address: IpAddr,
-        idle_timeout: Duration,
     ) -> io::Result<(Caller, Result<Frame>)> {
+        let (context, idle_timeout) = (&*gateway.context, gateway.idle_timeout);
         let (mut header, mut caller) = (self.read_header().await?, None);
+        if header.starts_with(b"AMQP") && !header.ends_with(&[1, 0, 0]) {
+            log_old_version(gateway, address);
+        }
         if header == SASL_HEADER {
             caller = Some(self.authenticate(context, address).await?);
             header = self.read_header().await?;

@@ -42,7 +42,7 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
         input: BytesMut::new(),
         output: Output::new(),
     };
-    let handshake = Box::pin(transport.handshake(&gateway.context, address, gateway.idle_timeout));
+    let handshake = Box::pin(transport.handshake(&gateway, address));
     let handshake = timeout(HANDSHAKE_TIMEOUT.min(gateway.idle_timeout), handshake).await;
     match handshake.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         Ok((caller, first_frame)) => {

@@ -16,10 +16,12 @@
 //! ```
 
 pub mod api;
+mod decoding;
 mod error;
 mod feed;
 mod feeds;
 mod position;
+mod queue;
 mod raw;
 mod render;
 mod ring;
@@ -31,9 +33,11 @@ mod topic;
 
 use std::time::Duration;
 
+pub use decoding::{decode_queue, log_undecodable, resume_message};
 pub use error::FeedError;
 pub use feeds::Feeds;
 pub use position::Position;
+pub use queue::{QueueMember, QueueMetrics};
 pub use raw::RawFormat;
 pub use render::{Page, Render};
 pub use routes::{Routes, is_valid_filter, is_valid_name, matches};

@@ -3,6 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Metric;
+use tailwater_feed::QueueMetrics;
 use tailwater_service::ServiceContext;
 
 /// The metrics, which [`Metrics::new`] describes.
@@ -13,6 +14,7 @@ pub(crate) struct Metrics {
     pub(crate) gaps: Counter,
     pub(crate) throttled_packets: Counter,
     pub(crate) fallback_fetches: Counter,
+    pub(crate) queues: QueueMetrics,
 }
 
 fn register<M: Metric + Clone + Default>(context: &ServiceContext, name: &str, help: &str) -> M {
@@ -32,7 +34,7 @@ impl Metrics {
             ),
             dropped_messages: counter(
                 "dropped_messages",
-                "Deliveries that had expired or were too large for their client",
+                "Deliveries that had expired, were too large for their client, or could not be decoded",
             ),
             gaps: counter(
                 "gaps",
@@ -42,6 +44,7 @@ impl Metrics {
                 "throttled_packets",
                 "Packets after which the rate limit delayed a client",
             ),
+            queues: QueueMetrics::new(context),
             fallback_fetches: counter("fallback_fetches", "Fetches for sessions that are behind"),
         }
     }

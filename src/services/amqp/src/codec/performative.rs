@@ -205,10 +205,20 @@ fn outcome(state: Value<'_>) -> Result<Option<AcknowledgeType>> {
         (0x24, "amqp:accepted:list", Some(AcknowledgeType::Accept)),
         (0x25, "amqp:rejected:list", Some(AcknowledgeType::Reject)),
         (0x26, "amqp:released:list", Some(AcknowledgeType::Release)),
-        (0x27, "amqp:modified:list", Some(AcknowledgeType::Release)),
     ];
-    let found = state
-        .non_null()
-        .map_or(Ok(None), |it| it.one_of(STATES).map(|it| it.0));
-    found.map_err(|_| Failure::unsupported("transactional and unknown delivery states"))
+    let Some(state) = state.non_null() else {
+        return Ok(None);
+    };
+    if let Ok((outcome, _)) = state.one_of(STATES) {
+        return Ok(outcome);
+    }
+    let ((), list) = state
+        .one_of(&[(0x27, "amqp:modified:list", ())])
+        .map_err(|_| Failure::unsupported("transactional and unknown delivery states"))?;
+    // A released message could return to the same link at once, and forever. RabbitMQ rejects it too.
+    let [_, undeliverable_here] = list.fields()?;
+    Ok(Some(match undeliverable_here.flag()? {
+        true => AcknowledgeType::Reject,
+        false => AcknowledgeType::Release,
+    }))
 }

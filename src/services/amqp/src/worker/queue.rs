@@ -1,7 +1,6 @@
 //! The worker of a receiver that consumes a queue, as a member of a share group.
 //!
-//! Every acquisition counts towards a record's delivery limit. So the worker acquires only what the link has credit for,
-//! and keeps the locks until the client settles or detaches.
+//! It acquires only what the link has credit for, and keeps the locks until the client settles or detaches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,10 +9,11 @@ use std::time::Duration;
 use fe2o3_amqp_types::definitions::AmqpError;
 use tailwater_client::{
     AcknowledgeType, Client, Committed, ConfigResource, Error, ErrorCode, OffsetQuery, Record,
-    ShareConsumer, ShareRecord, Tokio, Topic,
+    ShareRecord, Tokio, Topic,
 };
+use tailwater_feed::QueueMember;
 use tailwater_security::Operation;
-use tailwater_service::MemoryReservation;
+use tailwater_service::{MemoryReservation, WorkerPool};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -25,9 +25,12 @@ use crate::terminus::Address;
 /// The most unsettled messages of a link, and the approximate memory for each. At the limit, delivery waits.
 const UNSETTLED_MAX: usize = 10_000;
 const UNSETTLED_BYTES: usize = 320;
-/// The size at which a fetch aims, judged by the previous one, and the size beyond which its records are released.
+/// The most of one partition. A link that settles nothing leaves some of the default 2,000 locks to the other receivers.
+const PARTITION_UNSETTLED_MAX: usize = 1800;
+/// The size at which a fetch aims, judged by the previous one.
 const FETCH_BYTES: usize = 1 << 20;
-const FETCH_BYTES_MAX: usize = 16 << 20;
+/// The most headers of a fetch that are converted on the worker's own task.
+const INLINE_HEADERS_MAX: usize = 16_384;
 /// The range of a fetch's wait. Settlements cannot be sent meanwhile, so it is short while the link is active.
 const WAIT_MIN: Duration = Duration::from_millis(1);
 const WAIT_MAX: Duration = Duration::from_millis(500);
@@ -48,14 +51,13 @@ struct QueueReader {
     worker: Worker,
     topic: Arc<str>,
     group: Arc<str>,
-    consumer: ShareConsumer<Tokio>,
+    member: QueueMember,
     demand: watch::Receiver<Demand>,
     /// The unsettled records, without their content, by [`Settlement::sequence`].
     unsettled: BTreeMap<u64, (ShareRecord, Arc<MemoryReservation>)>,
+    unsettled_by_partition: BTreeMap<i32, usize>,
     sent: u64,
     fetch_records_max: usize,
-    /// The time of the first delivery, for as long as all records have been redeliveries.
-    slow_start: Option<Instant>,
     drained: Option<u64>,
     renewed: Instant,
     active: Instant,
@@ -81,19 +83,23 @@ pub(crate) async fn run(
     let mut client = peer.caller.connect().await?;
     let initialized = Box::pin(initialize_group(&mut client, &group, &topic)).await;
     initialized.map_err(|it| worker.audited(it, "Read", "Group", &group))?;
-    let mut consumer = ShareConsumer::new(client, &group, &[&topic.name]);
-    consumer.read_whole_topic(topic.id);
-    consumer.poll_bytes_max = FETCH_BYTES_MAX;
+    let member = QueueMember::new(
+        client,
+        &group,
+        &topic,
+        &peer.principal,
+        &peer.gateway.queues,
+    );
     let mut reader = QueueReader {
         worker: worker.clone(),
         topic: address.topic,
         group,
-        consumer,
+        member,
         demand,
         unsettled: BTreeMap::new(),
+        unsettled_by_partition: BTreeMap::new(),
         sent: 0,
         fetch_records_max: 1,
-        slow_start: None,
         drained: None,
         renewed: Instant::now(),
         active: Instant::now(),
@@ -106,7 +112,7 @@ pub(crate) async fn run(
     };
     // If this fails, the end of the share session releases the records.
     reader.acknowledge_unsettled(AcknowledgeType::Release);
-    _ = Box::pin(reader.consumer.close()).await;
+    _ = Box::pin(reader.member.consumer.close()).await;
     result
 }
 
@@ -160,6 +166,24 @@ async fn has_started(client: &mut Client<Tokio>, group: &str, topic: &str) -> Re
         .any(|(at, it)| &*at.0 == topic && it.start_offset >= 0))
 }
 
+/// Returns the records without their content, and their messages.
+fn encode(records: Vec<ShareRecord>) -> (Vec<ShareRecord>, Vec<Vec<u8>>) {
+    let pairs = records.into_iter().map(|mut held| {
+        let origin = Origin {
+            partition: held.partition,
+            earlier_deliveries: held.delivery_count.max(1) as u32 - 1,
+            position: None,
+        };
+        let message = from_record(&held.record, &origin);
+        held.record = Record {
+            offset: held.record.offset,
+            ..Record::default()
+        };
+        (held, message)
+    });
+    pairs.unzip()
+}
+
 impl QueueReader {
     async fn consume(
         &mut self,
@@ -206,15 +230,13 @@ impl QueueReader {
     }
 
     fn records_to_fetch(&self, demand: Demand) -> usize {
-        let mut unsettled_max = UNSETTLED_MAX;
-        // Short-lived receivers that prefetch would take the same records to the delivery limit without reading them. The
-        // window grows with each settlement, and doubles each second for clients that settle in batches.
-        if let Some(start) = self.slow_start.filter(|_| demand.drain.is_none()) {
-            let settled = self.sent as usize - self.unsettled.len();
-            let factor = 2_usize.saturating_pow(start.elapsed().as_secs() as u32);
-            unsettled_max = unsettled_max.min(settled.max(1).saturating_mul(factor));
+        let fullest = self.unsettled_by_partition.values().max().unwrap_or(&0);
+        let mut room = UNSETTLED_MAX
+            .saturating_sub(self.unsettled.len())
+            .min(PARTITION_UNSETTLED_MAX.saturating_sub(*fullest));
+        if demand.drain.is_none() {
+            room = room.min(self.member.prefetch_max(self.unsettled.len()));
         }
-        let room = unsettled_max.saturating_sub(self.unsettled.len());
         // While the user is short of memory, waiting is better than failing after the acquisition.
         match self.worker.peer.reserve(2 * FETCH_BYTES) {
             Ok(_) => room.min(demand.credit as usize).min(self.fetch_records_max),
@@ -224,7 +246,7 @@ impl QueueReader {
 
     /// Sends up to `count` records to the link. Returns whether all leaders have responded without any.
     async fn fetch(&mut self, count: usize, wait: Duration) -> Result<bool> {
-        let records = match self.consumer.poll_once(count, wait).await {
+        let records = match self.member.poll(count, wait).await {
             Ok(records) => records,
             Err(error) => {
                 self.tolerate(error)?;
@@ -237,35 +259,38 @@ impl QueueReader {
             self.warm_at.get_or_insert_with(|| Instant::now() + WARM_UP);
         }
         if records.is_empty() {
-            return Ok(true);
+            return Ok(self.member.consumer.report().acquired.is_empty());
         }
         self.active = Instant::now();
-        if records.iter().any(|it| it.delivery_count <= 1) {
-            self.slow_start = None;
-        } else if self.sent == 0 {
-            self.slow_start = Some(self.active);
-        }
-        let memory = Arc::new(self.worker.peer.reserve(records.len() * UNSETTLED_BYTES)?);
-        let mut messages = Vec::with_capacity(records.len());
-        for mut held in records {
-            let earlier_deliveries = held.delivery_count.max(1) as u32 - 1;
-            let origin = Origin {
-                partition: held.partition,
-                earlier_deliveries,
-                position: None,
-            };
-            messages.push(from_record(&held.record, &origin));
-            held.record = Record {
-                offset: held.record.offset,
-                ..Record::default()
-            };
+        let result = self.deliver(records).await;
+        self.member.consumer.release_buffers();
+        result.map(|()| false)
+    }
+
+    async fn deliver(&mut self, records: Vec<ShareRecord>) -> Result<()> {
+        let peer = &self.worker.peer;
+        let memory = Arc::new(peer.reserve(records.len() * UNSETTLED_BYTES)?);
+        let headers: usize = records.iter().map(|it| it.record.headers.len()).sum();
+        let (records, messages) = match headers > INLINE_HEADERS_MAX {
+            true => {
+                WorkerPool::Compute
+                    .run(&peer.principal, move |_| encode(records))
+                    .await?
+            }
+            false => encode(records),
+        };
+        for held in records {
+            *self
+                .unsettled_by_partition
+                .entry(held.partition)
+                .or_default() += 1;
             self.unsettled
                 .insert(self.sent, (held, Arc::clone(&memory)));
             self.sent += 1;
         }
         let bytes: usize = messages.iter().map(Vec::len).sum();
         self.fetch_records_max = (FETCH_BYTES * messages.len()).div_ceil(bytes);
-        self.worker.emit_messages(messages).map(|()| false)
+        self.worker.emit_messages(messages)
     }
 
     /// Completes a request to drain after an empty fetch, unless the leaders may not have been ready.
@@ -290,8 +315,8 @@ impl QueueReader {
 
     fn acknowledge_unsettled(&mut self, outcome: AcknowledgeType) {
         for (record, _) in self.unsettled.values() {
-            if !self.consumer.is_lock_lost(record) {
-                self.consumer.acknowledge(record, outcome);
+            if !self.member.consumer.is_lock_lost(record) {
+                self.member.consumer.acknowledge(record, outcome);
             }
         }
     }
@@ -304,23 +329,29 @@ impl QueueReader {
                 .unsettled
                 .remove(&settlement.sequence)
                 .expect("a message is settled once");
-            if !self.consumer.is_lock_lost(&record) {
-                self.consumer.acknowledge(&record, settlement.outcome);
+            self.unsettled_by_partition
+                .entry(record.partition)
+                .and_modify(|it| *it -= 1);
+            if !self.member.consumer.is_lock_lost(&record) {
+                self.member
+                    .consumer
+                    .acknowledge(&record, settlement.outcome);
             }
             settled.push((settlement, record));
         }
-        if self.unsettled.is_empty() || self.renewed.elapsed() >= self.consumer.lock_duration() / 3
+        if self.unsettled.is_empty()
+            || self.renewed.elapsed() >= self.member.consumer.lock_duration() / 3
         {
             self.renewed = Instant::now();
             self.acknowledge_unsettled(AcknowledgeType::Renew);
         }
-        let result = Box::pin(self.consumer.commit()).await;
+        let result = Box::pin(self.member.consumer.commit()).await;
         if !settled.is_empty() {
             self.active = Instant::now();
         }
         let mut confirmed = Vec::new();
         for (mut settlement, record) in settled {
-            if self.consumer.is_lock_lost(&record) {
+            if self.member.consumer.is_lock_lost(&record) {
                 self.worker.peer.gateway.failed_settlements.inc();
                 settlement.outcome = AcknowledgeType::Release;
             }
@@ -351,10 +382,7 @@ impl QueueReader {
                 code,
                 E::InvalidRequest | E::GroupIdNotFound | E::UnsupportedVersion
             ),
-            None => matches!(
-                error,
-                Error::Records { .. } | Error::Usage(_) | Error::Unsupported { .. }
-            ),
+            None => matches!(error, Error::Usage(_) | Error::Unsupported { .. }),
         };
         if is_final
             || self

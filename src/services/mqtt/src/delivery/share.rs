@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tailwater_client::{
-    AcknowledgeType, Committed, ConfigChange, ConfigResource, ErrorCode, ShareConsumer,
+    AcknowledgeType, Committed, ConfigChange, ConfigResource, ErrorCode, Record, ShareConsumer,
     ShareRecord, Tokio,
 };
-use tailwater_feed::{describe, matches};
-use tailwater_service::lock;
+use tailwater_feed::{QueueMember, describe, matches};
+use tailwater_service::{MemoryReservation, lock, reserve_memory};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -29,11 +29,10 @@ const GROUP_CONFIGS: [(&str, &str); 2] = [
     ("share.auto.offset.reset", "earliest"),
     ("share.isolation.level", "read_committed"),
 ];
-/// The default of `share.delivery.count.limit`.
-const DELIVERY_LIMIT: i16 = 5;
 const POLL_WAIT: Duration = Duration::from_millis(100);
 const POLL_RECORDS_MAX: usize = 1000;
-const POLL_BYTES: usize = 8 << 20;
+/// The memory that the records of one poll can take, with the largest that can be decoded.
+const POLL_BYTES_MAX: usize = 24 << 20;
 /// The time for which polls may fail before the members are disconnected.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -212,7 +211,7 @@ struct Worker {
     share: Arc<Share>,
     members: Weak<Members>,
     /// The acquired records by their numbers, and those of them that no member has.
-    held: BTreeMap<u64, (ShareRecord, Arc<Message>)>,
+    held: BTreeMap<u64, (ShareRecord, Arc<Message>, MemoryReservation)>,
     waiting: VecDeque<u64>,
     last_number: u64,
     /// Has at most one entry for each lease.
@@ -258,25 +257,26 @@ impl Worker {
 
     async fn consume(&mut self) -> Result<()> {
         let mut client = self.environment.connect().await?;
-        let topic_id = describe(&mut client, &self.topic).await?.id;
-        let mut consumer = ShareConsumer::new(client, &self.share.group, &[&self.topic]);
-        consumer.read_whole_topic(topic_id);
-        consumer.poll_bytes_max = POLL_BYTES;
+        let topic = describe(&mut client, &self.topic).await?;
+        let (share, metrics) = (&self.share, &self.environment.metrics.queues);
+        let mut member = QueueMember::new(client, &share.group, &topic, &share.principal, metrics);
         let (mut renewed, mut succeeded, mut skipped) = (Instant::now(), Instant::now(), 0_usize);
         while self.members.strong_count() > 0 || self.held.len() > self.waiting.len() {
             // The more records the filter skips, the more are acquired for each free place.
             let credit = self.lend();
-            let wanted = if credit == 0 {
+            let wanted = if credit == 0 || self.must_wait_for_memory() {
                 0
             } else {
                 (credit + 2 * skipped).min(POLL_RECORDS_MAX)
             };
-            match consumer.poll_once(wanted, POLL_WAIT).await {
+            let wanted = wanted.min(member.prefetch_max(self.held.len()));
+            let polled = member.poll(wanted, POLL_WAIT).await;
+            let consumer = &mut member.consumer;
+            match polled {
                 Ok(records) => {
-                    (succeeded, skipped) = (
-                        Instant::now(),
-                        self.hold(&mut consumer, topic_id.as_u128(), records),
-                    )
+                    succeeded = Instant::now();
+                    skipped = self.hold(consumer, topic.id.as_u128(), records)?;
+                    consumer.release_buffers();
                 }
                 Err(error) if error.is_unauthorized() || succeeded.elapsed() > FAILURE_TIMEOUT => {
                     return Err(error.into());
@@ -287,25 +287,19 @@ impl Worker {
                 renewed = Instant::now();
                 self.held
                     .values()
-                    .for_each(|(record, _)| consumer.acknowledge(record, AcknowledgeType::Renew));
+                    .for_each(|(record, ..)| consumer.acknowledge(record, AcknowledgeType::Renew));
             }
-            let is_blocked = self.lend() == 0;
-            self.settle(&mut consumer, is_blocked).await;
-        }
-        if self
-            .held
-            .values()
-            .any(|(record, _)| record.delivery_count >= DELIVERY_LIMIT)
-        {
-            self.environment.metrics.gaps.inc();
-            tracing::warn!(
-                group = &*self.share.group,
-                "unacknowledged MQTT messages have reached the default delivery limit"
-            );
+            let is_blocked = self.lend() == 0 || wanted == 0;
+            self.settle(consumer, is_blocked).await;
         }
         // The broker releases the records in any case.
-        _ = consumer.close().await;
+        _ = member.consumer.close().await;
         Ok(())
+    }
+
+    /// Returns whether held records should be settled first, because the memory of a poll might not be available.
+    fn must_wait_for_memory(&self) -> bool {
+        !self.held.is_empty() && reserve_memory(&self.share.principal, POLL_BYTES_MAX).is_err()
     }
 
     /// Keeps the records that belong to the subscription, and accepts and counts the others.
@@ -314,7 +308,7 @@ impl Worker {
         consumer: &mut ShareConsumer<Tokio>,
         topic_id: u128,
         records: Vec<ShareRecord>,
-    ) -> usize {
+    ) -> Result<usize> {
         let (start, mut skipped) = (self.share.starts.get(&topic_id), 0);
         for mut acquired in records {
             let message =
@@ -326,12 +320,17 @@ impl Worker {
                 skipped += 1;
                 continue;
             }
-            (acquired.record.value, self.last_number) = (None, self.last_number + 1);
+            let memory = reserve_memory(&self.share.principal, message.bytes())?;
+            acquired.record = Record {
+                offset: acquired.record.offset,
+                ..Record::default()
+            };
+            self.last_number += 1;
             self.held
-                .insert(self.last_number, (acquired, Arc::new(message)));
+                .insert(self.last_number, (acquired, Arc::new(message), memory));
             self.waiting.push_back(self.last_number);
         }
-        skipped
+        Ok(skipped)
     }
 
     /// Gives the waiting records to the members in turn, and returns how many more they can take.
@@ -378,7 +377,7 @@ impl Worker {
         {
             if !is_delivered {
                 self.waiting.push_back(number);
-            } else if let Some((record, _)) = self.held.remove(&number) {
+            } else if let Some((record, ..)) = self.held.remove(&number) {
                 consumer.acknowledge(&record, AcknowledgeType::Accept);
             }
         }
@@ -386,7 +385,7 @@ impl Worker {
             tracing::debug!(group = &*self.share.group, %error, "cannot acknowledge records");
         }
         self.held
-            .retain(|_, (record, _)| !consumer.is_lock_lost(record));
+            .retain(|_, (record, ..)| !consumer.is_lock_lost(record));
         self.waiting.retain(|number| self.held.contains_key(number));
     }
 }

@@ -1,0 +1,149 @@
+//! Decoding of the records that a share fetch has acquired. Each acquired offset gets a record or an acknowledgement.
+
+use std::collections::BTreeMap;
+
+use tailwater_codec::messages::{AcquiredRecords, ShareFetchedPartition};
+
+use crate::AcknowledgeType::{Reject, Release};
+use crate::decode::{Decoder, PartitionReader, Undecodable};
+use crate::{Error, Record, Stream};
+
+/// The most records of one partition that a broker can lock.
+const ACQUIRED_MAX: usize = 10_000;
+/// The acknowledgement type of an offset without a record.
+const GAP: i8 = 0;
+
+/// What a poll of a [`ShareConsumer`](crate::ShareConsumer) found besides its records.
+#[derive(Debug, Default)]
+pub struct SharePollReport {
+    /// Whether the last leader waived the delivery limit. `None` if it was not asked to, or does not support that.
+    pub is_limit_waived: Option<bool>,
+    /// The acquired offsets with their partitions, including those that were not returned.
+    pub acquired: Vec<(i32, AcquiredRecords)>,
+    /// The records that the next commit rejects.
+    pub undecodable: Vec<Undecodable>,
+}
+
+impl SharePollReport {
+    pub(crate) fn clear(&mut self) {
+        self.acquired.clear();
+        self.undecodable.clear();
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct DecodedPartition {
+    /// The records with their delivery counts.
+    pub(crate) records: Vec<(Record, i16)>,
+    /// The acknowledgement types of the other offsets.
+    pub(crate) outcomes: Vec<(i64, i8)>,
+}
+
+pub(crate) struct ShareDecoder {
+    pub(crate) batches: Decoder,
+    pub(crate) report: SharePollReport,
+    /// The most records to acquire, at least 1. It shrinks when some are released unread, which costs them a delivery.
+    pub(crate) records_max: usize,
+    has_released: bool,
+}
+
+impl ShareDecoder {
+    pub(crate) fn new() -> Self {
+        Self {
+            batches: Decoder::default(),
+            report: SharePollReport::default(),
+            records_max: ACQUIRED_MAX,
+            has_released: false,
+        }
+    }
+
+    /// Adapts [`Self::records_max`] after a fetch of which `decoded` records were returned.
+    pub(crate) fn end_fetch(&mut self, decoded: usize) {
+        let next = match std::mem::take(&mut self.has_released) {
+            true => decoded,
+            false => self.records_max.max(2 * decoded),
+        };
+        self.records_max = next.clamp(1, ACQUIRED_MAX);
+    }
+
+    pub(crate) async fn decode<S: Stream>(
+        &mut self,
+        topic: &str,
+        mut found: ShareFetchedPartition,
+    ) -> Result<DecodedPartition, Error> {
+        let partition = found.partition_index;
+        let mut counts = delivery_counts(&found.acquired_records);
+        self.report
+            .acquired
+            .extend(found.acquired_records.into_iter().map(|it| (partition, it)));
+        let batches = found.records.0.pop().unwrap_or_default();
+        let reader =
+            PartitionReader::selecting(partition, batches, counts.keys().copied().collect());
+        let (records, undecodable, next_offset) =
+            match self.batches.decode::<S>(topic, reader).await {
+                Ok(it) => (it.records, it.undecodable, it.next_offset),
+                Err(error) if self.batches.queue.is_none() => return Err(error),
+                Err(error) => (
+                    Vec::new(),
+                    Vec::from_iter(corrupt_record(partition, &counts, &error)),
+                    i64::MIN,
+                ),
+            };
+        let mut decoded = DecodedPartition::default();
+        for record in records {
+            let count = counts.remove(&record.offset).unwrap_or(1);
+            decoded.records.push((record, count));
+        }
+        for record in undecodable {
+            counts.remove(&record.offset);
+            decoded.outcomes.push((record.offset, Reject as i8));
+            self.report.undecodable.push(record);
+        }
+        for offset in counts.into_keys() {
+            let is_unread = offset >= next_offset;
+            self.has_released |= is_unread;
+            decoded
+                .outcomes
+                .push((offset, if is_unread { Release as i8 } else { GAP }));
+        }
+        Ok(decoded)
+    }
+}
+
+fn delivery_counts(acquired: &[AcquiredRecords]) -> BTreeMap<i64, i16> {
+    let counts = acquired.iter().flat_map(|it| {
+        (it.first_offset..=it.last_offset).map(|offset| (offset, it.delivery_count))
+    });
+    counts.take(ACQUIRED_MAX).collect()
+}
+
+/// Returns the record to reject for a corrupt batch. The damage may have happened in transit, and need not concern all
+/// acquired offsets, so that is only one that was redelivered alone.
+fn corrupt_record(
+    partition: i32,
+    counts: &BTreeMap<i64, i16>,
+    error: &Error,
+) -> Option<Undecodable> {
+    let (&offset, &deliveries) = counts.first_key_value()?;
+    (counts.len() == 1 && deliveries > 1).then(|| Undecodable {
+        partition,
+        offset,
+        timestamp: -1,
+        reason: error.to_string(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corrupt_batch_rejects_only_a_record_that_was_redelivered_alone() {
+        let rejected = |counts: &[(i64, i16)]| {
+            corrupt_record(0, &counts.iter().copied().collect(), &Error::Closed).map(|it| it.offset)
+        };
+        assert_eq!(rejected(&[(7, 1)]), None);
+        assert_eq!(rejected(&[(7, 2), (8, 2)]), None);
+        assert_eq!(rejected(&[(7, 2)]), Some(7));
+    }
+}

@@ -1,0 +1,137 @@
+"""AMQP queues and MQTT shared subscriptions at the delivery limit, and with hostile records."""
+import contextlib
+import re
+
+import pytest
+from clients.diff.batches import record
+from proton import ConnectionException, Delivery
+
+from system.gateways.amqp_support import AmqpGateway, Client, body_of
+from system.gateways.api_clients import metric
+from system.gateways.mqtt_client import PUBLISH
+from system.gateways.mqtt_gateway import PERSISTENT, Gateway, payloads_before
+from system.gateways.test_reading import write_batch, write_undecodable
+from system.harness.deployment import unique
+
+LIMIT = 5
+
+
+@pytest.fixture(scope="module")
+def broker(unstarted_broker):
+    if not unstarted_broker.is_tailwater:
+        unstarted_broker.configure({f"share.coordinator.state.topic.{it}": 1 for it in ("num.partitions", "replication.factor", "min.isr")})
+    return unstarted_broker.start()
+
+
+@pytest.fixture(scope="module")
+def amqp(broker):
+    return AmqpGateway(broker).start()
+
+
+@pytest.fixture(scope="module")
+def mqtt(broker):
+    return Gateway(broker).start()
+
+
+@pytest.fixture
+def client(amqp):
+    with Client(amqp.url) as client:
+        yield client
+
+
+def add_dead_letter_topic(broker, topic):
+    broker.cli.run("configs", "set", "--group", f"amqp.{topic}", f"errors.deadletterqueue.topic.name={(name := broker.topic())}")
+    return name
+
+
+@pytest.mark.parametrize("end", ["release", "disconnect", pytest.param("kill", marks=pytest.mark.slow)])
+def test_queue_has_no_delivery_limit(amqp, end):
+    with Client(amqp.url) as client:
+        client.send(queue := amqp.queue(), *range(3))
+    for deliveries in range(LIMIT + 2):
+        with Client(amqp.url) as other:
+            receiver = other.receiver(queue)
+            assert [(it.body, it.delivery_count) for it in other.drain(receiver, 3)] == [(it, deliveries) for it in range(3)]
+            if end == "release":
+                receiver.settle(Delivery.RELEASED)
+            elif end == "kill":
+                amqp.restart()
+                with pytest.raises(ConnectionException):
+                    other.wait(lambda: False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["disconnect", "kill"])
+def test_shared_subscription_has_no_delivery_limit(broker, mqtt, end):
+    shared = f"$share/{(name := unique('jobs'))}/{name}"
+    mqtt.subscriber(shared, **PERSISTENT).disconnect()
+    broker.produce("messages", [(name, "a"), (name, "b")])
+    for _ in range(LIMIT + 2):
+        member = mqtt.subscriber(shared)
+        assert {member.expect(PUBLISH).payload for _ in range(2)} == {b"a", b"b"}
+        if end == "kill":
+            mqtt.restart()
+        else:
+            member.disconnect()
+            broker.wait("the gateway has left the group", lambda: re.search(f"{name}.*Empty", broker.cli.text("groups", "list")))
+
+
+def test_delivery_limit_applies_with_a_dead_letter_topic(broker, client):
+    dead_letters = add_dead_letter_topic(broker, topic := broker.topic())
+    client.send(topic, "poison")
+    assert [client.bodies(topic) for _ in range(LIMIT)] == [["poison"]] * LIMIT
+    assert client.receiver(dead_letters).receive().body == "poison"
+
+
+@pytest.mark.brokers("standalone", "kafka")
+def test_prefetching_spares_limited_deliveries(broker, client):
+    client.send(topic := broker.topic(), *range(10))
+    if broker.is_tailwater:
+        add_dead_letter_topic(broker, topic)
+    for number in range(10):
+        with contextlib.closing(client.receiver(topic, credit=100)) as receiver:
+            assert receiver.receive().body == number
+            receiver.accept()
+
+
+@pytest.mark.brokers("standalone", "kafka")
+def test_last_delivery_is_reported_if_the_broker_would_skip_the_message(broker, amqp, client):
+    client.send(topic := broker.topic(), 1)
+    before = metric(amqp, "amqp", "queue_last_deliveries_total")
+    for _ in range(LIMIT):
+        with contextlib.closing(client.receiver(topic)) as receiver:
+            receiver.receive()
+    assert metric(amqp, "amqp", "queue_last_deliveries_total") - before == (0 if broker.is_tailwater else 1)
+    if not broker.is_tailwater:
+        broker.wait("it is logged", lambda: re.search(f"may be skipped.*{topic}.* partition=0 offset=0", amqp.log.read_text()))
+
+
+@pytest.mark.slow
+def test_queue_rejects_undecodable_records(broker, amqp, client):
+    dead_letters = add_dead_letter_topic(broker, topic := broker.topic())
+    write_undecodable(broker, topic)
+    write_batch(broker, topic, [record(0, 0, None, bytes(99 << 20)), record(1, 0, None, b"last")])
+    receiver = client.receiver(topic, credit=10)
+    assert [body_of(receiver.receive()) for _ in range(3)] == [b"before", b"after", b"last"]
+    assert metric(amqp, "amqp", "queue_undecodable_records_total") == 2
+    broker.wait("it is logged", lambda: re.search(f"cannot be decoded.*{topic}.* partition=0 offset=1", amqp.log.read_text()))
+    _dead = client.receiver(dead_letters, credit=10)
+    client.send(dead_letters, "flushes the credit")
+    broker.wait("both are dead letters", lambda: metric(amqp, "amqp", "queue_undecodable_records_total") == 4)
+
+
+@pytest.mark.slow
+def test_shared_subscription_passes_an_undecodable_record(broker, mqtt):
+    member = mqtt.subscriber("$share/undecodable/messages")
+    write_undecodable(broker, "messages")
+    assert payloads_before(member, b"after") == [b"before"]
+    assert metric(mqtt, "mqtt", "queue_undecodable_records_total") >= 1
+
+
+@pytest.mark.slow
+def test_records_beyond_the_memory_of_a_poll_do_not_reach_the_limit(broker, client):
+    add_dead_letter_topic(broker, topic := broker.topic())
+    client.send(topic, "small, so that the next fetch takes all others")
+    for _ in range(8):
+        write_batch(broker, topic, [record(0, 0, None, bytes(3 << 20))])
+    assert [it.annotations["x-stream-offset"] for it in client.drain(client.receiver(topic), 9)] == [*range(9)]
