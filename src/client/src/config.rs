@@ -1,5 +1,6 @@
 //! Client configuration.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +27,9 @@ pub struct Config {
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// The SASL credentials, if authentication is required.
     pub sasl: Option<SaslCredentials>,
+    /// The address of the client for which a proxy makes the requests. A Tailwater broker then allows only what the ACLs
+    /// also allow from there. See [`Client::acl_hosts`](crate::Client::acl_hosts).
+    pub forwarded_for: Option<IpAddr>,
 }
 
 impl Config {
@@ -42,6 +46,7 @@ impl Config {
             response_bytes_max: 256 << 20,
             tls: None,
             sasl: None,
+            forwarded_for: None,
         }
     }
 }

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::{ApiKey, ApiVersionsRequest, RequestHeader};
 use kafka_protocol::protocol::{Encodable, Request, StrBytes};
 use tailwater_wire::cluster_rpc;
+use tailwater_wire::forwarding::{AclHosts, FORWARDING_VERSION, forwarding_request};
 use tailwater_wire::prevalidate::response;
 
 use crate::tls::{Tls, Transport};
@@ -32,6 +33,8 @@ pub struct Connection<S> {
     /// The broker's supported APIs as (key, minimum version, maximum version).
     served: Vec<(i16, i16, i16)>,
     correlation: i32,
+    /// The correlation ID of the last request that opening the connection took.
+    handshake_correlation: i32,
     /// The requests in flight, oldest first.
     sent: VecDeque<Sent>,
     /// Whether a frame is partly sent or received. It stays set if that call fails or is cancelled.
@@ -45,6 +48,8 @@ pub struct Connection<S> {
     sasl: Option<(SaslCredentials, Option<Duration>)>,
     /// The owner of the delegation token that authenticated the connection, if the broker has named one.
     pub(crate) token_owner: Option<String>,
+    /// The broker's response to [`Config::forwarded_for`].
+    pub(crate) acl_hosts: Option<Arc<AclHosts>>,
 }
 
 #[derive(Debug)]
@@ -116,10 +121,12 @@ impl<S: Stream> Connection<S> {
             spare: Bytes::new(),
             length_prefix: ([0; 4], 0),
             correlation: 0,
+            handshake_correlation: 0,
             sent: VecDeque::new(),
             is_mid_frame: false,
             sasl: None,
             token_owner: None,
+            acl_hosts: None,
         };
         // Every broker supports ApiVersions version 0.
         let versions = connection.call(0, &ApiVersionsRequest::default()).await;
@@ -133,6 +140,17 @@ impl<S: Stream> Connection<S> {
                 .start_sasl_session(sasl.clone(), runtime.now())
                 .await?;
         }
+        if let Some(client) = config.forwarded_for
+            && connection.supports_api(ApiVersionsRequest::KEY, FORWARDING_VERSION)
+        {
+            let request = forwarding_request(client);
+            let response = connection.call(FORWARDING_VERSION, &request).await?;
+            Error::check(response.error_code, None, || {
+                format!("naming a client to {addr}")
+            })?;
+            connection.acl_hosts = AclHosts::from_response(&response).map(Arc::new);
+        }
+        connection.handshake_correlation = connection.correlation;
         connection.set_response_limit(config.response_bytes_max);
         Ok(connection)
     }
@@ -193,9 +211,9 @@ impl<S: Stream> Connection<S> {
         }
     }
 
-    /// Returns whether exactly one request has followed the initial ApiVersions request.
+    /// Returns whether exactly one request has followed the handshake.
     pub(crate) fn is_at_first_request(&self) -> bool {
-        self.correlation == 2
+        self.correlation == self.handshake_correlation + 1
     }
 
     /// Returns the broker's address.

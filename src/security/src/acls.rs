@@ -6,7 +6,7 @@
 //!
 //! Invariant: one matching DENY overrides any number of ALLOWs.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -129,6 +129,8 @@ pub struct Acls {
     named: ByResource<usize>,
     /// The number of topic ACLs that name each host address.
     topic_hosts: Map<IpAddr, usize>,
+    /// The number of each principal's ACLs that name each host address.
+    principal_hosts: Map<(Arc<str>, IpAddr), usize>,
     count: usize,
 }
 
@@ -138,6 +140,7 @@ impl Default for Acls {
             of_principals: Map::new_sync(),
             named: ByResource::default(),
             topic_hosts: Map::new_sync(),
+            principal_hosts: Map::new_sync(),
             count: 0,
         }
     }
@@ -200,7 +203,7 @@ impl Acls {
         let named = self.named.of_mut(acl.resource, acl.pattern);
         let count = named.get(&acl.name).copied().unwrap_or(0);
         named.insert_mut(Arc::clone(&acl.name), count + 1);
-        self.count_topic_host(acl, 1);
+        self.count_host(acl, 1);
         self.count += 1;
     }
 
@@ -218,21 +221,26 @@ impl Acls {
             }
             count => named.insert_mut(Arc::clone(&acl.name), count - 1),
         }
-        self.count_topic_host(acl, -1);
+        self.count_host(acl, -1);
         self.count -= 1;
     }
 
-    fn count_topic_host(&mut self, acl: &Acl, change: isize) {
-        let (ResourceType::Topic, Ok(host)) = (acl.resource, acl.host.parse::<IpAddr>()) else {
+    fn count_host(&mut self, acl: &Acl, change: isize) {
+        let Ok(host) = acl.host.parse::<IpAddr>() else {
             return;
         };
-        let count = self.topic_hosts.get(&host).copied().unwrap_or(0);
-        match count.saturating_add_signed(change) {
-            0 => {
-                self.topic_hosts.remove_mut(&host);
-            }
-            count => self.topic_hosts.insert_mut(host, count),
+        let key = (Arc::clone(&acl.principal), host);
+        add_to_count(&mut self.principal_hosts, key, change);
+        if acl.resource == ResourceType::Topic {
+            add_to_count(&mut self.topic_hosts, host, change);
         }
+    }
+
+    /// Iterates over the host addresses that a principal's ACLs name.
+    pub(crate) fn hosts_of(&self, principal: &Arc<str>) -> impl Iterator<Item = IpAddr> {
+        let first = (Arc::clone(principal), IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let entries = self.principal_hosts.range(first..);
+        entries.map_while(move |((name, host), _)| (name == principal).then_some(*host))
     }
 
     /// Returns whether any topic ACL names this host address.
@@ -393,6 +401,14 @@ impl Acls {
                 })
             })
         })
+    }
+}
+
+fn add_to_count<K: Ord>(counts: &mut Map<K, usize>, key: K, change: isize) {
+    let count = counts.get(&key).copied().unwrap_or(0);
+    match count.saturating_add_signed(change) {
+        0 => _ = counts.remove_mut(&key),
+        count => counts.insert_mut(key, count),
     }
 }
 

@@ -58,6 +58,8 @@ pub struct Rules {
 pub struct CachingAuthorizer {
     principal: Principal,
     requester: Requester,
+    /// The same principal at the address of a service's client. An operation must be allowed for both.
+    forwarded: Option<Requester>,
     /// The version of the settings and ACLs from which the requester's names and the cached decisions were computed.
     version: Option<u64>,
     is_super: bool,
@@ -84,11 +86,41 @@ impl CachingAuthorizer {
         Self {
             principal,
             requester,
+            forwarded: None,
             version: None,
             is_super: false,
             decisions: HashTable::new(),
             cached_bytes: 0,
         }
+    }
+
+    /// Replaces the principal, and keeps the addresses.
+    pub fn set_principal(&mut self, principal: Principal) {
+        (self.principal, self.version) = (principal, None);
+    }
+
+    /// Allows from now on only what the principal may also do from `client`.
+    pub fn forward_for(&mut self, client: IpAddr) {
+        self.forwarded = Some(Requester {
+            names: Vec::new(),
+            host: client.to_canonical(),
+        });
+        self.version = None;
+    }
+
+    /// Collects the host addresses in the ACLs that apply to the principal, possibly with repetitions.
+    pub fn acl_hosts<T: FromIterator<IpAddr>>(
+        &mut self,
+        version: u64,
+        (rules, acls): (&Rules, &Acls),
+    ) -> T {
+        self.refresh(version, rules);
+        let names = self.requester.names.iter().filter(|_| !self.is_super);
+        names.flat_map(|name| acls.hosts_of(name)).collect()
+    }
+
+    fn requesters(&self) -> impl Iterator<Item = &Requester> {
+        std::iter::once(&self.requester).chain(&self.forwarded)
     }
 
     /// Returns the principal whose requests are authorized.
@@ -119,7 +151,9 @@ impl CachingAuthorizer {
         if let Some(decision) = self.decisions.find(hash, is_it) {
             return decision.is_allowed;
         }
-        let is_allowed = self.decide((rules, acls), operation, resource, name);
+        let is_allowed = self
+            .requesters()
+            .all(|it| Self::decide(it, (rules, acls), operation, resource, name));
         if self.cached_bytes + name.len() > CACHE_BYTES_MAX {
             self.clear_cache();
         }
@@ -137,7 +171,7 @@ impl CachingAuthorizer {
     }
 
     fn decide(
-        &self,
+        requester: &Requester,
         (rules, acls): (&Rules, &Acls),
         operation: Operation,
         resource: ResourceType,
@@ -146,10 +180,16 @@ impl CachingAuthorizer {
         use Operation::{Alter, AlterConfigs, Create, Delete, Write};
         let affects_services = matches!(operation, Create | Write | Delete | Alter | AlterConfigs)
             && belongs_to_services(resource, name);
-        match acls.decide(&self.requester, operation, resource, name) {
+        match acls.decide(requester, operation, resource, name) {
             AclDecision::Allowed if affects_services => {
-                acls.allows_by_name(&self.requester, operation, resource, name)
-                    || self.decide((rules, acls), Alter, ResourceType::Cluster, CLUSTER_NAME)
+                acls.allows_by_name(requester, operation, resource, name)
+                    || Self::decide(
+                        requester,
+                        (rules, acls),
+                        Alter,
+                        ResourceType::Cluster,
+                        CLUSTER_NAME,
+                    )
             }
             AclDecision::Allowed => true,
             AclDecision::Denied => false,
@@ -168,12 +208,14 @@ impl CachingAuthorizer {
         self.refresh(version, rules);
         // As in Kafka, a placeholder resource name tests whether `allow.everyone.if.no.acl.found` grants access.
         self.is_super
-            || acls.decide_for_any(&self.requester, operation, resource)
+            || self
+                .requesters()
+                .all(|it| acls.decide_for_any(it, operation, resource))
             || self.is_allowed(version, (rules, acls), operation, resource, "hardcode")
     }
 
     /// Returns a digest of everything that topic authorization depends on: the requester's principal, its roles, and
-    /// its host if a topic ACL names that host. Requesters with equal digests get equal decisions. Returns `None` for a
+    /// its hosts if a topic ACL names them. Requesters with equal digests get equal decisions. Returns `None` for a
     /// super user.
     pub fn topic_scope(
         &mut self,
@@ -184,17 +226,21 @@ impl CachingAuthorizer {
         if self.is_super {
             return None;
         }
-        let host = acls
-            .has_topic_host(self.requester.host)
-            .then_some(self.requester.host);
-        let host = host.map(|host| host.to_string()).unwrap_or_default();
+        let hosts =
+            BTreeSet::from_iter(
+                self.requesters()
+                    .map(|it| match acls.has_topic_host(it.host) {
+                        true => it.host.to_string(),
+                        false => String::new(),
+                    }),
+            );
         let mut digest = ring::digest::Context::new(&ring::digest::SHA256);
         for part in self
             .requester
             .names
             .iter()
             .map(|name| &**name)
-            .chain([&*host])
+            .chain(hosts.iter().map(String::as_str))
         {
             digest.update(&(part.len() as u64).to_be_bytes());
             digest.update(part.as_bytes());
@@ -217,6 +263,9 @@ impl CachingAuthorizer {
         self.requester
             .names
             .extend(roles_of(&self.principal, &rules.roles));
+        if let Some(forwarded) = &mut self.forwarded {
+            forwarded.names.clone_from(&self.requester.names);
+        }
     }
 
     fn clear_cache(&mut self) {
@@ -248,6 +297,25 @@ mod tests {
             host: Arc::from("*"),
             operation: Operation::Read,
             permission: Permission::Allow,
+        }
+    }
+
+    #[test]
+    fn forwarding_needs_both_hosts_also_after_reauthentication() {
+        let (rules, mut acls, other) = (Rules::default(), Acls::default(), [10, 0, 0, 1].into());
+        acls.insert(&Acl {
+            host: HOST.to_string().into(),
+            ..allows("User:*")
+        });
+        for (host, client) in [(HOST, HOST), (HOST, other), (other, HOST)] {
+            let mut authorizer = CachingAuthorizer::new(Principal::anonymous(), host);
+            authorizer.forward_for(client);
+            authorizer.set_principal(Principal::anonymous());
+            assert_eq!(
+                reads(&mut authorizer, 0, &rules, &acls, "t"),
+                host == client
+            );
+            assert_eq!(authorizer.acl_hosts::<Vec<_>>(0, (&rules, &acls)), [HOST]);
         }
     }
 

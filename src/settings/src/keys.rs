@@ -148,7 +148,7 @@ const LEADING_KEYS: &[Key] = &[
         name: "services",
         shape: "NAME,...",
         default: None,
-        doc: "Services to run in a separate process: `console`, `registry`, `http` and, in the full edition, `analytics`, or `none`. Default: none for a broker; all for the playground and for `tailwater services`.",
+        doc: "Services to run in a separate process: `console`, `registry`, `http` and, in the full edition, `analytics` and the gateways `mqtt`, `amqp`, `redis`, `grpc` and `graphql`, or `none`. Default: none for a broker; all for the playground and for `tailwater services`.",
     },
     Key {
         name: "services-listener",
@@ -172,7 +172,7 @@ const LEADING_KEYS: &[Key] = &[
         name: "services-tls-cert",
         shape: "FILE",
         default: None,
-        doc: "PEM file with the certificate chain for serving the schema registry, the HTTP API and the analytics service over HTTPS. Required on an address other than loopback.",
+        doc: "PEM file with the certificate chain for serving the schema registry, the HTTP API, the analytics service and the gateways over TLS. Required on an address other than loopback.",
     },
     Key {
         name: "services-tls-key",
@@ -184,13 +184,13 @@ const LEADING_KEYS: &[Key] = &[
         name: "services-allow-insecure",
         shape: SWITCH,
         default: Some("false"),
-        doc: "Allow the schema registry, the HTTP API and the analytics service on an address other than loopback without TLS or without authentication, for example behind a proxy that provides them. Also allow PLAIN and bearer tokens on a Kafka listener without TLS that is not on loopback.",
+        doc: "Allow the schema registry, the HTTP API, the analytics service and the gateways on an address other than loopback without TLS or without authentication, for example behind a proxy that provides them. Also allow PLAIN and bearer tokens on a Kafka listener without TLS that is not on loopback.",
     },
     Key {
         name: "services-hosts",
         shape: "NAME,...",
         default: None,
-        doc: "Further host names under which the schema registry, the HTTP API and the analytics service may be reached without TLS. IP addresses and localhost are always accepted.",
+        doc: "Further host names under which the schema registry, the HTTP API, the analytics service and the gateways may be reached without TLS. IP addresses and localhost are always accepted.",
     },
     Key {
         name: "services-trusted-proxies",
@@ -202,7 +202,7 @@ const LEADING_KEYS: &[Key] = &[
         name: "services-routes",
         shape: "FILTER=TOPIC,...",
         default: Some("#=messages"),
-        doc: "Kafka topics for the names of MQTT topics and Redis channels, such as sensors/#=sensors,#=messages. The first MQTT topic filter that matches applies, and the name becomes the record's key.",
+        doc: "Kafka topics for the names of MQTT topics and Redis channels, such as sensors/#=sensors,#=messages. The first MQTT topic filter that matches applies, and the name becomes the record's key. The wildcards are + and #, also for Redis.",
     },
     Key {
         name: "services-registry-url",
@@ -220,7 +220,7 @@ const LEADING_KEYS: &[Key] = &[
         name: "services-audit-log",
         shape: "FILE",
         default: None,
-        doc: "File for the audit log of the schema registry, the HTTP API and the analytics service. Default: the audit-log file with the suffix .services, if there is one.",
+        doc: "File for the audit log of the schema registry, the HTTP API, the analytics service and the gateways. Default: the audit-log file with the suffix .services, if there is one.",
     },
 ];
 

@@ -24,6 +24,7 @@ pub mod error;
 pub mod fetch;
 mod fields;
 mod flexible;
+pub mod forwarding;
 pub mod frame;
 pub mod header;
 pub mod markers;

@@ -3,11 +3,14 @@ import base64
 import contextlib
 import json
 import ssl
+import struct
 import subprocess
 import sys
+from socket import create_connection
 
 import gql
 import grpc
+import h2.connection
 import pytest
 from gql.transport.exceptions import TransportQueryError
 from gql.transport.requests import RequestsHTTPTransport
@@ -75,6 +78,37 @@ class Grpc:
     def produce_stream(self, pairs):
         """Sends a request for each topic and value."""
         return self.methods["ProduceStream"]((pb.ProduceRequest(topic=topic, records=[{"value": value}]) for topic, value in pairs), metadata=self.metadata)
+
+
+def framed(message, flag=0):
+    return struct.pack(">BI", flag, len(message)) + message
+
+
+class Http2:
+    """A connection that sends any bytes, and never extends its receive window."""
+
+    def __init__(self, address, source="127.0.0.1"):
+        self.socket, self.state = create_connection(address.split(":"), source_address=(source, 0)), h2.connection.H2Connection()
+        self.state.initiate_connection()
+        self.close, self.events = self.socket.close, self.receive()
+
+    def send(self, method, body, headers=(), ends=True):
+        stream = self.state.get_next_available_stream_id()
+        head = {":method": "POST", ":scheme": "http", ":authority": "localhost", ":path": f"/tailwater.v1.Records/{method}", "content-type": "application/grpc"}
+        self.state.send_headers(stream, list({**head, **dict(headers)}.items()))
+        self.state.send_data(stream, body, end_stream=ends)
+        return stream
+
+    def receive(self):
+        while data := self.socket.recv(1 << 16):
+            yield from self.state.receive_data(data)
+
+    def wait(self, matches):
+        self.socket.sendall(self.state.data_to_send())
+        return next(filter(matches, self.events))
+
+    def header(self, name=b"grpc-status"):
+        return int(dict(self.wait(lambda event: name in dict(getattr(event, "headers", ()))).headers)[name])
 
 
 class Graphql:

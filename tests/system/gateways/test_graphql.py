@@ -103,6 +103,12 @@ def test_decodes_schemas_and_marks_oversized_records(broker, services, api):
     pages = api("query($t: String!) { %s }" % aliases(2, "records(topic: $t, offset: #, limit: 1, decode: true) { records { omitted value { text schemaId } } }"), t=topic)
     assert pages["a0"]["records"] == [{"omitted": False, "value": {"text": '{"a":1}', "schemaId": schema}}]
     assert pages["a1"]["records"] == [{"omitted": True, "value": {"text": None, "schemaId": None}}]
+    with graphql_fails("TOO_LARGE", "offset 1"):
+        api("query($t: String!) { records(topic: $t, offset: 1) { records { value { base64 } } } }", t=topic)
+    with api.socket() as socket:
+        socket.subscribe(topic=topic, earliest=True)
+        assert not socket.event()["record"] and socket.event()["record"]
+        assert socket.error_code() == "TOO_LARGE"
 
 
 def test_failed_record_is_an_error_and_spares_the_others(broker, api):
@@ -151,6 +157,34 @@ def test_http_rules(api):
         pass
 
 
+def test_banner_and_errors_say_what_to_do(services, api):
+    assert api.url in services.log.read_text()
+    example = request("GET", api.url).ok(400)["errors"][0]["message"].split("GET ")[1]
+    assert "topics" in request("GET", services.urls["graphql"] + example).ok()["data"]
+    request("POST", api.url, {}, {"Origin": "https://other.example"}).rejected(40302, "--graphql-origins")
+
+
+def test_block_string_loses_only_its_indent(broker, api):
+    topic = broker.topic()
+    api.post('mutation($t: String!) { produce(topic: $t, records: {value: {text: """\n  a\u00a0\n\n   b\n"""}}) { offset } }', t=topic).ok()
+    assert [each.value().decode() for each in broker.consume(topic)] == ["a\u00a0\n\n b"]
+
+
+def test_mutations_of_a_socket_run_in_order(broker, api):
+    topic, idle = unique("topic"), broker.topic()
+    payloads = [{"query": 'mutation { createTopic(name: "%s", partitions: 1) }' % topic}]
+    for index in range(30):
+        payloads += [{"query": "{" if index % 2 else "{ __typename }"}, {"query": PRODUCE, "variables": {"topic": topic, "records": [{"value": {"text": str(index)}}]}}]
+    with api.socket() as socket:
+        socket.subscribe("open", topic=idle)
+        for index, payload in enumerate(payloads):
+            socket.send("subscribe", id=str(index), payload=payload)
+        for _ in payloads:
+            while socket.receive()["type"] == "next":
+                pass
+    assert [int(each.value()) for each in broker.consume(topic)] == list(range(30))
+
+
 def fragments(count, spreads):
     return "{ ...F0 }" + "".join(f"fragment F{index} on Query {{ {f'...F{index + 1} ' * spreads} }}" for index in range(count)) + f"fragment F{count} on Query {{ __typename }}"
 
@@ -161,6 +195,11 @@ HOSTILE = {
     "fragment chain": (fragments(1000, 1), {}, "32"),
     "fragment explosion": (fragments(25, 4), {}, "2000"),
     "fragment cycle": ("{ ...F } fragment F on Query { ...F }", {}, "nesting"),
+    "unused fragments": (fragments(1000, 1).replace("...F0", "__typename"), {}, "nesting"),
+    "indent inside a character": ('{ topic(name: """\n a\n\u3000b""") { id } }', {}, "block string"),
+    "block string without indent": ('{ topic(name: """\na\n""") { id } }', {}, "block string"),
+    "subscription in a fragment": ('subscription { ... { records(topic: "t") { position } } }', {}, "exactly one"),
+    "deferred fragment": ("{ ... @defer { __typename } }", {}, "defer"),
     "aliases": ("{ %s }" % aliases(2001, "__typename"), {}, "2000"),
     "overlapping fields": ("{ %s }" % ("__typename " * 1000), {}, "overlapping"),
     "long alias": ("{ %s: __typename }" % ("a" * 129), {}, "name"),

@@ -4,16 +4,14 @@ import gzip
 import itertools
 import os
 import queue
-import socket
 import struct
 import subprocess
 
 import grpc
-import h2.connection
 import h2.events
 import pytest
 
-from system.gateways.api_clients import EXAMPLES, GRPCURL, PROTO_DIR, Grpc, grpc_fails, grpcurl, metric, pb
+from system.gateways.api_clients import EXAMPLES, GRPCURL, PROTO_DIR, Grpc, Http2, framed, grpc_fails, grpcurl, metric, pb
 from system.harness.deployment import unique
 from system.harness.services import ServicesProcess
 from system.harness.web import events, open_request, request
@@ -72,7 +70,7 @@ def test_records_are_unchanged(broker, call):
     fields = [
         {"key": b"", "value": b"\xff", "headers": [{"key": "h", "value": b"1"}, {"key": "h"}]},
         {"key": b"k"},
-        {"value": b"", "headers": [{"raw_key": b"\xfe", "value": b""}]},
+        {"value": b"", "headers": [{"key": "é", "value": b""}]},
         {"value": os.urandom(900) * 1000},
     ]
     records = [pb.Record(**each, partition=0, offset=index, timestamp=10 + index) for index, each in enumerate(fields)]
@@ -143,43 +141,14 @@ def test_gaps_are_errors(broker, call):
         next(call("Subscribe", topic=topic, position="x"))
 
 
-def framed(message, flag=0):
-    return struct.pack(">BI", flag, len(message)) + message
-
-
-class Http2:
-    """A connection that sends any bytes, and never extends its receive window."""
-
-    def __init__(self, address, source="127.0.0.1"):
-        self.socket, self.state = socket.create_connection(address.split(":"), source_address=(source, 0)), h2.connection.H2Connection()
-        self.state.initiate_connection()
-        self.close, self.events = self.socket.close, self.receive()
-
-    def send(self, method, body, headers=(), ends=True):
-        stream = self.state.get_next_available_stream_id()
-        head = {":method": "POST", ":scheme": "http", ":authority": "localhost", ":path": f"/tailwater.v1.Records/{method}", "content-type": "application/grpc"}
-        self.state.send_headers(stream, list({**head, **dict(headers)}.items()))
-        self.state.send_data(stream, body, end_stream=ends)
-        return stream
-
-    def receive(self):
-        while data := self.socket.recv(1 << 16):
-            yield from self.state.receive_data(data)
-
-    def wait(self, matches):
-        self.socket.sendall(self.state.data_to_send())
-        return next(filter(matches, self.events))
-
-    def header(self, name=b"grpc-status"):
-        return int(dict(self.wait(lambda event: name in dict(getattr(event, "headers", ()))).headers)[name])
-
-
 GZIP = {"grpc-encoding": "gzip"}
 BAD_REQUESTS = {
     "no message": (b"", {}, Code.INTERNAL),
     "truncated": (framed(b"abc")[:-1], {}, Code.INTERNAL),
     "two messages": (framed(b"\x0a\x01t\x12\0") * 2, {}, Code.INVALID_ARGUMENT),
     "huge": (b"\0\xff\xff\xff\xff", {}, Code.RESOURCE_EXHAUSTED),
+    "over 8 MiB": (struct.pack(">BI", 0, (8 << 20) + 1), {}, Code.RESOURCE_EXHAUSTED),
+    "over 64 KiB": (struct.pack(">BI", 0, (64 << 10) + 1), {":path": "/tailwater.v1.Records/Read"}, Code.RESOURCE_EXHAUSTED),
     "nested groups": (framed(b"\x7b" * 16_000), {}, Code.INVALID_ARGUMENT),
     "undeclared compression": (framed(b"", 1), {}, Code.INTERNAL),
     "unknown compression": (framed(b""), {"grpc-encoding": "snappy"}, Code.UNIMPLEMENTED),
@@ -199,6 +168,8 @@ def test_bad_requests_end_only_their_call(call):
         peer.send("Produce", b"", {"content-type": "text/plain"})
         assert peer.header(b":status") == 415
         assert (peer.state.remote_settings.max_concurrent_streams, peer.state.remote_settings.max_header_list_size) == (1024, 24 << 10)
+        peer.send("Produce", b"", {"padding": "x" * (24 << 10)})
+        assert peer.header(b":status") == 431
 
 
 def test_unfinished_requests_use_up_only_their_own_memory(broker, call):

@@ -103,6 +103,7 @@ def test_each_protocol_reads_what_each_has_written(broker, cleanup):
     broker.topic(name=TOPIC)
     services = ServicesProcess(broker, ["console", *GATEWAYS]).start()
     cleanup.callback(services.kill)
+    assert ("the broker applies ACLs to this host" in services.log.read_text()) != broker.is_tailwater
     protocols = {it.__name__: it(services, cleanup) for it in (kafka, mqtt, amqp_stream, amqp_queue, redis_channel, redis_stream, grpc, graphql)}
     written = []
     for name, (write, _) in protocols.items():

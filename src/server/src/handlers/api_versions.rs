@@ -5,6 +5,7 @@ use tailwater_metadata::{
     KAFKA_METADATA_VERSION, METADATA_FORMAT_FEATURE, MetadataImage, SHARE_FEATURE, STREAMS_FEATURE,
     supported_features,
 };
+use tailwater_wire::forwarding::{AclHosts, forwarded_for};
 use tailwater_wire::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
 use tailwater_wire::messages::{ApiVersionsRequest, ApiVersionsResponse};
 use tailwater_wire::{ApiKey, Encoded, RequestHeader, Response, StrBytes, api_versions};
@@ -51,6 +52,13 @@ pub(crate) fn handle(
             response
                 .api_keys
                 .retain(|it| !telemetry.contains(&ApiKey::from_key(it.api_key)));
+        }
+        if let Some(client) = forwarded_for(&request) {
+            let hosts = context.authorizer(shard).forward_for(client);
+            // Only an authenticated client may learn the hosts in its ACLs.
+            let admitted = context.session.sasl.admit(ApiKey::Metadata);
+            let hosts = admitted.map_or(AclHosts::Any, |()| hosts);
+            response = hosts.add_to(response);
         }
         response
     })

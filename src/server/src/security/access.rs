@@ -13,6 +13,7 @@ use tailwater_security::{
 };
 use tailwater_shards::{Counter, count};
 use tailwater_wire::TopicRef;
+use tailwater_wire::forwarding::AclHosts;
 
 use super::{Action, Audit, Change, Event};
 use crate::request::RequestContext;
@@ -53,8 +54,7 @@ impl Access {
 
     /// Sets the principal after a successful authentication.
     pub(crate) fn set_principal(&self, principal: Principal) {
-        self.decisions
-            .replace(CachingAuthorizer::new(principal, self.host));
+        self.decisions.borrow_mut().set_principal(principal);
     }
 
     /// Returns the client's address.
@@ -236,6 +236,17 @@ impl Authorizer<'_> {
         let acls = &self.image.security().acls;
         let mut decisions = self.context.session.access.decisions.borrow_mut();
         decisions.topic_scope(self.image.access_version(), (rules, acls))
+    }
+
+    /// Restricts the connection to what its principal may also do from `client`. Returns the hosts in its ACLs.
+    pub(crate) fn forward_for(&self, client: IpAddr) -> AclHosts {
+        let session = &self.context.session;
+        let mut decisions = session.access.decisions.borrow_mut();
+        decisions.forward_for(client);
+        session.fetches_at.set(None);
+        self.rules().map_or_else(AclHosts::default, |rules| {
+            decisions.acl_hosts(self.version(), (rules, &self.image.security().acls))
+        })
     }
 
     /// Returns whether the client may perform `operation` on at least one topic.

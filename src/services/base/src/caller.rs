@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use tailwater_client::{BackgroundProducer, Client, Config, Tokio};
+use tailwater_client::{AclHosts, BackgroundProducer, Client, Config, Tokio};
 use tailwater_security::Operation;
 use tailwater_security::tls::Secret;
 
@@ -62,14 +62,8 @@ impl Caller {
     /// idle clients, so use it only with [`Caller::connect`] and the audit log.
     #[must_use]
     pub fn detach(&self) -> Self {
-        let (shared, interval) = (&self.login, self.logins.verify_interval);
-        let name = shared.name.clone();
-        let mut login = Login::new(shared.id, name, shared.kafka.clone(), interval);
-        login.principal.clone_from(&shared.principal);
-        login.authorization.clone_from(&shared.authorization);
-        login.expires_ms = shared.expires_ms;
         Self {
-            login: Arc::new(login),
+            login: Arc::new(self.login.duplicate(self.login.id)),
             ..self.clone()
         }
     }
@@ -80,7 +74,14 @@ impl Caller {
         self.address
     }
 
-    /// Returns the identifier of the credentials.
+    /// Returns the addresses whose clients must not use this caller's login, because ACLs name them. Each new connection
+    /// to a broker updates them.
+    #[must_use]
+    pub fn excluded_hosts(&self) -> Arc<AclHosts> {
+        self.login.kafka.excluded_hosts()
+    }
+
+    /// Returns the identifier of the login.
     #[must_use]
     pub fn login_id(&self) -> LoginId {
         self.login.id
@@ -155,9 +156,17 @@ impl Caller {
         self.login.state(create)
     }
 
-    /// Completes when the token has expired, or within a minute after the broker stops accepting the credentials.
+    /// Completes when the token has expired, or within a minute after the broker stops accepting the credentials or
+    /// an ACL first names the caller's address. The client must then authenticate again.
     pub async fn revoked(&self) {
-        Box::pin(self.login.revoked()).await;
+        let mut hosts = self.login.kafka.acl_hosts.subscribe();
+        let mut revoked = Box::pin(self.login.revoked());
+        while !self.excluded_hosts().contains(self.address) {
+            tokio::select! {
+                () = &mut revoked => return,
+                _ = hosts.changed() => {}
+            }
+        }
     }
 
     /// Records a change in the audit log. `details` must contain no secrets.

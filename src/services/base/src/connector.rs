@@ -1,9 +1,11 @@
 //! Creation of Kafka clients that reach the cluster even if the bootstrap servers are down.
 
-use std::sync::{Arc, Mutex};
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
-use tailwater_client::{Address, Client, Config, Error, Tokio};
+use tailwater_client::{AclHosts, Address, Client, Config, Error, SaslCredentials, Tokio};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::{ServiceError, lock};
@@ -14,6 +16,8 @@ const KNOWN_BROKERS_MAX: usize = 5;
 pub(crate) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum time by which that request delays a new client.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The address that stands for all clients whose own is in no ACL. No host has it (RFC 6666).
+const UNNAMED_HOST: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0));
 
 /// Some of the brokers in the last metadata response. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -58,24 +62,74 @@ impl KnownBrokers {
 pub(crate) struct Connector {
     pub(crate) config: Config,
     pub(crate) known: KnownBrokers,
+    /// The hosts in the user's ACLs at the latest connection of any clone. `None` before the first.
+    pub(crate) acl_hosts: watch::Sender<Option<Arc<AclHosts>>>,
 }
 
 impl Connector {
     pub(crate) fn new(config: Config) -> Self {
-        let known = KnownBrokers::default();
-        Self { config, known }
+        Self {
+            config,
+            known: KnownBrokers::default(),
+            acl_hosts: watch::Sender::new(None),
+        }
+    }
+
+    /// Returns a connector for all callers with these credentials, except for those that it [excludes](Self::excluded_hosts).
+    pub(crate) fn for_callers(&self, sasl: Option<SaslCredentials>) -> Self {
+        let mut config = self.config.clone();
+        (config.sasl, config.forwarded_for) = (sasl, Some(UNNAMED_HOST));
+        Self {
+            known: self.known.clone(),
+            ..Self::new(config)
+        }
+    }
+
+    /// Returns the addresses whose callers need a connector that names them. Such a connector excludes none.
+    pub(crate) fn excluded_hosts(&self) -> Arc<AclHosts> {
+        if self.config.forwarded_for != Some(UNNAMED_HOST) {
+            return Arc::default();
+        }
+        let known = self.acl_hosts.borrow().clone();
+        known.unwrap_or_else(|| Arc::new(AclHosts::Any))
+    }
+
+    /// Connects to the first of `bootstrap` that responds, and updates the hosts in the user's ACLs.
+    pub(crate) async fn connect_to(&self, bootstrap: Vec<Address>) -> Result<Client<Tokio>, Error> {
+        static WARNING: Once = Once::new();
+        let config = Config {
+            bootstrap,
+            ..self.config.clone()
+        };
+        let client = Box::pin(Client::connect(Tokio, config)).await?;
+        let hosts = client.acl_hosts();
+        if hosts.is_none() && self.config.forwarded_for.is_some() {
+            WARNING.call_once(|| {
+                tracing::warn!(
+                    "the broker applies ACLs to this host instead of the clients' addresses: \
+                     an ACL that denies a client's host has no effect here, and one that allows this host allows all"
+                );
+            });
+        }
+        self.acl_hosts.send_if_modified(|known| {
+            let hosts = hosts.or_else(|| known.clone()).unwrap_or_default();
+            known.replace(hosts) != *known
+        });
+        Ok(client)
+    }
+
+    /// Returns the bootstrap servers and the known brokers.
+    pub(crate) fn brokers(&self) -> Vec<Address> {
+        self.known.append_to(self.config.clone()).bootstrap
     }
 
     /// Connects to the first broker that responds. After a rejection, [`Self::connect`] asks the other brokers, in case the
     /// credentials are new, and so waits for the delay of each.
     pub(crate) async fn connect_unless_rejected(&self) -> Result<Client<Tokio>, ServiceError> {
         let mut connected = Err(ServiceError::Internal);
-        for address in self.known.append_to(self.config.clone()).bootstrap {
-            let config = Config {
-                bootstrap: vec![address],
-                ..self.config.clone()
-            };
-            connected = Box::pin(Client::connect(Tokio, config))
+        for address in self.brokers() {
+            connected = self
+                .connect_to(vec![address])
                 .await
                 .map_err(ServiceError::unverified);
             if !matches!(connected, Err(ServiceError::Unverified(_))) {
@@ -87,8 +141,7 @@ impl Connector {
 
     /// Connects to a bootstrap server or a known broker, and refreshes the known brokers if they are stale.
     pub(crate) async fn connect(&self) -> Result<Client<Tokio>, Error> {
-        let config = self.known.append_to(self.config.clone());
-        let mut client = Box::pin(Client::connect(Tokio, config)).await?;
+        let mut client = self.connect_to(self.brokers()).await?;
         if self.known.is_stale() {
             // After a failure the client is still usable, and the next one tries again.
             let described = timeout(DISCOVERY_TIMEOUT, Box::pin(client.describe(Some(&[]))));

@@ -1,16 +1,16 @@
 //! The configuration of a service, and the state that its requests share.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, header};
-use futures_util::future::{BoxFuture, select_ok};
+use futures_util::future::BoxFuture;
 use prometheus_client::registry::Metric;
-use tailwater_client::{Address, Config};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Instant, sleep, timeout};
+use tailwater_client::Config;
+use tokio::net::TcpListener;
+use tokio::time::{Instant, sleep};
 
 use crate::clients::{ClientTable, ConnectedClient};
 use crate::connector::{Connector, DISCOVERY_INTERVAL, KnownBrokers};
@@ -18,6 +18,7 @@ use crate::login::{Login, LoginId};
 use crate::logins::{ConnectionAuth, Logins};
 use crate::metrics::Metrics;
 use crate::pipeline::Pipeline;
+use crate::readiness::Readiness;
 use crate::server::Transport;
 use crate::socket::{Socket, SocketHandler};
 use crate::{
@@ -27,8 +28,6 @@ use crate::{
 
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(5);
 const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Time allowed for a readiness probe of the brokers, and for which its result is reused.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings that all services have.
 #[derive(Debug, Clone)]
@@ -97,9 +96,7 @@ pub struct ServiceContext {
     pub(crate) allowed_origins: Vec<String>,
     tls: Option<Arc<rustls::ServerConfig>>,
     trusted_proxies: TrustedProxies,
-    unready: Mutex<Option<String>>,
-    /// When the brokers were last probed, and whether one was reachable.
-    probe: tokio::sync::Mutex<Option<(Instant, bool)>>,
+    readiness: Readiness,
 }
 
 impl ServiceContext {
@@ -136,8 +133,7 @@ impl ServiceContext {
             allowed_origins: config.allowed_origins,
             tls: config.tls,
             trusted_proxies: config.trusted_proxies,
-            unready: Mutex::default(),
-            probe: tokio::sync::Mutex::default(),
+            readiness: Readiness::default(),
         }))
     }
 
@@ -229,25 +225,21 @@ impl ServiceContext {
 
     /// Makes `GET /ready` fail with this reason, which anyone can read, or clears the reason.
     pub fn set_unready(&self, reason: Option<String>) {
-        *lock(&self.unready) = reason;
+        *lock(&self.readiness.reported) = reason;
     }
 
-    /// Returns why the service is not ready.
+    /// Makes `GET /ready` also depend on `check`, whose error anyone can read. It runs at most once a second, after a
+    /// broker has responded, and is cancelled after three seconds.
+    pub fn set_readiness_check(
+        &self,
+        check: impl Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync + 'static,
+    ) {
+        *lock(&self.readiness.service_check) = Some(Arc::new(check));
+    }
+
+    /// Returns why the service is not ready. Calls within a second share one probe.
     pub async fn unready(&self) -> Option<String> {
-        if let Some(reason) = lock(&self.unready).clone() {
-            return Some(reason);
-        }
-        let mut probe = self.probe.lock().await;
-        let is_reachable = match *probe {
-            Some((at, is_reachable)) if at.elapsed() < PROBE_TIMEOUT => is_reachable,
-            _ => {
-                let config = self.known_brokers().append_to(self.kafka().clone());
-                let is_reachable = is_any_reachable(&config.bootstrap).await;
-                *probe = Some((Instant::now(), is_reachable));
-                is_reachable
-            }
-        };
-        (!is_reachable).then(|| "no broker is reachable".to_owned())
+        self.readiness.check(&self.logins).await.err()
     }
 
     /// Serves `router` until `shutdown` completes, and then lets requests finish for up to half a second.
@@ -347,10 +339,10 @@ impl ServiceContext {
         })
     }
 
-    /// Keeps the known brokers current while there are no requests.
+    /// Keeps the known brokers, and the hosts in the anonymous user's ACLs, current while there are no requests.
     async fn discover_brokers(&self) {
         loop {
-            let is_connected = self.logins.kafka.connect().await.is_ok();
+            let is_connected = self.logins.anonymous.kafka.connect().await.is_ok();
             sleep(if is_connected {
                 DISCOVERY_INTERVAL
             } else {
@@ -373,15 +365,4 @@ pub fn client_config(name: &str, kafka: Config) -> Config {
         sasl: None,
         ..kafka
     }
-}
-
-async fn is_any_reachable(brokers: &[Address]) -> bool {
-    let mut probes = Vec::new();
-    for broker in brokers {
-        probes.push(Box::pin(TcpStream::connect((
-            broker.host.clone(),
-            broker.port,
-        ))));
-    }
-    !probes.is_empty() && matches!(timeout(PROBE_TIMEOUT, select_ok(probes)).await, Ok(Ok(_)))
 }

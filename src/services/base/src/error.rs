@@ -18,11 +18,11 @@ pub enum ServiceError {
         "unknown host name: use an IP address, localhost, a bootstrap server's name or a name in --services-hosts"
     )]
     UnknownHost,
-    /// The request comes from a web page whose origin is not allowed.
+    /// The request comes from a web page whose origin the service with this name does not allow.
     #[error(
-        "cross-origin request rejected: the Origin header is not one of the service's allowed origins"
+        "cross-origin request rejected: add the page's origin to --{0}-origins, where that flag exists"
     )]
-    CrossOrigin,
+    CrossOrigin(&'static str),
     /// The request body exceeds this number of bytes.
     #[error("the request body exceeds the limit of {0} bytes")]
     BodyTooLarge(usize),
@@ -98,7 +98,7 @@ impl ServiceError {
         match self {
             Self::BodyMalformed => 40001,
             Self::Unauthenticated(_) => 40101,
-            Self::UnknownHost | Self::CrossOrigin => 40302,
+            Self::UnknownHost | Self::CrossOrigin(_) => 40302,
             Self::BodyTimedOut => 40801,
             Self::BodyTooLarge(_) => 41301,
             Self::Config(_) | Self::Internal => 50000,

@@ -58,6 +58,7 @@ mod pool;
 mod process;
 mod proxies;
 mod quota;
+mod readiness;
 mod server;
 mod sign_in_queue;
 mod socket;

@@ -29,7 +29,7 @@ const PRODUCER_IDLE_MAX: Duration = Duration::from_mins(5);
 
 pub(crate) const EXPIRED: ServiceError = ServiceError::Unauthenticated("the token has expired");
 
-/// A keyed hash of credentials. Two are equal if and only if the credentials are.
+/// A keyed hash of credentials, and of the client's address if an ACL names it. Callers with equal IDs have equal permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LoginId(pub(crate) [u8; 32]);
 
@@ -82,6 +82,18 @@ impl Login {
             is_revoked: watch::Sender::new(false),
             producer: tokio::sync::Mutex::default(),
             state: Mutex::default(),
+        }
+    }
+
+    /// Returns a login with the same credentials, and with clients and state of its own.
+    pub(crate) fn duplicate(&self, id: LoginId) -> Self {
+        let (name, kafka) = (self.name.clone(), self.kafka.clone());
+        Self {
+            principal: self.principal.clone(),
+            authorization: self.authorization.clone(),
+            expires_ms: self.expires_ms,
+            verified: Mutex::new(*lock(&self.verified)),
+            ..Self::new(id, name, kafka, self.verify_interval)
         }
     }
 

@@ -55,6 +55,12 @@ struct Table {
 }
 
 impl Table {
+    fn cached(&mut self, id: LoginId) -> Option<Arc<Login>> {
+        let (login, used) = self.logins.get_mut(&id)?;
+        *used = Instant::now();
+        login.check().is_ok().then(|| Arc::clone(login))
+    }
+
     /// Returns whether credentials that are not in the cache have thereby been tested as a guess at a password.
     fn has_other_password(&self, credentials: &Credentials) -> bool {
         let mut logins = self.logins.values();
@@ -103,7 +109,7 @@ pub(crate) struct Logins {
     pub(crate) failures: Counter,
     pub(crate) verify_interval: Duration,
     /// The login of all callers if the broker requires no authentication.
-    anonymous: Arc<Login>,
+    pub(crate) anonymous: Arc<Login>,
     key: hmac::Key,
     table: Mutex<Table>,
     limiter: SignInAttempts,
@@ -120,7 +126,7 @@ impl Logins {
         let anonymous = Login::new(
             LoginId([0; 32]),
             ANONYMOUS.to_owned(),
-            kafka.clone(),
+            kafka.for_callers(None),
             VERIFY_INTERVAL,
         );
         Self {
@@ -147,18 +153,18 @@ impl Logins {
         connection: &ConnectionAuth,
     ) -> Result<Arc<Login>, ServiceError> {
         if self.mechanisms.is_empty() {
-            return Ok(Arc::clone(&self.anonymous));
+            return self.at_address(Arc::clone(&self.anonymous), address);
         }
         // A request without credentials is not a failure: many clients wait for the challenge.
         let authorization = credentials::authorization(headers)?;
         let malformed = |error: &ServiceError| self.record_failure("", address, "", error);
         let (scheme, encoded) = credentials::split(&authorization).inspect_err(malformed)?;
         let (id, source) = (
-            self.id_of(scheme, encoded),
+            self.id_of(&[&[scheme as u8], encoded.as_bytes()]),
             SignInSource::new(address, headers),
         );
         let parse = || Credentials::parse(scheme, encoded, &self.mechanisms).inspect_err(malformed);
-        let cached = self.cached(id);
+        let cached = lock(&self.table).cached(id);
         // The limit also applies to cached passwords, because the cache could otherwise be used to test guesses. A
         // connection that has already presented the password keeps working.
         let is_exempt = cached.is_some()
@@ -191,22 +197,32 @@ impl Logins {
             }
         };
         *lock(&connection.last) = Some((source, id));
+        self.at_address(login, address)
+    }
+
+    /// Returns `shared`, or a login for `address` alone if an ACL names it. One for every address would share no fetches.
+    fn at_address(&self, shared: Arc<Login>, address: IpAddr) -> Result<Arc<Login>, ServiceError> {
+        if !shared.kafka.excluded_hosts().contains(address) {
+            return Ok(shared);
+        }
+        // The first byte is that of no scheme.
+        let id = self.id_of(&[&[u8::MAX], &shared.id.0, address.to_string().as_bytes()]);
+        let mut table = lock(&self.table);
+        if let Some(login) = table.cached(id) {
+            return Ok(login);
+        }
+        let mut login = shared.duplicate(id);
+        login.kafka.config.forwarded_for = Some(address);
+        let login = Arc::new(login);
+        table.insert(&login)?;
         Ok(login)
     }
 
-    fn id_of(&self, scheme: Scheme, encoded: &str) -> LoginId {
+    fn id_of(&self, parts: &[&[u8]]) -> LoginId {
         let mut context = hmac::Context::with_key(&self.key);
-        context.update(&[scheme as u8]);
-        context.update(encoded.as_bytes());
+        parts.iter().for_each(|part| context.update(part));
         let tag = context.sign();
         LoginId(tag.as_ref().try_into().expect("SHA-256 has 32 bytes"))
-    }
-
-    fn cached(&self, id: LoginId) -> Option<Arc<Login>> {
-        let (now, mut table) = (Instant::now(), lock(&self.table));
-        let (login, used) = table.logins.get_mut(&id)?;
-        *used = now;
-        login.check().is_ok().then(|| Arc::clone(login))
     }
 
     /// Returns the running attempt with these credentials, or starts one. It outlives its requests, so that a client
@@ -304,8 +320,7 @@ impl Logins {
         };
         for (mechanism, sasl) in candidates {
             let is_token = matches!(sasl, SaslCredentials::Scram { by_token: true, .. });
-            let mut kafka = self.kafka.clone();
-            kafka.config.sasl = Some(sasl);
+            let kafka = self.kafka.for_callers(Some(sasl));
             let connected = match queued.is_likely_guess() {
                 true => kafka.connect_unless_rejected().await,
                 false => kafka.connect().await.map_err(ServiceError::unverified),

@@ -58,6 +58,7 @@ impl HostCheck {
 pub(crate) fn cross_origin(
     headers: &HeaderMap,
     allowed: &[String],
+    service: &'static str,
 ) -> Result<Option<HeaderValue>, ServiceError> {
     let Some(value) = headers.get(header::ORIGIN) else {
         return Ok(None);
@@ -71,7 +72,7 @@ pub(crate) fn cross_origin(
     }
     match is_same_origin(origin, header_text(headers, header::HOST)) {
         true => Ok(None),
-        false => Err(ServiceError::CrossOrigin),
+        false => Err(ServiceError::CrossOrigin(service)),
     }
 }
 

@@ -98,7 +98,8 @@ impl Pipeline {
         {
             return Err(ServiceError::UnknownHost);
         }
-        origin::cross_origin(headers, &self.context.allowed_origins)
+        let service = self.context.logins.service;
+        origin::cross_origin(headers, &self.context.allowed_origins, service)
     }
 
     fn is_public(&self, parts: &Parts) -> bool {

@@ -89,6 +89,11 @@ impl Routes {
                 .ok_or_else(|| {
                     format!("`{route}` is not FILTER=TOPIC, such as sensors/#=sensors")
                 })?;
+            if filter.contains('*') {
+                return Err(format!(
+                    "`*` in `{route}` is not a wildcard: use + for one level between slashes, or # for all further levels, such as news/#=news"
+                ));
+            }
             if topic.starts_with('_') {
                 return Err(format!("`{route}` names an internal topic"));
             }
@@ -220,7 +225,17 @@ mod tests {
 
     #[test]
     fn rejects_invalid_and_hidden_routes() {
-        for text in ["", "a", "a#=b", "#/a=b", "a=b c", "#=_schemas", "#=a,b/#=b"] {
+        for text in [
+            "",
+            "a",
+            "a#=b",
+            "*=b",
+            "a.*=b",
+            "#/a=b",
+            "a=b c",
+            "#=_schemas",
+            "#=a,b/#=b",
+        ] {
             assert!(Routes::parse(text).is_err(), "{text}");
         }
     }

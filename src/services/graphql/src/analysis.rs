@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use juniper::parser::{Lexer, Token};
+use juniper::parser::{Lexer, ScalarToken, StringLiteral, Token};
 use juniper::{
     DefaultScalarValue, Definition, InputValue, OperationType, ScalarValue as _, Selection,
     Variables,
@@ -59,11 +59,36 @@ pub(crate) fn check_tokens(source: &str) -> Result<(), ApiError> {
             Token::CurlyOpen | Token::BracketOpen => depth += 1,
             Token::CurlyClose | Token::BracketClose => depth = depth.saturating_sub(1),
             Token::Name(name) => check_limit(name.len(), NAME_BYTES_MAX, "bytes in a name")?,
+            Token::Scalar(ScalarToken::String(StringLiteral::Block(it))) => check_block_string(it)?,
             _ => {}
         }
         check_limit(depth, DEPTH_MAX, "levels of nesting")?;
     }
     Ok(())
+}
+
+/// Rejects a block string whose value juniper gets wrong (GraphQL, October 2021, section 2.9.4).
+///
+/// It takes all Unicode white space for indentation, and removes it or panics inside a character. In text without
+/// indentation it keeps carriage returns and the blank lines at both ends.
+fn check_block_string(literal: &str) -> Result<(), ApiError> {
+    let has_plain_indent =
+        |line: &str| line.trim_start().len() == line.trim_start_matches([' ', '\t']).len();
+    let is_normalized = |value: &str| {
+        let mut ends = value.split('\n').take(1).chain(value.rsplit('\n').take(1));
+        value.is_empty() || !value.contains('\r') && ends.all(|it| !it.trim().is_empty())
+    };
+    let text = literal.trim_start_matches('"');
+    if text.lines().all(has_plain_indent)
+        && StringLiteral::Block(literal)
+            .parse()
+            .is_ok_and(|it| is_normalized(&it))
+    {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(
+        "unsupported block string: indent each line with spaces, or use a quoted string or a variable",
+    ))
 }
 
 /// What a document costs apart from the data that it reads.
@@ -73,6 +98,8 @@ pub(crate) struct Cost {
     pub(crate) repeats: usize,
     /// The memory for copies of arguments, and for introspection.
     pub(crate) bytes: usize,
+    /// Whether the client can tell that a record's contents were left out.
+    pub(crate) selects_omitted: bool,
 }
 
 /// Measures all operations of a document, which need not be valid.
@@ -111,6 +138,7 @@ pub(crate) fn measure<'a>(
         walk.visit(&operation.selection_set, Place::default())?;
     }
     Ok(Cost {
+        selects_omitted: walk.paths.keys().any(|(_, name)| *name == "omitted"),
         repeats: walk.paths.values().map(|it| it.repeats).max().unwrap_or(1),
         bytes: walk.argument_bytes + walk.introspected_values * INTROSPECTED_VALUE_BYTES,
     })

@@ -10,7 +10,7 @@ use tailwater_feed::api::error::ApiError;
 use tailwater_service::{Caller, MemoryReservation, lock, reserve_memory};
 use tokio::sync::{OnceCell, Semaphore};
 
-use crate::analysis::count_json_values;
+use crate::analysis::{Cost, count_json_values};
 use crate::error::too_large;
 use crate::gateway::Session;
 
@@ -26,8 +26,7 @@ type Loaded = Result<Arc<dyn Any + Send + Sync>, ApiError>;
 /// The context of an operation's resolvers.
 pub(crate) struct Context {
     pub(crate) session: Arc<Session>,
-    /// See [`crate::analysis::Cost::repeats`].
-    repeats: usize,
+    pub(crate) cost: Cost,
     spent: Mutex<Spent>,
     concurrent_calls: Semaphore,
     loaded: Mutex<HashMap<String, Arc<OnceCell<Loaded>>>>,
@@ -45,10 +44,10 @@ struct Spent {
 impl juniper::Context for Context {}
 
 impl Context {
-    pub(crate) fn new(session: Arc<Session>, repeats: usize) -> Self {
+    pub(crate) fn new(session: Arc<Session>, cost: Cost) -> Self {
         Self {
             session,
-            repeats,
+            cost,
             spent: Mutex::default(),
             concurrent_calls: Semaphore::new(CONCURRENT_CALLS_MAX),
             loaded: Mutex::default(),
@@ -81,7 +80,7 @@ impl Context {
 
     /// Counts data that a resolver returns, as often as the operation may select it.
     pub(crate) fn spend_on_output(&self, values: usize, text_bytes: usize) -> Result<(), ApiError> {
-        self.spend(0, (values * VALUE_BYTES + text_bytes) * self.repeats)
+        self.spend(0, (values * VALUE_BYTES + text_bytes) * self.cost.repeats)
     }
 
     /// Like [`Context::spend_on_output`], for data that has the shape of its JSON.

@@ -35,6 +35,11 @@ struct Params<V> {
 
 /// Returns the body of the equivalent POST request.
 fn to_body(uri: &Uri) -> Result<Vec<u8>, ApiError> {
+    if uri.query().is_none_or(str::is_empty) {
+        return Err(ApiError::bad_request(
+            "no query: POST a JSON object with the field `query`, or try GET /graphql?query={topics{name}}",
+        ));
+    }
     let Query(Params::<String> {
         query,
         operation_name,

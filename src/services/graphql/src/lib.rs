@@ -56,6 +56,10 @@ impl Service for GraphqlService {
         Some(("http", "https"))
     }
 
+    fn url_path(&self) -> &'static str {
+        "/graphql"
+    }
+
     fn run(&self, context: RunContext) -> BoxFuture<io::Result<()>> {
         Box::pin(serve(context))
     }

@@ -115,8 +115,8 @@ pub(crate) struct Operation<'a> {
 impl<'a> Operation<'a> {
     pub(crate) fn new(session: &Arc<Session>, request: &'a Request) -> Result<Self, RequestError> {
         let (validated, cost) = request.validate()?;
-        let context = Context::new(Arc::clone(session), cost.repeats);
-        context.spend(0, cost.bytes)?;
+        let context = Context::new(Arc::clone(session), cost);
+        context.spend(0, context.cost.bytes)?;
         Ok(Self {
             validated,
             variables: &request.variables,
@@ -185,22 +185,88 @@ pub fn fuzz(input: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use axum::http::HeaderMap;
+    use futures_util::FutureExt as _;
     use proptest::prelude::*;
+    use proptest::sample::select;
+    use serde_json::json;
+    use tailwater_client::Config;
+    use tailwater_service::{ServiceConfig, ServiceContext};
 
     use super::*;
+    use crate::gateway::Gateway;
 
-    const VALID: &str = r#"query Q ( $v : Boolean = true ) { records ( topic : "t" offset : 1 ) { ... F } } fragment F on RecordPage { a : records @skip ( if : $v ) { ... { offset } } }"#;
+    const VALID: [&str; 4] = [
+        r#"query Q ( $v : Boolean = true ) { records ( topic : "t" offset : 1 ) { ... F } } fragment F on RecordPage { a : records @skip ( if : $v ) { ... { offset } } }"#,
+        r#"query ( $v : String = "t" ) { ... on Query { __type ( name : $v ) { name fields ( includeDeprecated : true ) { __typename } } } ... F } fragment F on Query { __schema @include ( if : true ) { queryType { kind } } }"#,
+        r#"mutation ( $v : [ RecordInput ! ] = [ { key : null timestamp : 1 value : { text : "t" } } ] ) { ... on Mutation { produce ( topic : "t" records : $v ) { offset } } }"#,
+        r#"subscription ( $v : Long = 1 ) { records ( topic : "t" timestamp : $v ) { position } }"#,
+    ];
+    const NOISE: &str =
+        r#""?[\\u{}"d8é\[\]!.0-9e-]{0,12}"?|"{3}(\n[ \u{a0}\u{3000}]{0,2}[a\\"\r]{0,2}){0,3}"{3}|"#;
 
-    proptest! {
-        #[test]
-        fn damaged_documents_do_not_panic(damage: Vec<(usize, usize)>, noise in r#""?[\\u{}"d8é\[\]!.0-9e-]{0,12}"?"#) {
-            prop_assert!(fuzz(VALID.as_bytes()));
-            let mut words = Vec::from_iter(VALID.split(' '));
-            for (to, from) in damage.into_iter().take(4) {
-                let count = words.len();
-                words[to % count] = words.get(from % (2 * count)).copied().unwrap_or(&noise);
-                fuzz(words.join(" ").as_bytes());
-            }
+    /// Returns a session of a gateway that has no brokers.
+    fn session() -> Arc<Session> {
+        let config = ServiceConfig {
+            kafka: Config::new(Vec::new()),
+            sasl_mechanisms: Vec::new(),
+            tls: None,
+            host_names: Vec::new(),
+            trusted_proxies: Default::default(),
+            allowed_origins: Vec::new(),
+            audit: Default::default(),
+            is_gateway: true,
+        };
+        let service = ServiceContext::new("test", config, ([127, 0, 0, 1], 0).into()).unwrap();
+        let caller = service.own_caller(service.kafka());
+        Session::new(
+            Arc::new(Gateway::new(service, None)),
+            caller,
+            &HeaderMap::new(),
+            "",
+        )
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn panic_fails_only_its_operation_and_returns_its_thread() {
+        let session = session();
+        for _ in 0..100 {
+            let result = session.run::<()>(Box::pin(async { panic!("a bug") })).await;
+            assert_eq!(result.err().and_then(|it| it.status).unwrap(), 500);
         }
+        assert!(session.run(Box::pin(async { Ok(()) })).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn damaged_documents_do_not_panic() {
+        assert!(VALID.iter().all(|it| fuzz(it.as_bytes())));
+        let (session, vocabulary) = (
+            session(),
+            Vec::from_iter(VALID.iter().flat_map(|it| it.split(' '))),
+        );
+        let word = prop_oneof![select(vocabulary).prop_map(str::to_owned), NOISE];
+        let damage = prop::collection::vec((any::<usize>(), word), 4);
+        let values = [
+            json!(null),
+            json!(true),
+            json!("Query"),
+            json!(1e300),
+            json!([{"value": {}}]),
+        ];
+        let variables = select(values.map(|it| json!({"v": it})).to_vec());
+        proptest!(|(valid in select(VALID.to_vec()), damage in damage, variables in prop::option::of(variables))| {
+            let mut words = Vec::from_iter(valid.split(' '));
+            for (index, word) in &damage {
+                let count = words.len();
+                words[index % count] = word;
+                let json = to_json(&json!({"query": words.join(" "), "variables": variables}));
+                let request = Request::parse(&json).unwrap();
+                match Operation::new(&session, &request) {
+                    Ok(it) if it.kind() == OperationType::Subscription => drop(it.subscribe().now_or_never()),
+                    Ok(it) => drop(it.execute().now_or_never()),
+                    Err(_) => {}
+                }
+            }
+        });
     }
 }

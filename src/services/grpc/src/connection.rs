@@ -23,6 +23,7 @@ use tonic::{Code, Status};
 
 use crate::framing::{MessageReader, respond, unary};
 use crate::gateway::{Gateway, Method};
+use crate::input_gate::{InputGate, WaitingCall};
 use crate::status::{reserve, to_status, too_many};
 use crate::{consume, health, produce, reflection, topics};
 
@@ -52,9 +53,11 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
         calls: Mutex::default(),
         client: Mutex::default(),
     });
+    let gate = Arc::new(InputGate::default());
+    let (stream, calls) = (Arc::clone(&gate).wrap(socket.stream), Arc::clone(&gate));
     let service = service_fn(move |request: Request<Incoming>| {
         Arc::clone(&connection)
-            .handle(request.map(Body::new))
+            .handle(request.map(Body::new), calls.add_call())
             .map(Ok::<_, Infallible>)
             .boxed()
     });
@@ -70,14 +73,20 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
             .max_header_list_size(METADATA_BYTES_MAX)
             .keep_alive_interval(PING_INTERVAL)
             .auto_date_header(false)
-            .serve_connection(TokioIo::new(socket.stream), service),
+            .serve_connection(TokioIo::new(stream), service),
     );
-    let ended = tokio::select! {
-        ended = &mut served => ended,
-        () = gateway.streams.stopped() => {
-            served.as_mut().graceful_shutdown();
-            served.await
+    let until_shutdown = async {
+        tokio::select! {
+            ended = &mut served => ended,
+            () = gateway.streams.stopped() => {
+                served.as_mut().graceful_shutdown();
+                served.await
+            }
         }
+    };
+    let ended = tokio::select! {
+        ended = until_shutdown => ended,
+        never = gate.run() => match never {},
     };
     if let Err(error) = ended {
         tracing::debug!(%error, "gRPC connection failed");
@@ -96,7 +105,7 @@ struct Connection {
 }
 
 impl Connection {
-    async fn handle(self: Arc<Self>, request: Request) -> Response {
+    async fn handle(self: Arc<Self>, request: Request, waiting: WaitingCall) -> Response {
         let content_type = header_text(request.headers(), header::CONTENT_TYPE);
         if request.method() != "POST"
             || !matches!(content_type, "application/grpc" | "application/grpc+proto")
@@ -113,7 +122,7 @@ impl Connection {
                 gateway.count_call(method, Code::from_bytes(code.as_bytes()));
             }
         };
-        let mut response = Box::pin(self.admit(method, request))
+        let mut response = Box::pin(self.admit(method, request, waiting))
             .await
             .unwrap_or_else(Status::into_http);
         let encodings = header::HeaderValue::from_static("identity,gzip");
@@ -135,6 +144,7 @@ impl Connection {
         self: Arc<Self>,
         method: Method,
         mut request: Request,
+        waiting: WaitingCall,
     ) -> Result<Response, Status> {
         let (gateway, context) = (&self.gateway, &self.gateway.context);
         let address = context
@@ -145,15 +155,17 @@ impl Connection {
             .try_acquire(limit_key(address));
         let permit = permit.filter(|it| it.units_of_key() == 1 || !is_memory_short());
         let permit = permit.ok_or_else(|| too_many("unauthenticated calls"))?;
-        match method {
-            Method::Check => return health::check(gateway, request).await,
-            Method::Watch => return health::watch(Arc::clone(gateway), address, request).await,
-            _ => {}
+        if let Method::Check | Method::Watch = method {
+            drop(waiting);
+            return match method {
+                Method::Check => health::check(gateway, request).await,
+                _ => health::watch(Arc::clone(gateway), address, request).await,
+            };
         }
         let caller = context.authenticate_headers(request.headers(), address, &self.auth);
         let caller = Box::pin(caller).await.map_err(to_status)?;
         let call = Arc::new(self.start_call(method, caller, request.headers())?);
-        drop(permit);
+        drop((permit, waiting));
         let response = Box::pin(route(&call, method, request)).await?;
         Ok(response.map(|body| {
             Body::new(body.map_frame(move |frame| {

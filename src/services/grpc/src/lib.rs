@@ -14,6 +14,7 @@ mod consume;
 mod framing;
 mod gateway;
 mod health;
+mod input_gate;
 mod keys;
 mod messages;
 mod produce;

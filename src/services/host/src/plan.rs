@@ -172,18 +172,18 @@ impl ServicesPlan {
         } else {
             plain
         };
-        let mut listeners = vec![(name, name, scheme)];
+        let mut listeners = vec![(name, name, scheme, service.url_path())];
         for extra in service.extra_listeners() {
             if !matches!(settings.value(extra.key), Some(("none", _))) {
                 endpoint(extra.key, key_prefix(service), settings, security)?;
-                listeners.push((extra.key, extra.label, extra.scheme));
+                listeners.push((extra.key, extra.label, extra.scheme, ""));
             }
         }
-        for (key, label, scheme) in listeners {
+        for (key, label, scheme, path) in listeners {
             let listener = bind(key, settings, context.is_playground)?;
             let address = listener.local_addr().map_err(to_message)?;
             self.urls
-                .push((label.to_owned(), format!("{scheme}://{address}")));
+                .push((label.to_owned(), format!("{scheme}://{address}{path}")));
             self.handoff.listeners.insert(key.to_owned(), listener);
         }
         if service.needs_own_url() {

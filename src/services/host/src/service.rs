@@ -43,6 +43,11 @@ pub trait Service: Sync {
         None
     }
 
+    /// Returns the path of the URL in the startup banner.
+    fn url_path(&self) -> &'static str {
+        ""
+    }
+
     /// Returns whether the service writes to the services' audit log.
     fn is_audited(&self) -> bool {
         true

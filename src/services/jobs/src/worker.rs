@@ -1,6 +1,7 @@
 //! The way in which the worker process of a query or a job logs in as its user.
 
 use std::io;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use tailwater_client::{Config, SaslCredentials};
@@ -29,6 +30,7 @@ pub struct WorkerLogin {
     pub settings: String,
     brokers: Vec<String>,
     credentials: Option<Credentials>,
+    forwarded_for: Option<IpAddr>,
 }
 
 impl WorkerLogin {
@@ -39,6 +41,7 @@ impl WorkerLogin {
             settings: command.settings.clone(),
             brokers: kafka.bootstrap.iter().map(ToString::to_string).collect(),
             credentials: kafka.sasl.map(Into::into),
+            forwarded_for: kafka.forwarded_for,
         }
     }
 
@@ -59,6 +62,7 @@ impl WorkerLogin {
             Config {
                 bootstrap: brokers.map_err(io::Error::other)?,
                 sasl,
+                forwarded_for: self.forwarded_for,
                 ..client_config("analytics", kafka.clone())
             },
             registry,

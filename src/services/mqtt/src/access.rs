@@ -4,10 +4,10 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tailwater_client::Record;
+use tailwater_client::{AclHosts, Record};
 use tailwater_security::Operation;
 use tailwater_service::{Budget, Caller, LoginId, ServiceError, lock};
 use tokio::sync::watch;
@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
 use crate::session::{Filter, Session};
+use crate::user_limits::{RateClock, UserLimits};
 
 /// The time between two checks of the same credentials is the longer of these, which limits the load on the broker.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(5);
@@ -34,10 +35,9 @@ const REVOKED: MqttError = MqttError::NotAuthorized("the credentials are no long
 struct Grants {
     readable: Vec<Arc<str>>,
     writable: Vec<Arc<str>>,
+    /// The addresses at which these do not hold. A device there gets its own when it connects again.
+    excluded_hosts: Arc<AclHosts>,
 }
-
-/// The time until which a rate is used up.
-type RateClock = Arc<Mutex<Instant>>;
 
 /// The permissions of one set of credentials.
 struct Access {
@@ -45,14 +45,14 @@ struct Access {
     grants: watch::Sender<Option<Result<Grants>>>,
     /// The permitted share groups. One is dropped when no subscription refers to it.
     groups: Mutex<HashSet<Arc<str>>>,
-    clock: RateClock,
+    limits: Arc<UserLimits>,
 }
 
 /// The permissions of all connected devices.
 pub(crate) struct AccessTable {
     environment: Arc<Environment>,
     by_login: Mutex<HashMap<LoginId, Arc<Access>>>,
-    clocks_by_principal: Mutex<HashMap<String, RateClock>>,
+    limits_by_principal: Mutex<HashMap<String, Arc<UserLimits>>>,
     checks: Budget,
 }
 
@@ -61,7 +61,7 @@ impl AccessTable {
         Arc::new(Self {
             environment: Arc::clone(environment),
             by_login: Mutex::default(),
-            clocks_by_principal: Mutex::default(),
+            limits_by_principal: Mutex::default(),
             checks: Budget::new(CONCURRENT_CHECKS_MAX),
         })
     }
@@ -96,10 +96,7 @@ impl AccessTable {
         }
         let device = Device {
             prefix: self.environment.config.prefixes.of(caller.owner())?,
-            clock: match context.requires_credentials() {
-                true => Arc::clone(&access.clock),
-                false => Arc::new(Instant::now().into()),
-            },
+            own_clock: (!context.requires_credentials()).then(Mutex::default),
             caller,
             grants,
             access,
@@ -111,14 +108,12 @@ impl AccessTable {
 
     fn join(self: &Arc<Self>, caller: &Caller) -> Arc<Access> {
         let start = || {
-            let mut clocks = lock(&self.clocks_by_principal);
-            let clock = clocks
-                .entry(caller.principal())
-                .or_insert_with(|| Arc::new(Instant::now().into()));
+            let mut users = lock(&self.limits_by_principal);
+            let limits = users.entry(caller.principal()).or_default();
             let access = Arc::new(Access {
                 grants: watch::Sender::new(None),
                 groups: Mutex::default(),
-                clock: Arc::clone(clock),
+                limits: Arc::clone(limits),
             });
             tokio::spawn(Arc::clone(self).keep_current(Arc::clone(&access), caller.clone()));
             access
@@ -157,18 +152,20 @@ impl AccessTable {
             let logins = lock(&self.by_login).len() as u32;
             sleep(CHECK_INTERVAL_MIN.max(CHECK_INTERVAL_PER_LOGIN * logins)).await;
             let mut by_login = lock(&self.by_login);
-            if Arc::strong_count(&access) == 2 && *lock(&access.clock) <= Instant::now() {
+            if Arc::strong_count(&access) == 2
+                && lock(&access.limits.clock).used_until <= Instant::now()
+            {
                 by_login.remove(&caller.login_id());
                 break;
             }
         }
         drop(access);
-        let (mut clocks, principal) = (lock(&self.clocks_by_principal), caller.principal());
-        if clocks
+        let (mut limits, principal) = (lock(&self.limits_by_principal), caller.principal());
+        if limits
             .get(&principal)
             .is_some_and(|it| Arc::strong_count(it) == 1)
         {
-            clocks.remove(&principal);
+            limits.remove(&principal);
         }
     }
 
@@ -176,6 +173,7 @@ impl AccessTable {
         let _turn = self.checks.acquire(&caller.principal(), 1).await;
         let mut client = caller.connect().await?;
         let (topics, mut grants) = (self.environment.routes.topics(), Grants::default());
+        grants.excluded_hosts = caller.excluded_hosts();
         let names = Vec::from_iter(topics.iter().map(|it| &**it));
         let operations = client.topic_operations(&names).await?;
         for topic in &topics {
@@ -203,13 +201,22 @@ impl AccessTable {
 pub(crate) struct Device {
     pub(crate) caller: Caller,
     prefix: String,
-    clock: RateClock,
+    /// Without authentication, each connection has its own rate.
+    own_clock: Option<Mutex<RateClock>>,
     grants: watch::Receiver<Option<Result<Grants>>>,
     access: Arc<Access>,
     table: Arc<AccessTable>,
 }
 
 impl Device {
+    pub(crate) fn limits(&self) -> &Arc<UserLimits> {
+        &self.access.limits
+    }
+
+    fn clock(&self) -> MutexGuard<'_, RateClock> {
+        lock(self.own_clock.as_ref().unwrap_or(&self.limits().clock))
+    }
+
     /// Counts a packet against the rate limit, and returns until when the next must wait.
     pub(crate) fn charge(&self, bytes: usize, now: Instant) -> Option<Instant> {
         let environment = &self.table.environment;
@@ -224,9 +231,22 @@ impl Device {
         self.charge(bytes, Instant::now())
     }
 
+    /// Charges for messages that the broker has rejected. Beyond the burst, that pauses all writes of the user at once.
+    pub(crate) fn charge_rejections(&self, cost: Duration, now: Instant) {
+        let until = self.charge_time(cost, now);
+        self.clock().writes_paused_until = until;
+    }
+
+    /// Returns the end of the pause from [`Self::charge_rejections`], unless it has passed.
+    pub(crate) fn writes_paused_until(&self) -> Option<Instant> {
+        self.clock()
+            .writes_paused_until
+            .filter(|it| *it > Instant::now())
+    }
+
     /// Like [`Self::charge`], but uses up the whole rate for the time `cost`.
-    pub(crate) fn charge_time(&self, cost: Duration, now: Instant) -> Option<Instant> {
-        let mut used_until = lock(&self.clock);
+    fn charge_time(&self, cost: Duration, now: Instant) -> Option<Instant> {
+        let used_until = &mut self.clock().used_until;
         *used_until = now.max(*used_until) + cost;
         (*used_until > now + BURST).then(|| {
             self.table.environment.metrics.throttled_packets.inc();
@@ -242,13 +262,16 @@ impl Device {
 
     fn with_grants<T>(&self, read: impl FnOnce(&Grants) -> T) -> Result<T> {
         match &*self.grants.borrow() {
+            Some(Ok(grants)) if grants.excluded_hosts.contains(self.caller.address()) => Err(
+                MqttError::NotAuthorized("the ACLs for this address have changed; connect again"),
+            ),
             Some(Ok(grants)) => Ok(read(grants)),
             Some(Err(error @ MqttError::Unavailable(_))) => Err(error.clone()),
             _ => Err(REVOKED),
         }
     }
 
-    /// Fails if the device may use no route. It could otherwise occupy client IDs and store sessions.
+    /// Fails if the device may use no route. It could otherwise store sessions.
     fn authorize_connect(&self) -> Result<()> {
         if self.with_grants(|it| !it.readable.is_empty() || !it.writable.is_empty())? {
             return Ok(());

@@ -11,6 +11,7 @@
 //! transaction of the instance that holds its claim, and a claim is taken away only after that instance is fenced.
 
 mod access;
+mod admin;
 mod codec;
 mod config;
 mod connection;
@@ -23,10 +24,12 @@ mod keys;
 mod mailbox;
 mod message;
 mod metrics;
+mod readiness;
 mod service;
 mod session;
 mod store;
 mod transport;
+mod user_limits;
 mod write;
 
 pub use codec::{FUZZ_SEEDS, fuzz_decoder};

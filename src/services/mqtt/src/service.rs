@@ -14,6 +14,7 @@ use tailwater_service::{
 use tailwater_service_host::{BoxFuture, RunContext, Service, ValidationContext};
 use tailwater_settings::Key;
 
+use crate::admin::{delete_session, list_sessions};
 use crate::codec::PACKET_BYTES_MAX;
 use crate::config::MqttConfig;
 use crate::connection;
@@ -74,9 +75,11 @@ impl Service for MqttService {
             let config = serde_json::from_value(run.settings)?;
             let gateway =
                 Gateway::new(&context, config, &run.identity).map_err(io::Error::other)?;
+            crate::readiness::register(&gateway);
             let router = Router::new()
                 .route("/", get(upgrade))
-                .route("/mqtt", get(upgrade));
+                .route("/mqtt", get(upgrade))
+                .route("/sessions", get(list_sessions).delete(delete_session));
             let router = router.with_state(Arc::clone(&gateway));
             let supervised = Box::pin(Arc::clone(&gateway).supervise(run.shutdown));
             let handler = move |socket: Socket| {

@@ -1,9 +1,11 @@
 //! Limits, Host and Origin checks, panics, readiness and shutdown.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::StatusCode;
+use futures_util::future::{FutureExt as _, join_all};
 use hyper_util::rt::TokioIo;
 use tokio::sync::mpsc;
 
@@ -204,6 +206,22 @@ async fn ready_needs_a_broker_and_no_reason() {
     assert_eq!(service.status("GET /ready", "").await, 200);
     service.context.set_unready(Some("loading".to_owned()));
     assert_eq!(service.status("GET /ready", "").await, 503);
+}
+
+#[tokio::test]
+async fn abandoned_readiness_requests_share_one_probe() {
+    let context = Setup::new(vec![Broker::start().await.1], &["PLAIN"]).context;
+    let probes = Arc::new(AtomicUsize::new(0));
+    context.set_readiness_check(move || {
+        let earlier = probes.fetch_add(1, Ordering::Relaxed);
+        Box::pin(async move { Err(format!("{earlier} earlier probes")) })
+    });
+    for _ in 0..100 {
+        assert!(context.unready().now_or_never().is_none());
+    }
+    for reason in join_all((0..100).map(|_| context.unready())).await {
+        assert_eq!(reason.unwrap(), "0 earlier probes");
+    }
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use juniper::{DefaultScalarValue, GraphQLObject, graphql_object};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use tailwater_feed::api::error::{ApiError, UNAVAILABLE};
+use tailwater_feed::api::error::{ApiError, TOO_LARGE, UNAVAILABLE};
 use tailwater_feed::api::read::{self, ReadRange};
 use tailwater_feed::api::render::{Encoding, RenderedRecord};
 use tailwater_feed::{Event, Start};
@@ -48,10 +48,8 @@ async fn render(
         .try_acquire(session.principal.clone());
     let _permit = permit.ok_or_else(|| ApiError::limit("reads in progress"))?;
     let fetched = read::read(&session.caller, &topic, &range).await?;
-    let page = session
-        .renderer(decodes)
-        .render(fetched.partition, fetched.records, fetched.next_offset)
-        .await?;
+    let end_offset = fetched.end_offset;
+    let page = session.renderer(decodes).render(fetched).await?;
     session.client.count_out(page.records.len() as u64);
     let records = page
         .records
@@ -60,7 +58,7 @@ async fn render(
     Ok(RenderedPage {
         records: records.collect(),
         next_offset: page.next_offset,
-        end_offset: fetched.end_offset,
+        end_offset,
     })
 }
 
@@ -155,6 +153,22 @@ impl Record {
         context.spend_on_output(RECORD_VALUES, COPIES * rendered.len())?;
         Ok(Self(parse(rendered)))
     }
+
+    /// Fails if the contents are left out, and the client would take them for nulls.
+    fn contents(&self, context: &Context) -> Resolved<&RenderedRecord> {
+        if self.omitted() && !context.cost.selects_omitted {
+            let RenderedRecord {
+                partition, offset, ..
+            } = &self.0;
+            return Err(ResolverError(ApiError::new(
+                TOO_LARGE,
+                format!(
+                    "the record at offset {offset} of partition {partition} is too large: select `omitted` to get it without its contents"
+                ),
+            )));
+        }
+        Ok(&self.0)
+    }
 }
 
 /// A record.
@@ -173,26 +187,32 @@ impl Record {
         Long(self.0.timestamp)
     }
 
-    fn key(&self) -> Option<Payload> {
-        Payload::new(&self.0.key, self.0.key_encoding, self.0.key_schema_id)
+    fn key(&self, context: &Context) -> Resolved<Option<Payload>> {
+        let it = self.contents(context)?;
+        Ok(Payload::new(&it.key, it.key_encoding, it.key_schema_id))
     }
 
     /// Null for a tombstone.
-    fn value(&self) -> Option<Payload> {
-        Payload::new(&self.0.value, self.0.value_encoding, self.0.value_schema_id)
+    fn value(&self, context: &Context) -> Resolved<Option<Payload>> {
+        let it = self.contents(context)?;
+        Ok(Payload::new(
+            &it.value,
+            it.value_encoding,
+            it.value_schema_id,
+        ))
     }
 
     /// Null if the record is omitted.
     fn headers(&self, context: &Context) -> Resolved<Option<Vec<Header>>> {
         context.spend_on_output(HEADER_VALUES * self.0.headers.len(), 0)?;
-        let headers = self.0.headers.iter().map(|it| Header {
+        let headers = self.contents(context)?.headers.iter().map(|it| Header {
             key: it.key.clone(),
             value: Payload::new(&it.value, it.encoding, None),
         });
         Ok((!self.omitted()).then(|| headers.collect()))
     }
 
-    /// Whether the contents are left out because the record exceeds 4 MiB.
+    /// Whether the contents are left out because the record exceeds 4 MiB. Unless this is selected, they are an error.
     fn omitted(&self) -> bool {
         matches!(self.0.value_encoding, Encoding::Omitted)
     }

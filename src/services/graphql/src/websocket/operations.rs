@@ -9,7 +9,7 @@ use futures_util::StreamExt as _;
 use juniper::{OperationType, Value};
 use serde_json::value::RawValue;
 use tailwater_feed::api::error::ApiError;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::{self, JoinHandle};
 use tokio::time::Instant;
 
@@ -33,11 +33,35 @@ struct Queued {
     is_last: bool,
 }
 
+/// An operation's place in the order of mutations, until this is dropped. Each gets one, because only its task parses it.
+struct QueuePlace {
+    earlier: Vec<watch::Receiver<()>>,
+    _own: watch::Sender<()>,
+}
+
+impl QueuePlace {
+    /// Adds a place to `queue`, whose channels close when their places are dropped.
+    fn new(queue: &mut Vec<watch::Receiver<()>>) -> Self {
+        queue.retain(|it| it.has_changed().is_ok());
+        let (earlier, own) = (queue.clone(), watch::Sender::new(()));
+        queue.push(own.subscribe());
+        Self { earlier, _own: own }
+    }
+
+    /// Waits for all earlier places, because the previous one may be dropped before its turn.
+    async fn wait(&mut self) {
+        while let Some(mut earlier) = self.earlier.pop() {
+            _ = earlier.changed().await;
+        }
+    }
+}
+
 /// The operations by their IDs, each in a task. Dropping this cancels them.
 pub(super) struct Operations {
     session: Arc<Session>,
     protocol: Protocol,
     running: HashMap<String, JoinHandle<()>>,
+    mutation_order: Vec<watch::Receiver<()>>,
     sender: mpsc::Sender<Queued>,
     queue: mpsc::Receiver<Queued>,
 }
@@ -49,6 +73,7 @@ impl Operations {
             session,
             protocol,
             running: HashMap::new(),
+            mutation_order: Vec::new(),
             sender,
             queue,
         }
@@ -66,9 +91,10 @@ impl Operations {
             sender: self.sender.clone(),
         };
         let session = Arc::clone(&self.session);
+        let place = QueuePlace::new(&mut self.mutation_order);
         let task = tokio::spawn(async move {
             let result = session
-                .run(Box::pin(responder.respond(&session, &request)))
+                .run(Box::pin(responder.respond(&session, &request, place)))
                 .await;
             responder
                 .send(responder.protocol.last(&responder.id, result), true)
@@ -120,9 +146,14 @@ impl Responder {
         &self,
         session: &Arc<Session>,
         request: &RawValue,
+        place: QueuePlace,
     ) -> Result<(), RequestError> {
         let request = Request::parse(request.get().as_bytes())?;
         let operation = Operation::new(session, &request)?;
+        let mut place = (operation.kind() == OperationType::Mutation).then_some(place);
+        if let Some(place) = &mut place {
+            place.wait().await;
+        }
         let encode = |output| operation.finish(self.protocol.next(&self.id, output));
         if operation.kind() != OperationType::Subscription {
             let json = encode(operation.execute().await?)?;

@@ -1,0 +1,84 @@
+//! Whether a service can serve requests. It is probed only on demand, and one probe at a time.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tailwater_client::{Address, Error};
+use tokio::time::{Instant, timeout};
+
+use crate::lock;
+use crate::logins::Logins;
+
+/// Time allowed for a broker's response, and again for the service's own check.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for which the result of a probe is reused.
+const RESULT_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The error is the reason why the service is not ready, which anyone can read.
+type Outcome = Result<(), String>;
+type ServiceCheck = Arc<dyn Fn() -> BoxFuture<'static, Outcome> + Send + Sync>;
+
+#[derive(Default)]
+pub(crate) struct Readiness {
+    /// A failure that the service has reported, and that needs no probe.
+    pub(crate) reported: Mutex<Option<String>>,
+    pub(crate) service_check: Mutex<Option<ServiceCheck>>,
+    /// The end of the last probe, and its outcome. Locked during a probe.
+    last: Arc<tokio::sync::Mutex<Option<(Instant, Outcome)>>>,
+}
+
+impl Readiness {
+    pub(crate) async fn check(&self, logins: &Arc<Logins>) -> Outcome {
+        lock(&self.reported).clone().map_or(Ok(()), Err)?;
+        let mut last = Arc::clone(&self.last).lock_owned().await;
+        if let Some((at, outcome)) = &*last
+            && at.elapsed() < RESULT_AGE_MAX
+        {
+            return outcome.clone();
+        }
+        let probed = probe(Arc::clone(logins), lock(&self.service_check).clone());
+        // A task, so that clients cannot cause more probes by disconnecting.
+        let task = tokio::spawn(async move {
+            let outcome = probed.await;
+            *last = Some((Instant::now(), outcome.clone()));
+            outcome
+        });
+        task.await.map_err(|_| "the readiness check has failed")?
+    }
+}
+
+async fn probe(logins: Arc<Logins>, service_check: Option<ServiceCheck>) -> Outcome {
+    if timeout(PROBE_TIMEOUT, any_broker_responds(&logins)).await != Ok(true) {
+        return Err("no broker responds".to_owned());
+    }
+    let Some(check) = service_check else {
+        return Ok(());
+    };
+    let checked = timeout(PROBE_TIMEOUT, check()).await;
+    checked.map_err(|_| "the service's own Kafka requests have timed out")?
+}
+
+async fn any_broker_responds(logins: &Logins) -> bool {
+    let mut probes = FuturesUnordered::new();
+    for broker in logins.kafka.brokers() {
+        probes.push(probe_broker(logins, broker));
+    }
+    while let Some(probed) = probes.next().await {
+        match probed {
+            Ok(()) => return true,
+            Err(error) => tracing::debug!(%error, "readiness probe of a broker failed"),
+        }
+    }
+    false
+}
+
+/// Goes as far as a caller without credentials can: TLS and ApiVersions, and without SASL also Metadata.
+async fn probe_broker(logins: &Logins, broker: Address) -> Result<(), Error> {
+    if !logins.mechanisms.is_empty() {
+        return logins.kafka.connect_to(vec![broker]).await.map(drop);
+    }
+    let mut client = logins.anonymous.kafka.connect_to(vec![broker]).await?;
+    Box::pin(client.topic_operations(&[])).await.map(drop)
+}

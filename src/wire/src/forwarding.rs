@@ -1,0 +1,95 @@
+//! A private tagged field of ApiVersions, with which a service names the client for which it makes requests.
+//!
+//! The broker then allows only what the ACLs allow from both that address and the connection's own. The field cannot add a
+//! permission, so its sender need not be trusted. Other brokers ignore it (KIP-482).
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crate::messages::{ApiVersionsRequest, ApiVersionsResponse};
+
+/// The tag of the field. A request has an address as text, and a response a list with spaces, or `*`.
+pub(crate) const FORWARDING_TAG: u16 = 10_003;
+/// The first version with tagged fields.
+pub const FORWARDING_VERSION: i16 = 3;
+const HOSTS_MAX: usize = 1024;
+
+/// The addresses that a principal's ACLs name. It has the same permissions at all others.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AclHosts {
+    /// These addresses.
+    Listed(BTreeSet<IpAddr>),
+    /// Possibly any address, because there are too many to list.
+    Any,
+}
+
+impl Default for AclHosts {
+    fn default() -> Self {
+        Self::Listed(BTreeSet::new())
+    }
+}
+
+impl FromIterator<IpAddr> for AclHosts {
+    fn from_iter<I: IntoIterator<Item = IpAddr>>(hosts: I) -> Self {
+        let mut hosts = hosts.into_iter().fuse();
+        let listed = hosts.by_ref().take(HOSTS_MAX).collect();
+        hosts.next().map_or(Self::Listed(listed), |_| Self::Any)
+    }
+}
+
+impl AclHosts {
+    /// Returns whether an ACL may name `address`.
+    pub fn contains(&self, address: IpAddr) -> bool {
+        match self {
+            Self::Listed(hosts) => hosts.contains(&address.to_canonical()),
+            Self::Any => true,
+        }
+    }
+
+    /// Adds the addresses to a response.
+    pub fn add_to(&self, response: ApiVersionsResponse) -> ApiVersionsResponse {
+        let text = match self {
+            Self::Listed(hosts) => Vec::from_iter(hosts.iter().map(IpAddr::to_string)).join(" "),
+            Self::Any => "*".to_owned(),
+        };
+        response.with_unknown_tagged_field(FORWARDING_TAG.into(), text.into())
+    }
+
+    /// Returns the addresses in a response, or `None` if the broker has ignored the request's field.
+    pub fn from_response(response: &ApiVersionsResponse) -> Option<Self> {
+        let field = response.unknown_tagged_fields.get(&FORWARDING_TAG.into())?;
+        let text = String::from_utf8_lossy(field);
+        let hosts: Result<Self, _> = text.split_whitespace().map(str::parse::<IpAddr>).collect();
+        Some(hosts.unwrap_or(Self::Any))
+    }
+}
+
+/// Returns the request that names `client`. It must follow authentication, and applies until the connection ends.
+pub fn forwarding_request(client: IpAddr) -> ApiVersionsRequest {
+    ApiVersionsRequest::default()
+        .with_client_software_name("tailwater".into())
+        .with_client_software_version(env!("CARGO_PKG_VERSION").into())
+        .with_unknown_tagged_field(FORWARDING_TAG.into(), client.to_string().into())
+}
+
+/// Returns the client's address, if the request has a valid one.
+pub fn forwarded_for(request: &ApiVersionsRequest) -> Option<IpAddr> {
+    let field = request.unknown_tagged_fields.get(&FORWARDING_TAG.into())?;
+    str::from_utf8(field).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_hosts_stand_for_all() {
+        let address = |number: usize| IpAddr::from((number as u128).to_be_bytes());
+        for count in [0, HOSTS_MAX, HOSTS_MAX + 1] {
+            let hosts = AclHosts::from_iter((0..count).map(address));
+            assert_eq!(hosts.contains(address(count)), count > HOSTS_MAX);
+            let response = hosts.add_to(ApiVersionsResponse::default());
+            assert_eq!(AclHosts::from_response(&response), Some(hosts));
+        }
+    }
+}
