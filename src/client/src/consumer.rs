@@ -1,19 +1,17 @@
 //! A consumer for manually assigned partitions. It sends fetches to all leaders before reading any response.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
-use kafka_protocol::messages::fetch_response::{AbortedTransaction, PartitionData};
+use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::{BrokerId, FetchRequest};
-use tailwater_record::{
-    BatchHeader, BatchRange, Limits, RecordError, RecordStream, Workspace, batches, computed_crc,
-};
+use tailwater_security::Operation;
 
 use crate::client::topic_name;
-use crate::records::{Header, Record};
+use crate::decode::{DecodeQueue, Decoder, PartitionReader, Undecodable};
+use crate::records::Record;
 use crate::retry::retry;
 use crate::{Client, Error, OffsetQuery, Runtime};
 
@@ -54,10 +52,27 @@ pub struct Fetched {
     pub partition: i32,
     /// The records in offset order, continuing from the previous poll.
     pub records: Vec<Record>,
+    /// The records that are missing from `records`, in offset order. Empty without [`Consumer::limit_decoding`].
+    pub undecodable: Vec<Undecodable>,
     /// The next offset to fetch, past any aborted batches and transaction markers.
     pub next_offset: i64,
     /// The last stable offset, or the high watermark with `read_uncommitted`.
     pub end_offset: i64,
+}
+
+impl Fetched {
+    /// Returns the decoded and the undecodable records together, in offset order.
+    pub fn into_entries(self) -> impl Iterator<Item = Result<Record, Undecodable>> {
+        let mut records = self.records.into_iter().peekable();
+        let mut undecodable = self.undecodable.into_iter().peekable();
+        std::iter::from_fn(move || {
+            let next = records.peek().map(|it| it.offset);
+            match undecodable.next_if(|it| next.is_none_or(|next| it.offset < next)) {
+                Some(it) => Some(Err(it)),
+                None => records.next().map(Ok),
+            }
+        })
+    }
 }
 
 /// A position that was out of range and has been reset. If `to` is the greater, the records between were skipped.
@@ -81,6 +96,8 @@ pub struct Consumer<R: Runtime> {
     /// A poll stops decoding once its records take this much memory; the next poll fetches the rest again. The last
     /// record may exceed the limit, so every poll makes progress. The default is 64 MiB.
     pub poll_bytes_max: usize,
+    /// The offset at which decoding stops in every partition. The default is `i64::MAX`.
+    pub stop_offset: i64,
     fetch_size: FetchSize,
     resets: Vec<OffsetReset>,
     /// A counter that rotates the partition order between fetches, for fairness.
@@ -89,7 +106,7 @@ pub struct Consumer<R: Runtime> {
     /// once this has lasted for the client's timeout.
     unserved_since: Option<Duration>,
     storage_errors: StorageErrors,
-    workspace: Workspace,
+    decoder: Decoder,
 }
 
 impl<R: Runtime> Consumer<R> {
@@ -100,6 +117,7 @@ impl<R: Runtime> Consumer<R> {
             positions: BTreeMap::new(),
             reset: None,
             poll_bytes_max: POLL_BYTES_MAX,
+            stop_offset: i64::MAX,
             fetch_size: FetchSize {
                 total_bytes: FETCH_BYTES_MAX,
                 partition_bytes: PARTITION_BYTES,
@@ -108,7 +126,7 @@ impl<R: Runtime> Consumer<R> {
             rotation: 0,
             unserved_since: None,
             storage_errors: StorageErrors::default(),
-            workspace: Workspace::new(),
+            decoder: Decoder::default(),
         }
     }
 
@@ -134,9 +152,16 @@ impl<R: Runtime> Consumer<R> {
         self.storage_errors = StorageErrors::default();
     }
 
-    /// Frees the decompression buffers, which are otherwise kept for the next poll.
+    /// Protects a process that serves several users from hostile batches, as [`DecodeQueue`] describes. The caller must
+    /// then handle [`Fetched::undecodable`].
+    pub fn limit_decoding(&mut self, queue: Arc<dyn DecodeQueue>) {
+        self.decoder.queue = Some(queue);
+    }
+
+    /// Frees the decompression buffers and the permit for the last poll's records, which are otherwise kept until the
+    /// next poll.
     pub fn release_buffers(&mut self) {
-        self.workspace = Workspace::new();
+        self.decoder.release();
     }
 
     /// Returns the assigned partitions with the next offset of each.
@@ -155,6 +180,7 @@ impl<R: Runtime> Consumer<R> {
     /// Fails if an offset is out of range, records cannot be decoded, or a partition stays unavailable.
     pub async fn poll(&mut self, wait: Duration) -> Result<Vec<Fetched>, Error> {
         self.resets.clear();
+        self.decoder.begin_poll(self.poll_bytes_max);
         if self.positions.is_empty() {
             self.client.runtime.sleep(wait).await;
             return Ok(Vec::new());
@@ -186,7 +212,6 @@ impl<R: Runtime> Consumer<R> {
         };
         let mut all = Vec::new();
         let mut resets = Vec::new();
-        let mut bytes_left = self.poll_bytes_max.max(1);
         for (topic, response) in partition_responses {
             let topic_partition = (topic, response.partition_index);
             if response.error_code == OFFSET_OUT_OF_RANGE
@@ -202,7 +227,7 @@ impl<R: Runtime> Consumer<R> {
                 });
                 continue;
             }
-            let fetched = self.taken(topic_partition, response, &mut bytes_left)?;
+            let fetched = self.decode(topic_partition, response).await?;
             all.extend(fetched);
         }
         // Advance positions last: after an error in one partition, the records of the others would otherwise be
@@ -247,17 +272,17 @@ impl<R: Runtime> Consumer<R> {
         Ok(times)
     }
 
-    fn taken(
+    async fn decode(
         &mut self,
         topic_partition: Position,
         response: PartitionData,
-        bytes_left: &mut usize,
     ) -> Result<Option<Fetched>, Error> {
         let (topic, partition) = &topic_partition;
         Error::check(response.error_code, None, || {
             let offset = self.positions.get(&topic_partition).copied().unwrap_or(-1);
             format!("reading {topic}-{partition} at offset {offset}")
-        })?;
+        })
+        .map_err(|it| it.on_topic(Operation::Read, topic))?;
         let Some(offset) = self.positions.get(&topic_partition) else {
             return Ok(None);
         };
@@ -265,22 +290,13 @@ impl<R: Runtime> Consumer<R> {
             true => response.high_watermark,
             false => response.last_stable_offset,
         };
-        let mut reading = PartitionReader {
-            records: Vec::new(),
-            next_offset: *offset,
-            selected: None,
-            bytes_left: *bytes_left,
-            aborted: Aborted::new(response.aborted_transactions.unwrap_or_default()),
-        };
-        let bytes = response.records.unwrap_or_default();
-        let read = reading.take_all(&bytes, &mut self.workspace);
-        read.map_err(|error| Error::Records {
-            topic: topic.to_string(),
-            partition: *partition,
-            offset: reading.next_offset,
-            error,
-        })?;
-        *bytes_left = reading.bytes_left;
+        let reading = PartitionReader::new(
+            *partition,
+            response.records.unwrap_or_default(),
+            *offset..self.stop_offset,
+            response.aborted_transactions.unwrap_or_default(),
+        );
+        let reading = self.decoder.decode::<R::Stream>(topic, reading).await?;
         if reading.next_offset == *offset {
             return Ok(None);
         }
@@ -288,6 +304,7 @@ impl<R: Runtime> Consumer<R> {
             topic: Arc::clone(topic),
             partition: *partition,
             records: reading.records,
+            undecodable: reading.undecodable,
             next_offset: reading.next_offset,
             end_offset,
         }))
@@ -437,161 +454,4 @@ async fn group_by_leader<R: Runtime>(
         }
     }
     Ok((requested, without))
-}
-
-/// Decodes the records at the ascending `offsets`. Also returns the offsets that were not reached.
-pub(crate) fn select_records<'a>(
-    bytes: &Bytes,
-    offsets: &'a [i64],
-    bytes_max: usize,
-) -> Result<(Vec<Record>, &'a [i64]), RecordError> {
-    let mut reader = PartitionReader {
-        records: Vec::new(),
-        next_offset: offsets.first().copied().unwrap_or(i64::MAX),
-        selected: Some(offsets),
-        bytes_left: bytes_max.max(1),
-        aborted: Aborted::new(Vec::new()),
-    };
-    reader.take_all(bytes, &mut Workspace::new())?;
-    let reached = offsets.partition_point(|offset| *offset < reader.next_offset);
-    Ok((reader.records, &offsets[reached..]))
-}
-
-/// The records decoded so far for one partition.
-struct PartitionReader<'a> {
-    /// The ascending offsets to decode, or `None` for all.
-    selected: Option<&'a [i64]>,
-    records: Vec<Record>,
-    next_offset: i64,
-    /// The number of bytes of [`Consumer::poll_bytes_max`] that this poll has not used yet.
-    bytes_left: usize,
-    aborted: Aborted,
-}
-
-impl PartitionReader<'_> {
-    fn take_all(&mut self, bytes: &Bytes, workspace: &mut Workspace) -> Result<(), RecordError> {
-        for batch in batches(bytes) {
-            let BatchRange { header, range } = match batch {
-                Ok(batch) => batch,
-                // A fetch response may end with a partial batch.
-                Err(RecordError::Truncated { .. }) => break,
-                Err(error) => return Err(error),
-            };
-            let batch = bytes.get(range).unwrap_or_default();
-            let computed = computed_crc(batch).unwrap_or_default();
-            if computed != header.crc {
-                return Err(RecordError::ChecksumMismatch {
-                    stored: header.crc,
-                    computed,
-                });
-            }
-            if header.next_offset() <= self.next_offset {
-                continue;
-            }
-            if !self.take(batch, &header, workspace)? {
-                break;
-            }
-            self.next_offset = header.next_offset();
-        }
-        Ok(())
-    }
-
-    /// Decodes a batch's records. Returns false if it stopped early at the poll's memory limit.
-    fn take(
-        &mut self,
-        batch: &[u8],
-        header: &BatchHeader,
-        workspace: &mut Workspace,
-    ) -> Result<bool, RecordError> {
-        let is_aborted = self.aborted.has(header);
-        if header.attributes.is_control() || is_aborted {
-            return Ok(true);
-        }
-        if self.bytes_left == 0 {
-            return Ok(false);
-        }
-        let limits = Limits::default();
-        let mut records = RecordStream::new(batch, header, &limits, workspace)?;
-        let mut count = 0;
-        while let Some(record) = records.next()? {
-            count += 1;
-            let offset = header
-                .base_offset
-                .saturating_add(i64::from(record.offset_delta));
-            let is_excluded = |selected: &[i64]| selected.binary_search(&offset).is_err();
-            if offset < self.next_offset || self.selected.is_some_and(is_excluded) {
-                continue;
-            }
-            if self.bytes_left == 0 {
-                return Ok(false);
-            }
-            // Count the record headers too: each can take as little as two bytes on the wire, but takes far more in
-            // memory.
-            let headers_bytes = record.headers.len().saturating_mul(size_of::<Header>());
-            if headers_bytes > limits.record_bytes_max {
-                return Err(RecordError::RecordTooLarge {
-                    index: count - 1,
-                    bytes: headers_bytes as u64,
-                    bytes_max: limits.record_bytes_max as u64,
-                });
-            }
-            let headers = record.headers.map(|header| Header {
-                key: Bytes::copy_from_slice(header.key),
-                value: header.value.map(Bytes::copy_from_slice),
-            });
-            let timestamp = match header.attributes.timestamp_type() {
-                tailwater_record::TimestampType::CreateTime => {
-                    header.base_timestamp.wrapping_add(record.timestamp_delta)
-                }
-                tailwater_record::TimestampType::LogAppendTime => header.max_timestamp,
-            };
-            let record = Record {
-                offset,
-                timestamp,
-                key: record.key.map(Bytes::copy_from_slice),
-                value: record.value.map(Bytes::copy_from_slice),
-                headers: headers.collect(),
-            };
-            let bytes = size_of::<Record>() + headers_bytes + record.bytes();
-            self.bytes_left = self.bytes_left.saturating_sub(bytes);
-            self.next_offset = offset.saturating_add(1);
-            self.records.push(record);
-        }
-        Ok(true)
-    }
-}
-
-/// Tracks the aborted transactions listed in a fetch response. Each extends from its first offset to its producer's
-/// next control batch.
-struct Aborted {
-    /// Aborted transactions not yet reached, in descending order of first offset.
-    begin: Vec<AbortedTransaction>,
-    open: BTreeSet<i64>,
-}
-
-impl Aborted {
-    fn new(mut begin: Vec<AbortedTransaction>) -> Self {
-        begin.sort_unstable_by_key(|aborted| std::cmp::Reverse(aborted.first_offset));
-        Self {
-            begin,
-            open: BTreeSet::new(),
-        }
-    }
-
-    /// Returns whether the next batch belongs to an aborted transaction.
-    fn has(&mut self, header: &BatchHeader) -> bool {
-        while let Some(next) = self.begin.last() {
-            if next.first_offset > header.last_offset() {
-                break;
-            }
-            self.open.insert(next.producer_id.0);
-            self.begin.pop();
-        }
-        if header.attributes.is_control() {
-            // A control batch ends its producer's aborted transaction. For a commit marker the producer is not in
-            // `open`, so nothing is removed.
-            return self.open.remove(&header.producer_id);
-        }
-        header.attributes.is_transactional() && self.open.contains(&header.producer_id)
-    }
 }

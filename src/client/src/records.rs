@@ -2,6 +2,10 @@
 
 use bytes::Bytes;
 
+/// The estimated encoded sizes of a record and of a header, without their keys and values.
+pub(crate) const RECORD_OVERHEAD_BYTES: usize = 24;
+pub(crate) const HEADER_OVERHEAD_BYTES: usize = 10;
+
 /// A record header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
@@ -44,12 +48,11 @@ impl Record {
 
     /// Returns the estimated encoded size in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        const OVERHEAD: usize = 24;
         let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
         let headers = self.headers.iter();
         let headers: usize = headers
-            .map(|header| header.key.len() + len(&header.value) + 10)
+            .map(|header| header.key.len() + len(&header.value) + HEADER_OVERHEAD_BYTES)
             .sum();
-        OVERHEAD + len(&self.key) + len(&self.value) + headers
+        RECORD_OVERHEAD_BYTES + len(&self.key) + len(&self.value) + headers
     }
 }

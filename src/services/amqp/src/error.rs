@@ -6,7 +6,7 @@ use tailwater_feed::FeedError;
 use tailwater_service::ServiceError;
 
 /// The longest description, with which an error fits the smallest frame size of 512 bytes.
-const DESCRIPTION_BYTES_MAX: usize = 380;
+pub(crate) const DESCRIPTION_BYTES_MAX: usize = 380;
 
 /// The reason why a message is rejected, a link detached or a connection closed (AMQP 1.0, 2.8.14).
 #[derive(Debug, Clone, thiserror::Error)]

@@ -91,7 +91,7 @@ impl StreamStart {
         }
         Some(match value.text().ok()? {
             "first" => Self::Query(OffsetQuery::Earliest),
-            "next" => Self::Query(OffsetQuery::Latest),
+            "next" => Self::Query(OffsetQuery::HighWatermark),
             "last" => Self::Last,
             text => match interval_ms(text) {
                 Some(age_ms) => {
@@ -165,7 +165,7 @@ pub(crate) fn parse_source(source: Value<'_>) -> Result<(Address, Reading, Sourc
                 "durable and shared subscriptions other than /topics/TOPIC/groups/GROUP",
             ));
         }
-        (None, None) => Reading::Stream(StreamStart::Query(OffsetQuery::Latest)),
+        (None, None) => Reading::Stream(StreamStart::Query(OffsetQuery::HighWatermark)),
         (None, Some(_)) if mode.data == b"copy" => {
             return Err(Failure::unsupported("queue browsers"));
         }

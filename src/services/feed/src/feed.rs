@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::ring::{Chunk, Ring};
 use crate::topic::{check_topic, describe};
-use crate::{FeedError, Feeds, RETRY_PAUSE, Render, Subscription};
+use crate::{FeedError, Feeds, RETRY_PAUSE, Render, Subscription, decode_queue, log_undecodable};
 
 const METADATA_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of consecutive lookups after which a topic counts as deleted. One broker's metadata can lag.
@@ -127,6 +127,12 @@ impl Feed {
         Ok(topic)
     }
 
+    async fn connect(&self) -> Result<Consumer<Tokio>, FeedError> {
+        let mut consumer = Consumer::new(self.caller.connect().await?);
+        consumer.limit_decoding(decode_queue(&self.caller.principal()));
+        Ok(consumer)
+    }
+
     async fn run_fetcher(self: Arc<Self>, partitions: Vec<i32>) -> FeedError {
         loop {
             let Err(error) = Box::pin(self.fetch_shared(&partitions)).await;
@@ -144,7 +150,7 @@ impl Feed {
         partitions: &[i32],
     ) -> Result<std::convert::Infallible, FeedError> {
         let topic = &self.key.topic;
-        let mut consumer = Consumer::new(self.caller.connect().await?);
+        let mut consumer = self.connect().await?;
         consumer.poll_bytes_max = FETCH_BYTES;
         let latest = |index: &i32| (Arc::clone(topic), *index, OffsetQuery::Latest);
         let query: Vec<_> = partitions.iter().map(latest).collect();
@@ -198,18 +204,19 @@ impl Feed {
             let idle = lock(&self.idle_consumers).pop();
             let mut consumer = match idle {
                 Some(consumer) => consumer,
-                None => Consumer::new(self.caller.connect().await?),
+                None => self.connect().await?,
             };
             consumer.poll_bytes_max = FALLBACK_BYTES;
             consumer.clear();
             consumer.assign(&self.key.topic, partition as i32, offset);
-            let fetched = self.poll(&mut consumer, Duration::ZERO).await?.pop();
-            consumer.release_buffers();
-            lock(&self.idle_consumers).push(consumer);
-            match fetched {
+            let chunk = match self.poll(&mut consumer, Duration::ZERO).await?.pop() {
                 Some(it) => self.render(it, &self.feeds.fallback_memory).await.map(Some),
                 None => Ok(None),
-            }
+            };
+            // The consumer's permit has counted the records until now.
+            consumer.release_buffers();
+            lock(&self.idle_consumers).push(consumer);
+            chunk
         };
         let fetched = timeout(FALLBACK_TIMEOUT, Box::pin(fetch)).await;
         fetched.map_err(|_| FeedError::FetchTimedOut)?
@@ -236,6 +243,7 @@ impl Feed {
     /// Renders fetched records, and waits until `memory` has room for them.
     async fn render(&self, fetched: Fetched, memory: &Budget) -> Result<Chunk, FeedError> {
         let partition = fetched.partition;
+        log_undecodable(&fetched);
         let mut page = self.renderer.render_fetched(fetched).await?;
         page.bytes.shrink_to_fit();
         let bytes = CHUNK_BYTES + page.bytes.len() + page.records.len() * size_of::<(i64, Bytes)>();

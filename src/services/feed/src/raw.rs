@@ -2,12 +2,14 @@
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures_util::future::BoxFuture;
-use tailwater_client::{Fetched, Header, Record};
+use tailwater_client::{Fetched, Header, Record, Undecodable};
 
+use crate::decoding::offset_of;
 use crate::{FeedError, Page, Render};
 
-/// The size at which a page takes no more records.
-const PAGE_BYTES: usize = 1 << 20;
+/// The first byte of a rendered record.
+const DECODED: u8 = 0;
+const UNDECODABLE: u8 = 1;
 
 /// A format that keeps all parts of a record. It never leaves the process.
 #[derive(Debug, Clone, Copy)]
@@ -17,14 +19,26 @@ impl RawFormat {
     /// Returns the partition and the record of an [`Event`](crate::Event). The record shares `bytes`, which count against the
     /// feeds' memory for as long as any part of it is kept.
     ///
+    /// # Errors
+    /// The record could not be decoded. The feed has logged that, and the event's position is after it.
+    ///
     /// # Panics
     /// If `bytes` were rendered in another format.
-    #[must_use]
-    pub fn decode(mut bytes: Bytes) -> (i32, Record) {
-        let partition = bytes.get_i32();
+    pub fn decode(mut bytes: Bytes) -> Result<(i32, Record), Undecodable> {
+        let (kind, partition) = (bytes.get_u8(), bytes.get_i32());
+        let (offset, timestamp) = (bytes.get_i64(), bytes.get_i64());
+        if kind == UNDECODABLE {
+            let reason = String::from_utf8_lossy(&bytes).into_owned();
+            return Err(Undecodable {
+                partition,
+                offset,
+                timestamp,
+                reason,
+            });
+        }
         let mut record = Record {
-            offset: bytes.get_i64(),
-            timestamp: bytes.get_i64(),
+            offset,
+            timestamp,
             key: get_field(&mut bytes),
             value: get_field(&mut bytes),
             headers: Vec::new(),
@@ -36,7 +50,7 @@ impl RawFormat {
                 value: get_field(&mut bytes),
             });
         }
-        (partition, record)
+        Ok((partition, record))
     }
 }
 
@@ -50,7 +64,16 @@ fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
     out.put_slice(field.unwrap_or_default());
 }
 
+fn encode_undecodable(out: &mut Vec<u8>, record: &Undecodable) {
+    out.put_u8(UNDECODABLE);
+    out.put_i32(record.partition);
+    out.put_i64(record.offset);
+    out.put_i64(record.timestamp);
+    out.put_slice(record.reason.as_bytes());
+}
+
 fn encode(out: &mut Vec<u8>, partition: i32, record: &Record) {
+    out.put_u8(DECODED);
     out.put_i32(partition);
     out.put_i64(record.offset);
     out.put_i64(record.timestamp);
@@ -73,14 +96,15 @@ impl Render for RawFormat {
             records: Vec::new(),
             next_offset: fetched.next_offset,
         };
-        for record in &fetched.records {
+        let partition = fetched.partition;
+        for entry in fetched.into_entries() {
             let start = page.bytes.len();
-            if start >= PAGE_BYTES {
-                page.next_offset = record.offset;
-                break;
+            match &entry {
+                Ok(record) => encode(&mut page.bytes, partition, record),
+                Err(record) => encode_undecodable(&mut page.bytes, record),
             }
-            encode(&mut page.bytes, fetched.partition, record);
-            page.records.push((record.offset, start..page.bytes.len()));
+            page.records
+                .push((offset_of(&entry), start..page.bytes.len()));
         }
         Box::pin(std::future::ready(Ok(page)))
     }
@@ -104,6 +128,6 @@ mod tests {
         };
         let mut bytes = Vec::new();
         encode(&mut bytes, 3, &record);
-        assert_eq!(RawFormat::decode(bytes.into()), (3, record));
+        assert_eq!(RawFormat::decode(bytes.into()), Ok((3, record)));
     }
 }

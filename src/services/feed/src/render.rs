@@ -22,7 +22,8 @@ pub trait Render: Send + Sync {
     /// Identifies the format and its settings. A login's subscribers share a feed only if this is equal.
     fn format_id(&self) -> u32;
 
-    /// Renders at least the first record, if there is one. The records after the page are fetched again.
+    /// Renders at least the first record, if there is one. The records after the page are fetched again. An
+    /// undecodable record must be rendered too, so that subscribers learn of it.
     ///
     /// # Errors
     /// An error ends the feed's subscriptions, unless it is transient.

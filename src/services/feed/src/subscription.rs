@@ -14,7 +14,8 @@ use crate::{FeedError, Feeds, Position, Render, Subscriber};
 pub enum Start {
     /// The position of an earlier event.
     Resume(Position),
-    /// The start, the end or a time, in every partition.
+    /// The start, the end or a time, in every partition. For only new records, use [`OffsetQuery::HighWatermark`]: an
+    /// open transaction holds [`OffsetQuery::Latest`] back.
     Query(OffsetQuery),
 }
 
@@ -59,8 +60,12 @@ impl Subscription {
                 Vec::from_iter(partitions.map(|it| (Arc::clone(name), it.index, at)))
             };
             // The end comes first: if no record is at or after the time, one that is written meanwhile must not be skipped.
-            let mut offsets = client.offsets_or_end(&query(OffsetQuery::Latest)).await?;
-            if at != OffsetQuery::Latest {
+            let end = match at {
+                OffsetQuery::HighWatermark => at,
+                _ => OffsetQuery::Latest,
+            };
+            let mut offsets = client.offsets_or_end(&query(end)).await?;
+            if at != end {
                 let found = client.offsets(&query(at)).await?;
                 for (offset, found) in offsets.iter_mut().zip(found) {
                     *offset = found.unwrap_or(*offset);

@@ -8,13 +8,13 @@ use tailwater_client::Record;
 use tailwater_feed::api::read::{self, ReadRange};
 use tailwater_feed::api::render::record_bytes;
 use tailwater_feed::api::streams::start_at;
-use tailwater_feed::{Event, Position, RawFormat};
+use tailwater_feed::{Event, Position, RawFormat, resume_message};
 use tonic::Status;
 
 use crate::connection::Call;
 use crate::framing::{frame_for, respond};
 use crate::messages::{self, ReadRequest, ReadResponse, SubscribeRequest, SubscribeResponse};
-use crate::status::{shutting_down, to_status, too_many};
+use crate::status::{MESSAGE_BYTES_MAX, shutting_down, to_status, too_many};
 
 /// The size of a page with several records. A compressed batch can exceed the 4 MiB that clients accept by default.
 const PAGE_BYTES_MAX: usize = 1 << 20;
@@ -60,7 +60,17 @@ pub(crate) async fn read(call: &Call, request: ReadRequest) -> Result<ReadRespon
         end_offset: fetched.end_offset,
     };
     let mut bytes = 0;
-    for record in fetched.records {
+    for entry in fetched.into_entries() {
+        let record = match entry {
+            Ok(record) => record,
+            Err(record) if page.records.is_empty() => {
+                return Err(Status::data_loss(record.to_string()));
+            }
+            Err(record) => {
+                page.next_offset = record.offset;
+                break;
+            }
+        };
         bytes += record_bytes(&record);
         if bytes > PAGE_BYTES_MAX && !page.records.is_empty() {
             page.next_offset = record.offset;
@@ -90,20 +100,35 @@ pub(crate) async fn subscribe(
         .open()
         .await
         .map_err(to_status)?;
-    let frames = events.map(move |events| {
-        let messages = Vec::from_iter(events.map_err(to_status)?.into_iter().map(to_response));
-        let framed = frame_for(&call.principal, &messages)?;
-        call.client
-            .count_out(messages.iter().filter(|it| it.record.is_some()).count() as u64);
-        Ok(framed)
+    let frames = events.flat_map(move |events| {
+        let mut messages = Vec::new();
+        let converted = events.map_err(to_status).and_then(|events| {
+            events
+                .into_iter()
+                .try_for_each(|event| to_response(event).map(|it| messages.push(it)))
+        });
+        // The records before an error are sent first.
+        let framed = (!messages.is_empty()).then(|| frame_for(&call.principal, &messages));
+        if matches!(framed, Some(Ok(_))) {
+            call.client
+                .count_out(messages.iter().filter(|it| it.record.is_some()).count() as u64);
+        }
+        stream::iter(framed.into_iter().chain(converted.err().map(Err)))
     });
     // OK would tell the client that the topic has no more records.
     Ok(respond(frames.chain(stream::iter([Err(shutting_down())]))))
 }
 
-fn to_response(event: Event) -> SubscribeResponse {
-    SubscribeResponse {
-        position: event.position,
-        record: event.record.map(RawFormat::decode).map(to_message),
+fn to_response(Event { position, record }: Event) -> Result<SubscribeResponse, Status> {
+    match record.map(RawFormat::decode).transpose() {
+        Ok(record) => Ok(SubscribeResponse {
+            position,
+            record: record.map(to_message),
+        }),
+        Err(record) => Err(Status::data_loss(resume_message(
+            &record,
+            &position,
+            MESSAGE_BYTES_MAX,
+        ))),
     }
 }

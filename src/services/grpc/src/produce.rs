@@ -109,6 +109,10 @@ fn to_outgoing(input: messages::Record) -> Result<Outgoing, ApiError> {
         input.headers.len(),
         0..=RECORD_HEADERS_MAX,
     )?;
+    let mut raw_keys = input.headers.iter().filter_map(|it| it.raw_key.as_deref());
+    if raw_keys.any(|key| str::from_utf8(key).is_err()) {
+        return Err(ApiError::bad_request("a header's key must be UTF-8"));
+    }
     let headers = input.headers.into_iter().map(|it| Header {
         key: it.raw_key.unwrap_or_else(|| it.key.into()),
         value: it.value,

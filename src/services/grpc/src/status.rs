@@ -5,7 +5,7 @@ use tailwater_service::{MemoryReservation, reserve_memory};
 use tonic::{Code, Status};
 
 /// A message is percent-encoded in a trailer, and clients reject more than 8 KiB of those.
-const MESSAGE_BYTES_MAX: usize = 1024;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 1024;
 
 pub(crate) fn to_status(error: impl Into<ApiError>) -> Status {
     let error: ApiError = error.into();

@@ -7,7 +7,6 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
-use tailwater_client::Fetched;
 use tailwater_feed::api::error::ApiError;
 use tailwater_feed::api::read::{ReadRange, read};
 use tailwater_feed::api::render::{RenderedRecord, Renderer, RequestedEncoding};
@@ -74,19 +73,15 @@ pub(crate) async fn read_records(
         limit: params.limit,
         wait_ms: params.wait_ms,
     };
-    let Fetched {
-        records,
-        next_offset,
-        end_offset,
-        ..
-    } = read(&caller, &topic, &range).await?;
+    let fetched = read(&caller, &topic, &range).await?;
+    let end_offset = fetched.end_offset;
     let renderer = Renderer {
         principal: caller.principal(),
         registry: state.registry(&caller),
         keys: params.key_encoding.unwrap_or_default(),
         values: params.value_encoding.unwrap_or_default(),
     };
-    let page = renderer.render(partition, records, next_offset).await?;
+    let page = renderer.render(fetched).await?;
     state.metrics.read_records.inc_by(page.records.len() as u64);
     let next_offset = page.next_offset;
     let tail = format!(r#"],"next_offset":{next_offset},"end_offset":{end_offset}}}"#);

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use tailwater_client::OffsetQuery;
-use tailwater_feed::{Position, RawFormat, Start, Subscriber, Subscription};
+use tailwater_feed::{Event, Position, RawFormat, Start, Subscriber, Subscription, resume_message};
 use tailwater_security::Operation;
 use tokio::sync::watch;
 
 use super::{Demand, Worker, WorkerEvent};
-use crate::error::{Failure, Result};
+use crate::error::{DESCRIPTION_BYTES_MAX, Failure, Result};
 use crate::message::{Origin, from_record};
 use crate::terminus::{Address, StreamStart};
 
@@ -70,7 +70,6 @@ impl StreamReader {
     async fn resolve(&self, start: StreamStart) -> Result<Position> {
         let end = self.locate(OffsetQuery::Latest).await?;
         let mut position = match &start {
-            StreamStart::Query(OffsetQuery::Latest) => return Ok(end),
             StreamStart::Offset(_)
                 if self.address.partition.is_none() && end.offsets().len() > 1 =>
             {
@@ -131,22 +130,44 @@ impl StreamReader {
                 self.worker
                     .audited(it, "Read", "Topic", &self.address.topic)
             })?;
-            let messages = Vec::from_iter(events.into_iter().filter_map(|event| {
-                let (partition, record) = RawFormat::decode(event.record?);
-                let origin = Origin {
-                    partition,
-                    earlier_deliveries: 0,
-                    position: Some(&event.position),
-                };
-                self.includes(partition)
-                    .then(|| from_record(&record, &origin))
-            }));
-            if !messages.is_empty() {
-                self.sent += messages.len() as u64;
-                self.worker.emit_messages(messages)?;
-            }
+            self.send(events).await?;
             tokio::task::coop::consume_budget().await;
         }
+    }
+
+    /// Gives records to the link. Fails at an undecodable one, once the link has sent those before it.
+    async fn send(&mut self, events: Vec<Event>) -> Result<()> {
+        let (mut messages, mut failure) = (Vec::new(), None);
+        for Event { position, record } in events {
+            match record.map(RawFormat::decode) {
+                Some(Ok((partition, record))) if self.includes(partition) => {
+                    let origin = Origin {
+                        partition,
+                        earlier_deliveries: 0,
+                        position: Some(&position),
+                    };
+                    messages.push(from_record(&record, &origin));
+                }
+                Some(Err(record)) if self.includes(record.partition) => {
+                    failure = Some(resume_message(&record, &position, DESCRIPTION_BYTES_MAX));
+                    break;
+                }
+                _ => {}
+            }
+        }
+        if !messages.is_empty() {
+            self.sent += messages.len() as u64;
+            self.worker.emit_messages(messages)?;
+        }
+        let Some(description) = failure else {
+            return Ok(());
+        };
+        let sent = self.sent;
+        _ = self
+            .demand
+            .wait_for(|it| it.taken == sent && it.credit > 0)
+            .await;
+        Err(Failure::malformed(description))
     }
 
     /// Completes a request to drain, if `position` is past all records that were written before it.

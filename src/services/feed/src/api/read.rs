@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{Consumer, Fetched, OffsetQuery, Record, Tokio};
+use tailwater_client::{Consumer, Fetched, OffsetQuery, Tokio};
 use tailwater_service::Caller;
 use tokio::time::Instant;
 
@@ -11,6 +11,7 @@ use super::audit::Audit;
 use super::check::{check_range, check_topic_name};
 use super::error::ApiError;
 use super::metadata::{check_partition, describe};
+use crate::decode_queue;
 
 /// The most fetches for one read. More are needed only to skip aborted transactions.
 const FETCHES_MAX: usize = 64;
@@ -43,28 +44,19 @@ pub async fn read(
     check_range("limit", range.limit, 1..=1000)?;
     check_range("wait_ms", range.wait_ms, 0..=20_000)?;
     let fetched = Box::pin(fetch(caller, topic, range)).await;
-    let (mut records, mut next_offset, end_offset) =
-        Audit::topic(caller, "Read", topic).access(fetched)?;
-    let limit = range.limit.unwrap_or(100);
-    if let Some(first_excluded) = records.get(limit) {
-        next_offset = first_excluded.offset;
-        records.truncate(limit);
+    let mut fetched = Audit::topic(caller, "Read", topic).access(fetched)?;
+    let mut offsets = Vec::from_iter(fetched.records.iter().map(|it| it.offset));
+    offsets.extend(fetched.undecodable.iter().map(|it| it.offset));
+    offsets.sort_unstable();
+    if let Some(&first_excluded) = offsets.get(range.limit.unwrap_or(100)) {
+        fetched.next_offset = first_excluded;
+        fetched.records.retain(|it| it.offset < first_excluded);
+        fetched.undecodable.retain(|it| it.offset < first_excluded);
     }
-    Ok(Fetched {
-        topic: Arc::clone(topic),
-        partition: range.partition,
-        records,
-        next_offset,
-        end_offset,
-    })
+    Ok(fetched)
 }
 
-/// Returns the records, the offset after them, and the partition's end offset.
-async fn fetch(
-    caller: &Caller,
-    topic: &Arc<str>,
-    range: &ReadRange,
-) -> Result<(Vec<Record>, i64, i64), ApiError> {
+async fn fetch(caller: &Caller, topic: &Arc<str>, range: &ReadRange) -> Result<Fetched, ApiError> {
     let partition = range.partition;
     let mut client = caller.connect().await?;
     let count = describe(&mut client, topic).await?.partitions.len();
@@ -82,18 +74,26 @@ async fn fetch(
     };
     let mut consumer = Consumer::<Tokio>::new(client);
     consumer.poll_bytes_max = 1 << 20;
+    consumer.limit_decoding(decode_queue(&caller.principal()));
     consumer.assign(topic, partition, next);
     let deadline = Instant::now() + Duration::from_millis(range.wait_ms.unwrap_or(0));
     for _ in 0..FETCHES_MAX {
         let wait = deadline.saturating_duration_since(Instant::now());
         if let Some(fetched) = consumer.poll(wait).await?.pop() {
             (next, end) = (fetched.next_offset, fetched.end_offset);
-            if !fetched.records.is_empty() {
-                return Ok((fetched.records, next, end));
+            if !fetched.records.is_empty() || !fetched.undecodable.is_empty() {
+                return Ok(fetched);
             }
         } else if wait.is_zero() {
             break;
         }
     }
-    Ok((Vec::new(), next, end))
+    Ok(Fetched {
+        topic: Arc::clone(topic),
+        partition,
+        records: Vec::new(),
+        undecodable: Vec::new(),
+        next_offset: next,
+        end_offset: end,
+    })
 }

@@ -9,12 +9,13 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
-use tailwater_client::{Fetched, Header, Record};
+use tailwater_client::{Fetched, Header, Record, Undecodable};
 use tailwater_schema::{RegistryClient, RegistryError, schema_id_header};
 use tailwater_service::WorkerPool;
 use utoipa::ToSchema;
 
 use super::error::ApiError;
+use crate::decoding::offset_of;
 use crate::{FeedError, Page, Render};
 
 /// The size above which a record's contents are omitted.
@@ -189,7 +190,7 @@ impl Render for Renderer {
     }
 
     fn render_fetched(&self, fetched: Fetched) -> BoxFuture<'_, Result<Page, FeedError>> {
-        let page = self.render(fetched.partition, fetched.records, fetched.next_offset);
+        let page = self.render(fetched);
         Box::pin(async {
             page.await.map_err(|error| FeedError::Render {
                 is_transient: error.is_transient(),
@@ -201,50 +202,56 @@ impl Render for Renderer {
 }
 
 impl Renderer {
-    /// Renders at least the first of `records`, after which the partition continues at `next_offset`. The page
-    /// separates them with commas.
+    /// Renders at least the first record. The page separates the records with commas. An undecodable one is `omitted`.
     ///
     /// # Errors
     /// Fails while the registry is needed and unavailable, so that an outage does not change a record's encoding.
-    pub async fn render(
-        &self,
-        partition: i32,
-        records: Vec<Record>,
-        next_offset: i64,
-    ) -> Result<Page, ApiError> {
+    pub async fn render(&self, fetched: Fetched) -> Result<Page, ApiError> {
+        let (partition, next_offset) = (fetched.partition, fetched.next_offset);
         let has_schema = |record| [true, false].map(|is_key| self.schema_id(record, is_key));
-        let may_block = records.iter().flat_map(has_schema).any(|id| id.is_some());
-        if !may_block && records.iter().map(record_bytes).sum::<usize>() <= INLINE_BYTES_MAX {
-            return self.page(partition, &records, next_offset);
+        let may_block = fetched
+            .records
+            .iter()
+            .flat_map(has_schema)
+            .any(|id| id.is_some());
+        let bytes: usize = fetched.records.iter().map(record_bytes).sum();
+        if !may_block && bytes <= INLINE_BYTES_MAX && fetched.undecodable.is_empty() {
+            return self.page(partition, fetched.into_entries(), next_offset);
         }
         let renderer = self.clone();
         let pool = match may_block {
             true => WorkerPool::Calls,
             false => WorkerPool::Compute,
         };
-        let render = move |_: &_| renderer.page(partition, &records, next_offset);
+        let render = move |_: &_| renderer.page(partition, fetched.into_entries(), next_offset);
         pool.run(&self.principal, render).await?
     }
 
-    fn page(&self, partition: i32, records: &[Record], next_offset: i64) -> Result<Page, ApiError> {
+    fn page(
+        &self,
+        partition: i32,
+        entries: impl IntoIterator<Item = Result<Record, Undecodable>>,
+        next_offset: i64,
+    ) -> Result<Page, ApiError> {
         let mut page = Page {
             bytes: Vec::new(),
             records: Vec::new(),
             next_offset,
         };
         let mut unknown = UnknownSchemas::new();
-        for record in records {
+        for entry in entries {
             if page.bytes.len() >= PAGE_BYTES || unknown.len() >= UNKNOWN_SCHEMAS_MAX {
-                page.next_offset = record.offset;
+                page.next_offset = offset_of(&entry);
                 break;
             }
             if !page.records.is_empty() {
                 page.bytes.push(b',');
             }
             let start = page.bytes.len();
-            let rendered = self.record(partition, record, &mut unknown)?;
+            let rendered = self.record(partition, &entry, &mut unknown)?;
             serde_json::to_writer(&mut page.bytes, &rendered).expect("a record is serializable");
-            page.records.push((record.offset, start..page.bytes.len()));
+            page.records
+                .push((rendered.offset, start..page.bytes.len()));
         }
         Ok(page)
     }
@@ -252,22 +259,24 @@ impl Renderer {
     fn record(
         &self,
         partition: i32,
-        record: &Record,
+        entry: &Result<Record, Undecodable>,
         unknown: &mut UnknownSchemas,
     ) -> Result<RenderedRecord, ApiError> {
         let omitted = || Field::new(None, Encoding::Omitted);
-        let (key, value, headers) = match record_bytes(record) > RECORD_BYTES_MAX {
-            true => (omitted(), omitted(), Vec::new()),
-            false => (
+        let (key, value, headers) = match entry {
+            Ok(record) if record_bytes(record) <= RECORD_BYTES_MAX => (
                 self.field(record, true, unknown)?,
                 self.field(record, false, unknown)?,
                 record.headers.iter().map(render_header).collect(),
             ),
+            _ => (omitted(), omitted(), Vec::new()),
         };
         Ok(RenderedRecord {
             partition,
-            offset: record.offset,
-            timestamp: record.timestamp,
+            offset: offset_of(entry),
+            timestamp: entry
+                .as_ref()
+                .map_or_else(|it| it.timestamp, |it| it.timestamp),
             key: key.json,
             key_encoding: key.encoding,
             key_schema_id: key.schema_id,
@@ -367,7 +376,7 @@ mod tests {
     }
 
     fn line(value: &[u8], requested: RequestedEncoding) -> String {
-        let page = renderer(requested).page(0, &[Record::new(value.to_vec())], 1);
+        let page = renderer(requested).page(0, [Ok(Record::new(value.to_vec()))], 1);
         String::from_utf8(page.expect("no registry is needed").bytes).expect("JSON is UTF-8")
     }
 
@@ -408,7 +417,7 @@ mod tests {
             offset,
             ..Record::new(vec![b'a'; PAGE_BYTES / 2])
         };
-        let page = renderer(Text).page(0, &[3, 5, 8].map(record), 10);
+        let page = renderer(Text).page(0, [3, 5, 8].map(record).map(Ok), 10);
         let page = page.expect("no registry is needed");
         assert_eq!((page.records.len(), page.next_offset), (2, 8));
     }

@@ -35,7 +35,7 @@ pub fn start_at(
         (Some(position), _) => Start::Resume(position),
         (None, Some(time_ms)) => Start::Query(OffsetQuery::At(time_ms)),
         (None, None) if is_earliest => Start::Query(OffsetQuery::Earliest),
-        (None, None) => Start::Query(OffsetQuery::Latest),
+        (None, None) => Start::Query(OffsetQuery::HighWatermark),
     })
 }
 

@@ -8,6 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use serde_json::value::RawValue;
 use tailwater_client::{Committed, Consumer, Fetched, Record, Tokio};
+use tailwater_feed::decode_queue;
 use tailwater_schema::{RegistryClient, RegistryError, schema_id_header, split_schema_id};
 use tailwater_service::{Caller, WorkerPool};
 use tokio::time::Instant;
@@ -132,8 +133,11 @@ fn render(
     let (mut bytes, mut failure) = (0, None);
     for from in fetched {
         let partition = (Arc::clone(&from.topic), from.partition);
+        let undecodable = from.undecodable.first();
         for record in &from.records {
-            if unreturned.contains_key(&partition) {
+            if unreturned.contains_key(&partition)
+                || undecodable.is_some_and(|it| it.offset < record.offset)
+            {
                 break;
             }
             let is_full = !json.is_empty()
@@ -152,6 +156,13 @@ fn render(
                 }
             }
             unreturned.insert(partition.clone(), record.offset);
+        }
+        if let Some(record) = undecodable {
+            unreturned.entry(partition).or_insert(record.offset);
+            failure.get_or_insert(ProxyError::Undecodable(format!(
+                "the record at offset {} of {}-{}: {}",
+                record.offset, from.topic, from.partition, record.reason
+            )));
         }
     }
     match failure {
@@ -187,6 +198,7 @@ pub(super) async fn read_records(
     decoder: &Decoder,
     limits: ReadLimits,
 ) -> Result<Option<String>, ProxyError> {
+    consumer.limit_decoding(decode_queue(&caller.principal()));
     let mut rewind = Rewind {
         consumer,
         unreturned: Committed::new(),
@@ -196,11 +208,13 @@ pub(super) async fn read_records(
         rewind.consumer.poll_bytes_max = READ_BYTES_MAX - memory;
         let wait = limits.time_left().min(FETCH_WAIT_MAX);
         for from in rewind.consumer.poll(wait).await? {
-            let Some(first) = from.records.first() else {
+            let decoded = from.records.first().map(|it| it.offset);
+            let undecodable = from.undecodable.first().map(|it| it.offset);
+            let Some(first) = decoded.into_iter().chain(undecodable).min() else {
                 continue;
             };
             let partition = (Arc::clone(&from.topic), from.partition);
-            rewind.unreturned.entry(partition).or_insert(first.offset);
+            rewind.unreturned.entry(partition).or_insert(first);
             bytes += from.records.iter().map(stored_bytes).sum::<usize>();
             memory += from.records.iter().map(memory_bytes).sum::<usize>();
             fetched.push(from);
@@ -208,7 +222,8 @@ pub(super) async fn read_records(
         if fetched.is_empty() {
             return Ok(None);
         }
-        let is_enough = bytes >= limits.min_bytes.min(limits.max_bytes);
+        let is_enough = bytes >= limits.min_bytes.min(limits.max_bytes)
+            || fetched.iter().any(|it| !it.undecodable.is_empty());
         if is_enough || memory >= READ_BYTES_MAX || limits.time_left().is_zero() {
             break;
         }
@@ -246,6 +261,7 @@ mod tests {
             topic: "t".into(),
             partition,
             records: values.iter().zip(first..).map(record).collect(),
+            undecodable: Vec::new(),
             next_offset: 0,
             end_offset: 0,
         }

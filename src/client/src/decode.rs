@@ -1,0 +1,450 @@
+//! Decoding of fetched batches, with limits on memory and on the time for which the polling task runs.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes};
+use futures_util::future::BoxFuture;
+use kafka_protocol::messages::fetch_response::AbortedTransaction;
+use tailwater_record::{
+    BatchHeader, BatchRange, Limits, RecordError, RecordStream, TimestampType, Workspace, batches,
+    computed_crc,
+};
+
+use crate::records::{HEADER_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES};
+use crate::{Error, Header, Record, Stream};
+
+/// The decompressed bytes that a poll reads on its own task before it needs a [`DecodeQueue`].
+const INLINE_BYTES_MAX: usize = 2 << 20;
+/// The memory for the records of a queued batch. Each poll decompresses it from its start, so small pages are costly.
+const QUEUED_PAGE_BYTES: usize = 4 << 20;
+/// The most by which a decoded record may exceed the size of its stored batch.
+const EXPANSION_BYTES_MAX: usize = 16 << 20;
+
+/// Admission control for batches that are expensive to decode.
+///
+/// With a queue, a poll reads 2 MiB of decompressed records on its own task. The batch that exceeds this waits for the
+/// queue, is decoded through [`Stream::offload`], and may add 4 MiB to the poll's limit. A poll queues only one batch.
+/// A record that would take 16 MiB more memory than its stored batch is returned as [`Undecodable`].
+pub trait DecodeQueue: Send + Sync {
+    /// Waits until one batch may be decoded.
+    fn admit(&self) -> BoxFuture<'_, DecodePermits>;
+}
+
+/// The permits for decoding one batch, which are released by dropping them.
+pub struct DecodePermits {
+    /// For a thread and up to 256 MiB of buffers. Held until the thread finishes, even if the poll is cancelled.
+    pub thread: Box<dyn Send + Sync>,
+    /// For about 20 MiB of records. Held until the consumer polls again or releases its buffers.
+    pub records: Box<dyn Send + Sync>,
+}
+
+/// A named type, because rustc cannot prove a future `Send` if it offloads a closure that captures a trait object.
+struct ThreadPermit {
+    _permit: Box<dyn Send + Sync>,
+}
+
+/// A record that is intact in the log, but is too large or malformed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("cannot decode offset {offset} of partition {partition}: {reason}")]
+pub struct Undecodable {
+    /// The partition.
+    pub partition: i32,
+    /// The offset.
+    pub offset: i64,
+    /// The timestamp in Unix milliseconds, or -1 if it is unknown.
+    pub timestamp: i64,
+    /// A description of the cause.
+    pub reason: String,
+}
+
+/// How a batch is decoded.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Mode {
+    /// There is no queue, and an undecodable record is an error.
+    #[default]
+    Unlimited,
+    /// On the polling task, which may read this many more decompressed bytes.
+    Inline(usize),
+    /// On another thread.
+    Queued,
+}
+
+/// What remains of a poll's limits.
+#[derive(Clone, Copy, Default)]
+struct Allowance {
+    memory_bytes: usize,
+    mode: Mode,
+}
+
+/// The outcome of reading a batch.
+#[derive(PartialEq, Eq)]
+enum Step {
+    /// The next batch can be read.
+    Continue,
+    /// The response, the wanted offsets or the poll's memory are used up.
+    Stop,
+    /// The rest of the batch is too expensive for [`Mode::Inline`].
+    Queue,
+}
+
+/// A consumer's decoding state.
+#[derive(Default)]
+pub(crate) struct Decoder {
+    pub(crate) queue: Option<Arc<dyn DecodeQueue>>,
+    workspace: Workspace,
+    allowance: Allowance,
+    /// [`DecodePermits::records`], if this poll has queued a batch.
+    permit: Option<Box<dyn Send + Sync>>,
+}
+
+impl Decoder {
+    /// Starts a poll whose records may take `bytes_max` of memory. Its first partition always makes progress.
+    pub(crate) fn begin_poll(&mut self, bytes_max: usize) {
+        self.permit = None;
+        self.allowance = Allowance {
+            memory_bytes: bytes_max.max(1),
+            mode: match self.queue {
+                Some(_) => Mode::Inline(INLINE_BYTES_MAX),
+                None => Mode::Unlimited,
+            },
+        };
+    }
+
+    /// Frees the buffers and the permit.
+    pub(crate) fn release(&mut self) {
+        (self.workspace, self.permit) = (Workspace::new(), None);
+    }
+
+    /// Decodes as much of a partition as the poll's limits allow. The reader can be passed again in a later poll.
+    pub(crate) async fn decode<S: Stream>(
+        &mut self,
+        topic: &str,
+        mut reader: PartitionReader,
+    ) -> Result<PartitionReader, Error> {
+        let mut step = reader.read_batches(&mut self.allowance, &mut self.workspace);
+        match (step == Ok(Step::Queue), &self.queue) {
+            (true, Some(queue)) if self.permit.is_none() => {
+                let DecodePermits { thread, records } = queue.admit().await;
+                let thread = ThreadPermit { _permit: thread };
+                let mut allowance = Allowance {
+                    memory_bytes: self.allowance.memory_bytes.max(QUEUED_PAGE_BYTES),
+                    mode: Mode::Queued,
+                };
+                let work = S::offload(move || {
+                    let step = reader.read_batch(&mut allowance, &mut Workspace::new());
+                    drop(thread);
+                    (reader, step, allowance.memory_bytes)
+                });
+                (reader, step, self.allowance.memory_bytes) = work.await;
+                // The task has yielded, so it can read the small batches of the other partitions.
+                self.allowance.mode = Mode::Inline(INLINE_BYTES_MAX);
+                self.permit = Some(records);
+            }
+            (true, _) => self.allowance.memory_bytes = 0,
+            (false, _) => {}
+        }
+        match step {
+            Ok(_) => Ok(reader),
+            Err(error) => Err(Error::Records {
+                topic: topic.to_owned(),
+                partition: reader.partition,
+                offset: reader.next_offset,
+                error,
+            }),
+        }
+    }
+}
+
+/// Decodes the records at the ascending `offsets`. Also returns the offsets that were not reached.
+pub(crate) fn select_records<'a>(
+    bytes: &Bytes,
+    offsets: &'a [i64],
+    bytes_max: usize,
+) -> Result<(Vec<Record>, &'a [i64]), RecordError> {
+    let mut reader = PartitionReader::selecting(-1, bytes.clone(), offsets.to_vec());
+    let mut allowance = Allowance {
+        memory_bytes: bytes_max.max(1),
+        mode: Mode::Unlimited,
+    };
+    reader.read_batches(&mut allowance, &mut Workspace::new())?;
+    let reached = offsets.partition_point(|offset| *offset < reader.next_offset);
+    Ok((reader.records, &offsets[reached..]))
+}
+
+/// The fetched batches of one partition, and the records decoded from them so far.
+pub(crate) struct PartitionReader {
+    pub(crate) records: Vec<Record>,
+    pub(crate) undecodable: Vec<Undecodable>,
+    /// The first offset that has not been read.
+    pub(crate) next_offset: i64,
+    stop_offset: i64,
+    partition: i32,
+    /// The batches that have not been read completely.
+    batches: Bytes,
+    /// The ascending offsets to decode, or `None` for all.
+    selected: Option<Vec<i64>>,
+    aborted: Aborted,
+}
+
+impl PartitionReader {
+    /// Creates a reader of the records in `offsets` that are not aborted.
+    pub(crate) fn new(
+        partition: i32,
+        batches: Bytes,
+        offsets: Range<i64>,
+        aborted: Vec<AbortedTransaction>,
+    ) -> Self {
+        Self {
+            records: Vec::new(),
+            undecodable: Vec::new(),
+            next_offset: offsets.start,
+            stop_offset: offsets.end,
+            partition,
+            batches,
+            selected: None,
+            aborted: Aborted::new(aborted),
+        }
+    }
+
+    /// Creates a reader of the records at the ascending `offsets`.
+    pub(crate) fn selecting(partition: i32, batches: Bytes, offsets: Vec<i64>) -> Self {
+        let bounds = offsets.first().zip(offsets.last());
+        let range = bounds.map_or(0..0, |(first, last)| *first..last.saturating_add(1));
+        Self {
+            selected: Some(offsets),
+            ..Self::new(partition, batches, range, Vec::new())
+        }
+    }
+
+    fn read_batches(
+        &mut self,
+        allowance: &mut Allowance,
+        workspace: &mut Workspace,
+    ) -> Result<Step, RecordError> {
+        loop {
+            match self.read_batch(allowance, workspace)? {
+                Step::Continue => {}
+                step => return Ok(step),
+            }
+        }
+    }
+
+    fn read_batch(
+        &mut self,
+        allowance: &mut Allowance,
+        workspace: &mut Workspace,
+    ) -> Result<Step, RecordError> {
+        let BatchRange { header, range } = match batches(&self.batches).next() {
+            // A fetch response may end with a partial batch.
+            None | Some(Err(RecordError::Truncated { .. })) => return Ok(Step::Stop),
+            Some(_) if self.next_offset >= self.stop_offset => return Ok(Step::Stop),
+            Some(batch) => batch?,
+        };
+        let batch = self.batches.slice(range);
+        let computed = computed_crc(&batch).unwrap_or_default();
+        if computed != header.crc {
+            return Err(RecordError::ChecksumMismatch {
+                stored: header.crc,
+                computed,
+            });
+        }
+        if header.next_offset() > self.next_offset
+            && header.base_offset < self.stop_offset
+            && !self.aborted.has(&header)
+            && !header.attributes.is_control()
+        {
+            // Unless compaction has left gaps, the header tells which records a batch has.
+            let has_gaps = header.last_offset_delta.checked_add(1) != Some(header.record_count);
+            let read = self.read_records(&batch, &header, allowance, workspace);
+            let step = match (read, allowance.mode) {
+                (Err(_), Mode::Inline(_)) => Step::Queue,
+                (Err(error), Mode::Queued) if !has_gaps => {
+                    self.reject_rest(&header, &error, allowance)
+                }
+                (read, _) => read?,
+            };
+            if step != Step::Continue {
+                return Ok(step);
+            }
+        }
+        self.advance_to(header.next_offset());
+        self.batches.advance(batch.len());
+        Ok(Step::Continue)
+    }
+
+    fn read_records(
+        &mut self,
+        batch: &[u8],
+        header: &BatchHeader,
+        allowance: &mut Allowance,
+        workspace: &mut Workspace,
+    ) -> Result<Step, RecordError> {
+        let mut limits = Limits::default();
+        match allowance.mode {
+            _ if self.is_finished(allowance) => return Ok(Step::Stop),
+            Mode::Inline(left) if batch.len() > left => return Ok(Step::Queue),
+            Mode::Inline(left) => {
+                (limits.decompressed_bytes_max, limits.record_bytes_max) = (left as u64, left);
+            }
+            Mode::Unlimited | Mode::Queued => {}
+        }
+        let mut records = RecordStream::new(batch, header, &limits, workspace)?;
+        let mut index = 0;
+        while let Some(record) = records.next()? {
+            if let Mode::Inline(left) = &mut allowance.mode {
+                match left.checked_sub(encoded_bytes(&record)) {
+                    Some(rest) => *left = rest,
+                    None => return Ok(Step::Queue),
+                }
+            }
+            let offset = header
+                .base_offset
+                .saturating_add(i64::from(record.offset_delta));
+            if self.is_wanted(offset) {
+                // A header can take two bytes on the wire, but takes far more in memory.
+                let headers_bytes = record.headers.len().saturating_mul(size_of::<Header>());
+                let bytes = size_of::<Record>() + headers_bytes + encoded_bytes(&record);
+                let (counted, bytes_max) = match allowance.mode {
+                    Mode::Unlimited => (headers_bytes, limits.record_bytes_max),
+                    _ => (bytes, batch.len() + EXPANSION_BYTES_MAX),
+                };
+                let timestamp = timestamp_of(header, &record);
+                if counted <= bytes_max {
+                    allowance.memory_bytes = allowance.memory_bytes.saturating_sub(bytes);
+                    self.records.push(to_owned(offset, timestamp, &record));
+                } else if allowance.mode == Mode::Unlimited {
+                    return Err(RecordError::RecordTooLarge {
+                        index,
+                        bytes: counted as u64,
+                        bytes_max: bytes_max as u64,
+                    });
+                } else {
+                    let reason = format!("it needs {bytes} bytes, and the limit is {bytes_max}");
+                    self.reject(offset, timestamp, reason, allowance);
+                }
+            }
+            self.advance_to(offset.saturating_add(1));
+            index += 1;
+            if self.is_finished(allowance) && i64::from(index) < i64::from(header.record_count) {
+                return Ok(Step::Stop);
+            }
+        }
+        Ok(Step::Continue)
+    }
+
+    /// Reports the unread records of a batch whose decompression or parsing has failed.
+    fn reject_rest(
+        &mut self,
+        header: &BatchHeader,
+        error: &RecordError,
+        allowance: &mut Allowance,
+    ) -> Step {
+        for offset in self.next_offset.max(header.base_offset)..header.next_offset() {
+            if self.is_finished(allowance) {
+                return Step::Stop;
+            }
+            if self.is_wanted(offset) {
+                self.reject(offset, -1, error.to_string(), allowance);
+            }
+            self.advance_to(offset + 1);
+        }
+        Step::Continue
+    }
+
+    fn reject(&mut self, offset: i64, timestamp: i64, reason: String, allowance: &mut Allowance) {
+        let bytes = size_of::<Undecodable>() + reason.len();
+        allowance.memory_bytes = allowance.memory_bytes.saturating_sub(bytes);
+        self.undecodable.push(Undecodable {
+            partition: self.partition,
+            offset,
+            timestamp,
+            reason,
+        });
+    }
+
+    fn is_wanted(&self, offset: i64) -> bool {
+        let selected = self.selected.as_ref();
+        (self.next_offset..self.stop_offset).contains(&offset)
+            && selected.is_none_or(|it| it.binary_search(&offset).is_ok())
+    }
+
+    fn is_finished(&self, allowance: &Allowance) -> bool {
+        allowance.memory_bytes == 0 || self.next_offset >= self.stop_offset
+    }
+
+    fn advance_to(&mut self, offset: i64) {
+        if offset > self.next_offset {
+            self.next_offset = offset.min(self.stop_offset);
+        }
+    }
+}
+
+/// Returns [`Record::bytes`] without copying the record.
+fn encoded_bytes(record: &tailwater_record::Record<'_>) -> usize {
+    let len = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
+    let headers = record
+        .headers
+        .map(|it| HEADER_OVERHEAD_BYTES + it.key.len() + len(it.value));
+    RECORD_OVERHEAD_BYTES + len(record.key) + len(record.value) + headers.sum::<usize>()
+}
+
+fn timestamp_of(header: &BatchHeader, record: &tailwater_record::Record<'_>) -> i64 {
+    match header.attributes.timestamp_type() {
+        TimestampType::CreateTime => header.base_timestamp.wrapping_add(record.timestamp_delta),
+        TimestampType::LogAppendTime => header.max_timestamp,
+    }
+}
+
+fn to_owned(offset: i64, timestamp: i64, record: &tailwater_record::Record<'_>) -> Record {
+    let headers = record.headers.map(|header| Header {
+        key: Bytes::copy_from_slice(header.key),
+        value: header.value.map(Bytes::copy_from_slice),
+    });
+    Record {
+        offset,
+        timestamp,
+        key: record.key.map(Bytes::copy_from_slice),
+        value: record.value.map(Bytes::copy_from_slice),
+        headers: headers.collect(),
+    }
+}
+
+/// Tracks the aborted transactions listed in a fetch response. Each extends from its first offset to its producer's
+/// next control batch.
+struct Aborted {
+    /// Aborted transactions not yet reached, in descending order of first offset.
+    begin: Vec<AbortedTransaction>,
+    open: BTreeSet<i64>,
+}
+
+impl Aborted {
+    fn new(mut begin: Vec<AbortedTransaction>) -> Self {
+        begin.sort_unstable_by_key(|aborted| std::cmp::Reverse(aborted.first_offset));
+        Self {
+            begin,
+            open: BTreeSet::new(),
+        }
+    }
+
+    /// Returns whether the next batch belongs to an aborted transaction.
+    fn has(&mut self, header: &BatchHeader) -> bool {
+        while let Some(next) = self.begin.last() {
+            if next.first_offset > header.last_offset() {
+                break;
+            }
+            self.open.insert(next.producer_id.0);
+            self.begin.pop();
+        }
+        if header.attributes.is_control() {
+            // A control batch ends its producer's aborted transaction. For a commit marker the producer is not in
+            // `open`, so nothing is removed.
+            return self.open.remove(&header.producer_id);
+        }
+        header.attributes.is_transactional() && self.open.contains(&header.producer_id)
+    }
+}
+
+#[cfg(test)]
+mod tests;
