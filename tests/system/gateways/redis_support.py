@@ -13,8 +13,8 @@ from system.harness.web import request
 
 
 class RawConnection:
-    def __init__(self, port):
-        self.socket = socket.create_connection(("127.0.0.1", port), TIMEOUT_S)
+    def __init__(self, port, source=None):
+        self.socket = socket.create_connection(("127.0.0.1", port), TIMEOUT_S, source and (source, 0))
         self.file = self.socket.makefile("rb")
 
     def __enter__(self):

@@ -1,5 +1,6 @@
 """The Redis gateway's mapping to Kafka, permissions, limits and failures."""
 import json
+import resource
 import socket
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,7 +13,7 @@ from system.harness.cluster import Standalone
 from system.harness.deployment import unique
 from system.harness.services import SupervisedServices
 
-ROUTES = "sensors/#=sensors,slow/#=slow,gap/#=gap,#=messages"
+ROUTES = "sensors/#=sensors,slow/#=slow,gap/#=gap,shrunk/#=shrunk,#=messages"
 LARGE = "x" * 900_000
 
 
@@ -129,6 +130,18 @@ def test_length_is_cached_and_follows_retention_and_recreation(broker, gateway, 
     for _ in range(2):
         broker.delete_topic(topic)
         assert client.pipeline().xadd(topic, {"a": 1}).xlen(topic).execute() == ["1-0", 1]
+
+
+def test_publish_recreates_a_deleted_topic_with_fewer_partitions(broker, client):
+    def publish_all(payload):
+        for number in range(16):
+            client.publish(f"shrunk/{number}", payload)
+
+    broker.topic(3, name="shrunk")
+    publish_all("old")
+    broker.delete_topic("shrunk")
+    publish_all("new")
+    assert [it.value() for it in broker.consume("shrunk")] == [b"new"] * 16
 
 
 def test_unsupported_and_excessive_commands(broker, raw):
@@ -263,6 +276,17 @@ def test_silent_clients_and_deleted_users_are_disconnected(broker, gateway, raw)
         broker.cli.run("users", "remove", name, "-y")
         assert anonymous.rest().startswith("-NOAUTH") and "in time" in stalled.rest() and deleted.rest().startswith("-WRONGPASS")
     assert raw.call("PING") == "+PONG"
+
+
+@pytest.mark.slow
+def test_one_user_leaves_connections_for_others(broker, cleanup):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    gateway, user = RedisGateway(broker).start(), broker.user(unique("user"))
+    cleanup.callback(gateway.kill)
+    for _ in range(3750):
+        cleanup.enter_context(gateway.raw(user))
+    with gateway.raw() as excess, gateway.raw(broker.root) as other:
+        assert "connections" in excess.call(f"AUTH {user.replace(':', ' ')}") and other.call("PING") == "+PONG"
 
 
 def test_clients_are_listed(broker, gateway):

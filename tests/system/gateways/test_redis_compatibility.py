@@ -149,7 +149,7 @@ def test_entries_keep_order_and_repeated_fields(raw, name):
 
 
 def test_binary_fields(client, name):
-    fields = {b"\xff\r\n": b"\0", b"": b"", b"value": bytes(range(256))}
+    fields = {"é\r\n".encode(): b"\0", b"": b"", b"value": bytes(range(256))}
     entry = client.xadd(name, fields)
     assert client.xrange(name) == [(entry, fields)]
 
@@ -244,3 +244,13 @@ def test_pipeline_beyond_the_socket_buffers_does_not_deadlock(server):
     for _ in range(50):
         pipeline.echo(text)
     assert pipeline.execute().count(text) == 50
+
+
+def test_earlier_messages_precede_the_confirmation_of_unsubscribe(server, raw, name):
+    raw.call(f"SUBSCRIBE {name}")
+    with server.client() as client:
+        # This exceeds the socket's buffers.
+        for _ in range(20):
+            client.publish(name, "x" * 900_000)
+    raw.send("UNSUBSCRIBE")
+    assert len(list(iter(raw.reply, f"*3 unsubscribe {name} :0"))) == 20

@@ -248,6 +248,11 @@ fn parse_add(stream: &[u8], mut arguments: &[Bytes]) -> Result<Write> {
     let (fields @ [_, ..], []) = arguments.as_chunks::<2>() else {
         return Err(RedisError::Arity("xadd".to_owned()));
     };
+    if fields.iter().any(|[name, _]| str::from_utf8(name).is_err()) {
+        return Err(RedisError::Invalid(
+            "field names must be UTF-8, because they become Kafka headers",
+        ));
+    }
     Ok(Write {
         destination: Destination::Stream(StreamName::parse(stream)?),
         record: to_record(fields),

@@ -1,6 +1,6 @@
 //! Errors. The text of each is its RESP error, whose first word is the code that clients look at.
 
-use tailwater_client::Error;
+use tailwater_client::{Error, Undecodable};
 use tailwater_feed::FeedError;
 use tailwater_service::ServiceError;
 
@@ -61,6 +61,14 @@ pub(crate) enum RedisError {
     CrossSlot,
     #[error("TRYAGAIN reading the stream takes too long")]
     ScanTimedOut,
+    #[error("TRYAGAIN earlier messages are unavailable, so the subscriptions remain")]
+    CatchUpTimedOut,
+    #[error("ERR topic {topic}: {record}; continue past the ID {id}")]
+    Undecodable {
+        topic: String,
+        id: String,
+        record: Box<Undecodable>,
+    },
     /// Not `TRYAGAIN`, after which some clients repeat the command by themselves.
     #[error("ERR the write may or may not have succeeded: {0}")]
     UnknownOutcome(FeedError),

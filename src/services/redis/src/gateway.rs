@@ -25,6 +25,7 @@ const USER_RESENDERS_MAX: usize = 64;
 pub(crate) struct Metrics {
     pub(crate) commands: Counter,
     pub(crate) errors: Counter,
+    pub(crate) dropped_messages: Counter,
     pub(crate) subscriptions: Gauge,
     pub(crate) blocked_clients: Gauge,
     pub(crate) stream_fetches: Counter,
@@ -38,6 +39,11 @@ impl Metrics {
         let gauge = |name, help, it: &Gauge| context.register_metric(name, help, it.clone());
         counter("commands", "Commands received", &self.commands);
         counter("errors", "Error replies", &self.errors);
+        counter(
+            "dropped_messages",
+            "Undecodable records that a subscriber has passed",
+            &self.dropped_messages,
+        );
         gauge(
             "subscriptions",
             "Subscriptions to channels and patterns",
@@ -184,14 +190,14 @@ impl User {
         Ok(topic)
     }
 
-    /// Returns a request to follow a topic from its end.
-    pub(crate) fn subscription(&self, topic: &Arc<str>) -> Subscription {
+    /// Returns a request to follow a topic.
+    pub(crate) fn subscription(&self, topic: &Arc<str>, start: OffsetQuery) -> Subscription {
         Subscription {
             feeds: Arc::clone(&self.gateway.feeds),
             caller: self.caller.clone(),
             topic: Arc::clone(topic),
             renderer: Arc::new(RawFormat),
-            start: Start::Query(OffsetQuery::Latest),
+            start: Start::Query(start),
         }
     }
 }

@@ -6,12 +6,15 @@ mod receivers;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use tailwater_client::OffsetQuery;
 use tailwater_feed::{Event, FeedError, Position, RawFormat};
 use tailwater_service::{GaugeGuard, MemoryReservation, reserve_memory};
 use tokio::task::coop::consume_budget;
+use tokio::time::timeout;
 
 pub(crate) use self::glob::Glob;
 use self::receivers::Receiver;
@@ -23,6 +26,8 @@ use crate::resp::{Connection, Reply};
 const SUBSCRIPTIONS_MAX: usize = 10_000;
 /// The approximate memory for a subscription, without its name and offsets.
 const SUBSCRIPTION_BYTES: usize = 512;
+/// The longest wait for the next of the messages that precede an `UNSUBSCRIBE`.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a subscription names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +66,24 @@ impl ActiveSubscription {
 struct FollowedTopic {
     /// Shared only with the subscriptions that need the topic, so its reference count tells whether any does.
     name: Arc<str>,
-    events: BoxStream<'static, Result<Vec<Event>, FeedError>>,
+    /// The events, and the position after them.
+    events: BoxStream<'static, (Result<Vec<Event>, FeedError>, Position)>,
+    position: Position,
+}
+
+impl FollowedTopic {
+    fn poll_events(&mut self, cx: &mut Context<'_>) -> Poll<TopicEvents> {
+        let (events, position) =
+            ready!(self.events.poll_next_unpin(cx)).expect("the stream is endless");
+        self.position = position;
+        let topic = Arc::clone(&self.name);
+        Poll::Ready(TopicEvents { topic, events })
+    }
+
+    fn is_behind(&self, end: &Position) -> bool {
+        let reached = self.position.offsets().iter().chain(std::iter::repeat(&0));
+        reached.zip(end.offsets()).any(|(at, end)| at < end)
+    }
 }
 
 /// The next events of a followed topic.
@@ -189,7 +211,7 @@ impl Subscriptions {
 
     /// Returns the current end of a topic, and follows it from there unless it is followed already.
     async fn follow(&mut self, user: &User, topic: &Arc<str>) -> Result<TopicStart> {
-        let subscription = user.subscription(topic);
+        let subscription = user.subscription(topic, OffsetQuery::HighWatermark);
         let mut located = subscription.locate().await;
         if located.as_ref().is_err_and(FeedError::is_unknown_topic) {
             user.create_topic(topic, None).await?;
@@ -205,12 +227,16 @@ impl Subscriptions {
         let state = (subscription.subscribe(position.clone())?, subscription);
         let events = stream::unfold(state, |(mut subscriber, subscription)| async move {
             let events = subscriber.next(&subscription).await;
-            Some((events, (subscriber, subscription)))
+            Some((
+                (events, subscriber.position().clone()),
+                (subscriber, subscription),
+            ))
         });
         let name = Arc::<str>::from(&**topic);
         self.topics.push(FollowedTopic {
             name: Arc::clone(&name),
             events: events.boxed(),
+            position: position.clone(),
         });
         Ok(TopicStart {
             topic: name,
@@ -222,15 +248,34 @@ impl Subscriptions {
     pub(crate) async fn next_events(&mut self) -> TopicEvents {
         poll_fn(|cx| {
             for index in 0..self.topics.len() {
-                if let Poll::Ready(Some(events)) = self.topics[index].events.poll_next_unpin(cx) {
-                    let topic = Arc::clone(&self.topics[index].name);
+                if let Poll::Ready(events) = self.topics[index].poll_events(cx) {
                     self.topics.rotate_left(index + 1);
-                    return Poll::Ready(TopicEvents { topic, events });
+                    return Poll::Ready(events);
                 }
             }
             Poll::Pending
         })
         .await
+    }
+
+    /// Delivers the messages that were readable before the call, as Redis does before it confirms an `UNSUBSCRIBE`.
+    pub(crate) async fn catch_up(
+        &mut self,
+        user: &User,
+        connection: &mut Connection,
+    ) -> Result<()> {
+        for index in 0..self.topics.len() {
+            let subscription = user.subscription(&self.topics[index].name, OffsetQuery::Latest);
+            let end = subscription.locate().await;
+            let end = user.audited("Read", &subscription.topic, end)?;
+            while self.topics[index].is_behind(&end) {
+                let next = poll_fn(|cx| self.topics[index].poll_events(cx));
+                let next = timeout(CATCH_UP_TIMEOUT, next).await;
+                let next = next.map_err(|_| RedisError::CatchUpTimedOut)?;
+                self.deliver(user, next, connection).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Sends a message for each matching subscription.
@@ -246,7 +291,9 @@ impl Subscriptions {
         let ([channels, patterns], topic) = (&self.active, &*next.topic);
         for event in user.audited("Read", topic, next.events)? {
             consume_budget().await;
-            let Some((partition, record)) = event.record.map(RawFormat::decode) else {
+            let Some(bytes) = event.record else { continue };
+            let Ok((partition, record)) = RawFormat::decode(bytes) else {
+                user.gateway.metrics.dropped_messages.inc();
                 continue;
             };
             let channel = user.gateway.routes.name_of(topic, record.key.as_deref());

@@ -1,8 +1,7 @@
 //! The number of subscriptions to each channel and pattern on this instance, which `PUBLISH` returns.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use tailwater_service::{Quota, QuotaPermit, ServiceError};
 
@@ -14,10 +13,13 @@ use crate::error::Result;
 const PATTERNS_MAX: usize = 4096;
 const USER_PATTERNS_MAX: usize = 512;
 
+#[derive(Default)]
 struct Counted {
     subscriptions: i64,
-    /// Only for a pattern. The permit is that of its first subscriber.
-    glob: Option<(Arc<Glob>, QuotaPermit<String>)>,
+    /// Only for a pattern.
+    glob: Option<Arc<Glob>>,
+    /// The permit that each principal's subscriptions to a pattern share.
+    permits: HashMap<String, Weak<QuotaPermit<String>>>,
 }
 
 /// The subscriptions of all connections.
@@ -33,13 +35,14 @@ pub(super) struct Receiver {
     kind: SubscriptionKind,
     name: String,
     pub(super) glob: Option<Arc<Glob>>,
+    _permit: Option<Arc<QuotaPermit<String>>>,
 }
 
 impl ReceiverCounts {
     pub(crate) fn new() -> Self {
         Self {
             tables: Default::default(),
-            patterns: Quota::new(PATTERNS_MAX, USER_PATTERNS_MAX),
+            patterns: Quota::new(usize::MAX, USER_PATTERNS_MAX),
         }
     }
 
@@ -50,7 +53,7 @@ impl ReceiverCounts {
             let is_match = |it: &&Counted| {
                 it.glob
                     .as_ref()
-                    .is_some_and(|(glob, _)| glob.matches(channel.as_bytes()))
+                    .is_some_and(|glob| glob.matches(channel.as_bytes()))
             };
             let matching = patterns
                 .values()
@@ -72,32 +75,52 @@ impl ReceiverCounts {
         name: &str,
     ) -> Result<Receiver> {
         let table = &mut self.tables.write().unwrap_or_else(PoisonError::into_inner)[kind as usize];
-        let counted = match table.entry(name.to_owned()) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => {
-                let glob = (kind == SubscriptionKind::Pattern)
-                    .then(|| self.compile(principal, name))
-                    .transpose()?;
-                entry.insert(Counted {
-                    subscriptions: 0,
-                    glob,
-                })
+        let (glob, permit) = match kind {
+            SubscriptionKind::Channel => (None, None),
+            SubscriptionKind::Pattern => {
+                let permit = self.permit(table, principal, name);
+                let permit = permit.ok_or(ServiceError::Busy("distinct patterns"))?;
+                let glob = match table.get(name) {
+                    Some(counted) => counted.glob.clone(),
+                    None => Some(Arc::new(Glob::compile(name.as_bytes())?)),
+                };
+                (glob, Some(permit))
             }
         };
+        let counted = table.entry(name.to_owned()).or_default();
         counted.subscriptions += 1;
-        let glob = counted.glob.as_ref().map(|(glob, _)| Arc::clone(glob));
+        counted.glob.clone_from(&glob);
+        if let Some(permit) = &permit {
+            counted.permits.retain(|_, it| it.strong_count() > 0);
+            counted
+                .permits
+                .insert(principal.to_owned(), Arc::downgrade(permit));
+        }
         Ok(Receiver {
             counts: Arc::clone(self),
             kind,
             name: name.to_owned(),
             glob,
+            _permit: permit,
         })
     }
 
-    fn compile(&self, principal: &str, pattern: &str) -> Result<(Arc<Glob>, QuotaPermit<String>)> {
-        let permit = self.patterns.try_acquire(principal.to_owned());
-        let permit = permit.ok_or(ServiceError::Busy("distinct patterns"))?;
-        Ok((Arc::new(Glob::compile(pattern.as_bytes())?), permit))
+    /// Returns a principal's permit for a pattern, or `None` at either limit.
+    fn permit(
+        &self,
+        table: &HashMap<String, Counted>,
+        principal: &str,
+        pattern: &str,
+    ) -> Option<Arc<QuotaPermit<String>>> {
+        let held = match table.get(pattern) {
+            None if table.len() >= PATTERNS_MAX => return None,
+            counted => counted.and_then(|it| it.permits.get(principal)?.upgrade()),
+        };
+        held.or_else(|| {
+            self.patterns
+                .try_acquire(principal.to_owned())
+                .map(Arc::new)
+        })
     }
 }
 

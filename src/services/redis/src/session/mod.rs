@@ -114,6 +114,9 @@ impl Session {
                     Err(error)
                 }
             };
+            if matches!(replies, Err(RedisError::Disconnected)) {
+                return Err(RedisError::Disconnected);
+            }
             for reply in replies.unwrap_or_else(|error| vec![Reply::Error(error)]) {
                 self.connection.send(reply).await?;
             }
@@ -164,6 +167,7 @@ impl Session {
                 return Box::pin(self.subscriptions.subscribe(&*user?, kind, names)).await;
             }
             Command::Unsubscribe(kind, names) => {
+                Box::pin(self.subscriptions.catch_up(&*user?, &mut self.connection)).await?;
                 return self.subscriptions.unsubscribe(kind, names);
             }
             Command::Multi if self.transaction.is_some() => {

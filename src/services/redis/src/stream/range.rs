@@ -34,7 +34,7 @@ impl RangeQuery {
         let offsets = stream.clamp(&self.offsets)?;
         let entries = match self.is_reversed {
             true => Entries::last(stream, offsets, self.count).await?,
-            false => Entries::first(stream, offsets, self.count, usize::MAX).await?,
+            false => Entries::first(stream, offsets, self.count, None).await?,
         };
         Ok(entries.into_reply(stream.user))
     }
@@ -49,22 +49,29 @@ pub(super) struct Entries {
 }
 
 impl Entries {
-    /// Reads the first `count` entries. Stops before one that would exceed `page_bytes`, unless it is the first.
+    /// Reads the first `count` entries. With `page_bytes`, stops before one that would exceed it or is undecodable,
+    /// unless that is the first.
     pub(super) async fn first(
         stream: &Snapshot<'_>,
         mut offsets: Range<i64>,
         count: usize,
-        page_bytes: usize,
+        page_bytes: Option<usize>,
     ) -> Result<Self> {
         let mut entries = Self::default();
+        let mut width = i64::try_from(count).unwrap_or(i64::MAX);
         while !offsets.is_empty() && entries.encoded.len() < count {
-            let records = stream.fetch(&mut offsets).await?;
-            for entry in records
-                .iter()
-                .take(count - entries.encoded.len())
-                .map(encode)
-            {
-                if !entries.is_empty() && entries.bytes + ENTRY_BYTES + entry.len() > page_bytes {
+            // Decodes only the wanted entries, unless there are gaps.
+            let mut window = offsets.start..offsets.start.saturating_add(width).min(offsets.end);
+            let records = stream.fetch(&mut window).await?;
+            (offsets.start, width) = (window.start, width.saturating_mul(4));
+            for record in records.into_iter().take(count - entries.encoded.len()) {
+                let page_bytes = page_bytes.filter(|_| !entries.is_empty());
+                let entry = match record {
+                    Ok(record) => encode(&record),
+                    Err(_) if page_bytes.is_some() => return Ok(entries),
+                    Err(record) => return Err(stream.undecodable(record)),
+                };
+                if page_bytes.is_some_and(|it| entries.bytes + ENTRY_BYTES + entry.len() > it) {
                     return Ok(entries);
                 }
                 entries.push(stream.user, entry)?;
@@ -84,13 +91,20 @@ impl Entries {
             let mut window = (offsets.end - width).max(offsets.start)..offsets.end;
             (offsets.end, width) = (window.start, width.saturating_mul(2));
             let (mut newest, missing) = (Self::default(), count - entries.encoded.len());
+            let mut undecodable = None;
             while !window.is_empty() {
                 for record in stream.fetch(&mut window).await? {
                     if newest.encoded.len() == missing {
                         newest.remove_first();
                     }
-                    newest.push(stream.user, encode(&record))?;
+                    match record {
+                        Ok(record) => newest.push(stream.user, encode(&record))?,
+                        Err(record) => (newest, undecodable) = (Self::default(), Some(record)),
+                    }
                 }
+            }
+            if let Some(record) = undecodable.filter(|_| newest.encoded.len() < missing) {
+                return Err(stream.undecodable(record));
             }
             for entry in newest.encoded.into_iter().rev() {
                 entries.push(stream.user, entry)?;

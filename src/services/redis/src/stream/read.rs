@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use tailwater_client::OffsetQuery;
 use tailwater_feed::{FeedError, RETRY_PAUSE};
 use tailwater_service::GaugeGuard;
 use tokio::time::{Instant, sleep, timeout};
@@ -41,12 +42,23 @@ impl Cursor {
         }
         self.topic_id = topic_id;
         let entries = match (&stream, self.start) {
-            (None, _) | (_, ReadStart::End) => Entries::default(),
+            (None, _) => Entries::default(),
+            (Some(stream), ReadStart::End) => {
+                // An open transaction hides entries that are not new.
+                self.start = ReadStart::Offset(stream.look_up(OffsetQuery::HighWatermark).await?);
+                Entries::default()
+            }
             (Some(stream), ReadStart::LastEntry) => {
                 Entries::last(stream, stream.offsets.clone(), 1).await?
             }
             (Some(stream), ReadStart::Offset(start)) => {
-                Entries::first(stream, stream.clamp(&(start..i64::MAX))?, count, page_bytes).await?
+                Entries::first(
+                    stream,
+                    stream.clamp(&(start..i64::MAX))?,
+                    count,
+                    Some(page_bytes),
+                )
+                .await?
             }
         };
         self.start = ReadStart::Offset(
@@ -66,7 +78,7 @@ impl Cursor {
 
     /// Waits until the stream has offsets that have not been read.
     async fn wait_for_growth(&self, user: &User) -> Result<(), FeedError> {
-        let subscription = user.subscription(&self.name.topic);
+        let subscription = user.subscription(&self.name.topic, OffsetQuery::Latest);
         let mut subscriber = subscription.subscribe(subscription.locate().await?)?;
         let partition = self.name.partition() as usize;
         while subscriber.position().offsets().get(partition) <= Some(&self.next_offset()) {

@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tailwater_client::{OffsetQuery, Record, Topic};
-use tailwater_feed::FeedError;
+use tailwater_client::{OffsetQuery, Record, Topic, Undecodable};
+use tailwater_feed::{FeedError, decode_queue};
 use tokio::time::Instant;
 
-use super::StreamName;
+use super::{StreamName, id_of};
 use crate::error::{RedisError, Result};
 use crate::gateway::User;
 
@@ -50,7 +50,7 @@ impl<'a> Snapshot<'a> {
         Ok(Some(stream))
     }
 
-    async fn look_up(&self, at: OffsetQuery) -> Result<i64> {
+    pub(super) async fn look_up(&self, at: OffsetQuery) -> Result<i64> {
         let mut client = self.user.caller.client().await?;
         let query = [(Arc::clone(&self.topic.name), self.partition, at)];
         let found = Box::pin(client.offsets_or_end(&query)).await;
@@ -73,7 +73,10 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Fetches some of the first records in `offsets`, and moves its start past them and any gaps.
-    pub(super) async fn fetch(&self, offsets: &mut Range<i64>) -> Result<Vec<Record>> {
+    pub(super) async fn fetch(
+        &self,
+        offsets: &mut Range<i64>,
+    ) -> Result<Vec<Result<Record, Undecodable>>> {
         if Instant::now() >= self.deadline {
             return Err(RedisError::ScanTimedOut);
         }
@@ -84,6 +87,8 @@ impl<'a> Snapshot<'a> {
         let mut lease = gateway.consumers.acquire(caller).await?;
         let consumer = &mut lease.client;
         consumer.poll_bytes_max = FETCH_BYTES;
+        consumer.stop_offset = offsets.end;
+        consumer.limit_decoding(decode_queue(&caller.principal()));
         consumer.clear();
         consumer.assign(&self.topic.name, self.partition, offsets.start);
         let polled = Box::pin(consumer.poll(FETCH_WAIT))
@@ -100,11 +105,19 @@ impl<'a> Snapshot<'a> {
         let fetched = self.user.audited("Read", &self.topic.name, polled)?.pop();
         consumer.release_buffers();
         gateway.consumers.release(*lease);
-        let Some(mut fetched) = fetched else {
+        let Some(fetched) = fetched else {
             return Ok(Vec::new());
         };
-        offsets.start = fetched.next_offset.min(offsets.end);
-        fetched.records.retain(|record| record.offset < offsets.end);
-        Ok(fetched.records)
+        offsets.start = fetched.next_offset;
+        Ok(fetched.into_entries().collect())
+    }
+
+    /// Returns the error of a reply that would have to include `record`.
+    pub(super) fn undecodable(&self, record: Undecodable) -> RedisError {
+        RedisError::Undecodable {
+            topic: self.topic.name.to_string(),
+            id: id_of(record.offset),
+            record: Box::new(record),
+        }
     }
 }
