@@ -122,7 +122,7 @@ impl MqttServer {
             connack: Box::default(),
             unsent: BytesMut::new(),
             last_sent: Instant::now(),
-            bytes_to_skip: 0,
+            decoder: PacketDecoder::default(),
         })
     }
 
@@ -142,6 +142,7 @@ impl MqttServer {
 }
 
 /// What a server has sent.
+#[derive(Debug, PartialEq)]
 pub(crate) enum Incoming {
     Packet(Packet),
     /// A message that is too large or has malformed properties. Its publisher is at fault, so the connection remains usable.
@@ -158,8 +159,7 @@ pub(crate) struct MqttConnection {
     pub(crate) connack: Box<ConnectAck>,
     unsent: BytesMut,
     last_sent: Instant,
-    /// The unread rest of an oversized message.
-    bytes_to_skip: usize,
+    decoder: PacketDecoder,
 }
 
 impl MqttConnection {
@@ -236,7 +236,10 @@ impl MqttConnection {
     /// Returns the next packet, or `None` at the deadline.
     pub(crate) fn receive(&mut self, deadline: Instant) -> Result<Option<Incoming>> {
         loop {
-            let incoming = self.decode()?;
+            let incoming = self
+                .decoder
+                .decode(&mut self.transport.received)
+                .map_err(|Malformed| self.server.failed("its response is not valid MQTT 5"))?;
             if incoming.is_some()
                 || !self
                     .transport
@@ -247,10 +250,22 @@ impl MqttConnection {
             }
         }
     }
+}
 
-    fn decode(&mut self) -> Result<Option<Incoming>> {
-        let malformed = || self.server.failed("its response is not valid MQTT 5");
-        let received = &mut self.transport.received;
+/// Input after which the connection is unusable.
+#[derive(Debug, PartialEq)]
+struct Malformed;
+
+/// The framing of a server's packets, without I/O.
+#[derive(Default)]
+struct PacketDecoder {
+    /// The unread rest of an oversized message.
+    bytes_to_skip: usize,
+}
+
+impl PacketDecoder {
+    /// Removes the first packet from `received`, if it is complete.
+    fn decode(&mut self, received: &mut BytesMut) -> Result<Option<Incoming>, Malformed> {
         let skipped = self.bytes_to_skip.min(received.len());
         received.advance(skipped);
         self.bytes_to_skip -= skipped;
@@ -259,7 +274,7 @@ impl MqttConnection {
             return if received.len() < 5 {
                 Ok(None)
             } else {
-                Err(malformed())
+                Err(Malformed)
             };
         };
         let size = received.len() - rest.len() + length;
@@ -280,7 +295,7 @@ impl MqttConnection {
         } else {
             "the message is malformed".to_owned()
         };
-        let id = header.ok_or_else(malformed)?.id;
+        let id = header.ok_or(Malformed)?.id;
         Ok(Some(Incoming::Unreadable { id, reason }))
     }
 }
@@ -339,4 +354,65 @@ fn take_varint(rest: &mut &[u8]) -> Option<usize> {
 fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = rest.try_get_u16().ok()?;
     rest.split_off(..usize::from(length))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::sample::Index;
+
+    use super::*;
+
+    /// A PUBLISH with the ID 7, and every property that [`find_expiry`] skips before an expiry of 0.
+    const PUBLISH: &[u8] = b"\x32\x21\0\x01t\0\x07\x1a\x01\x01\x03\0\x01c\x08\0\x01r\x09\0\x01d\x26\0\x01k\0\x01v\x02\0\0\0\0p";
+    /// CONNACK, SUBACK, PUBACK, PINGRESP and DISCONNECT.
+    const OTHERS: &[u8] =
+        b"\x20\x06\0\0\x03\x21\0\x09\x90\x04\0\x01\0\x01\x40\x02\0\x01\xd0\0\xe0\x02\x8b\0";
+
+    fn decode_all(input: &[u8], read_bytes: usize) -> (Vec<Incoming>, Result<(), Malformed>) {
+        let (mut decoder, mut received, mut all) =
+            (PacketDecoder::default(), BytesMut::new(), Vec::new());
+        let outcome = input.chunks(read_bytes).try_for_each(|chunk| {
+            received.extend_from_slice(chunk);
+            while let Some(incoming) = decoder.decode(&mut received)? {
+                all.push(incoming);
+            }
+            assert!(received.len() < PACKET_BYTES_MAX);
+            Ok(())
+        });
+        (all, outcome)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(5000))]
+
+        #[test]
+        fn damaged_input_is_decoded_alike_however_it_is_split(
+            damage in prop::collection::vec((any::<Index>(), prop_oneof![0..0x30_u8, any::<u8>()]), 1..5),
+            read_bytes in 1..20_usize,
+        ) {
+            let mut input = [PUBLISH, OTHERS, PUBLISH].concat();
+            for (index, byte) in damage {
+                *index.get_mut(&mut input) = byte;
+            }
+            assert_eq!(decode_all(&input, read_bytes), decode_all(&input, usize::MAX));
+        }
+
+        #[test]
+        fn damaged_properties_affect_no_later_packet(index in 7..PUBLISH.len(), byte in any::<u8>()) {
+            let mut input = [PUBLISH, OTHERS].concat();
+            input[index] = byte;
+            assert_eq!(decode_all(&input, usize::MAX).0[1..], decode_all(OTHERS, 1).0);
+        }
+    }
+
+    #[test]
+    fn oversized_message_is_skipped_without_being_buffered() {
+        let mut input = b"\x32\x80\x80\x80\x08\0\x01t\0\x07".to_vec();
+        input.resize(5 + (16 << 20), 0);
+        let (all, outcome) = decode_all(&[&input[..], PUBLISH, OTHERS].concat(), 100_000);
+        assert!(matches!(all[0], Incoming::Unreadable { id, .. } if id == NonZeroU16::new(7)));
+        assert!(matches!(all[1], Incoming::Packet(Packet::Publish(_))));
+        assert_eq!((all.len(), outcome), (7, Ok(())));
+    }
 }
