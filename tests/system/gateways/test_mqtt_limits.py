@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from system.gateways.mqtt_client import CONNACK, DISCONNECT, PUBACK, PUBLISH, PUBREC, PUBREL, SUBACK, varint
+from system.gateways.mqtt_client import CONNACK, DISCONNECT, NO_LOCAL, PUBACK, PUBLISH, PUBREC, PUBREL, SUBACK, varint
 from system.gateways.mqtt_gateway import PERSISTENT, QUOTA, RECEIVE_MAXIMUM, REJECTED, TOO_LARGE, UNSPECIFIED, Gateway, closing_reason, payloads_before
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
@@ -15,7 +15,7 @@ from system.harness.deployment import unique
 @pytest.fixture(scope="module")
 def gateway(broker):
     broker.topic(name="small", configs={"max.message.bytes": "1000"})
-    routes = ",".join(f"{name}/#={name}" for name in ["small", "mapped", "foreign", "trimmed", "recreated", "wide"])
+    routes = ",".join(f"{name}/#={name}" for name in ["small", "mapped", "foreign", "trimmed", "recreated", "wide", "forged", "crowded"])
     gateway = Gateway(broker, f"--services-routes={routes},#=messages", "--mqtt-session-expiry=7200").start()
     assert [*broker.admin.list_topics(timeout=60).topics] == ["small"], "an unused gateway creates nothing"
     return gateway
@@ -70,6 +70,72 @@ def test_messages_written_behind_a_rejected_one_are_acknowledged(broker, gateway
     client.send(*(client.encode.publish("small/behind", payload, 1, id=id) for id, payload in enumerate([b"1", bytes(950), b"3"], 1)))
     acknowledged = [b"%d" % it.id for it in client.until_closed()]
     assert acknowledged == [it.value() for it in broker.consume("small") if it.key() == b"small/behind"] == [b"1", b"3"]
+
+
+def test_forged_headers_do_not_suppress_a_delivery(broker, gateway):
+    (client := gateway.connect()).subscribe("forged", options=NO_LOCAL)
+    client.publish("forged", b"own", 1)
+    (own,) = broker.consume("forged")
+    broker.produce("forged", [b"named"], headers=[("mqtt.client-id", client.client_id.encode())])
+    broker.produce("forged", [b"copied"], headers=own.headers())
+    broker.produce("forged", [b"end"])
+    assert payloads_before(client, b"end") == [b"named", b"copied"]
+
+
+def test_filters_beyond_the_index_match_exactly(gateway):
+    client, deep = gateway.connect(), "deep" + "/a" * 12
+    assert client.subscribe(f"{deep}/1", f"{deep}/2", "deep/+/+/+/+/1") == [0] * 3
+    client.unsubscribe(f"{deep}/2")
+    for name in [f"{deep}/1", f"{deep}/2", "deep/a/b/c/d/2", "deep/a/b/c/d/1"]:
+        client.publish(name, name)
+    assert payloads_before(client, b"deep/a/b/c/d/1") == [f"{deep}/1".encode()]
+
+
+def test_suspended_session_with_many_filters_gets_each_message_once(broker, gateway):
+    broker.topic(name="crowded", partitions=3)
+    client = gateway.connect(receive_maximum=20, **PERSISTENT)
+    assert set(client.subscribe("crowded/+", *(f"crowded/{number}" for number in range(300)), qos=1)) == {1}
+    broker.produce("crowded", [(f"crowded/{number}{suffix}", b"") for number in range(200) for suffix in ["", "/unmatched"]])
+    client.expect(PUBLISH)
+    client = gateway.resume(client)
+    assert {client.message().topic for _ in range(200)} == {f"crowded/{number}" for number in range(200)}
+
+
+def test_unacknowledged_messages_to_a_client_are_limited(broker, gateway):
+    client = gateway.subscriber("window")
+    broker.produce("messages", [("window", b"%d" % number) for number in range(257)])
+    first, *_ = [client.expect(PUBLISH) for _ in range(256)]
+    for _ in range(2):
+        client.subscribe("waits-for-the-hub")
+    assert client.pending == []
+    client.complete(first)
+    assert client.message().payload == b"256"
+
+
+def test_names_and_aliases_are_accepted_up_to_their_limits(gateway):
+    client = gateway.connect("x" * 1024)
+    assert client.subscribe("/" * 255, "/" * 256, *(f"$share/{'n' * size}/limit" for size in (128, 129))) == [0, QUOTA] * 2
+    assert client.publish("a", qos=1, topic_alias=64, user_property=[("", "")] * 1024).reason == 0
+    client.publish("a", topic_alias=65)
+    assert closing_reason(client) == 0x94
+
+
+@pytest.mark.slow
+def test_session_list_is_limited(gateway):
+    for start in range(0, 1001, 91):
+        clients = [gateway.open() for _ in range(91)]
+        for number, client in enumerate(clients, start):
+            client.send(client.encode.connect(f"listed-{number:04}", **PERSISTENT), client.encode.disconnect())
+        assert {client.until_closed()[0].reason for client in clients} == {0}
+    listed = gateway.get("/sessions?search=listed-").ok()
+    assert (listed["total"], [it["client_id"] for it in listed["sessions"]]) == (1001, [f"listed-{number:04}" for number in range(1000)])
+
+
+@pytest.mark.slow
+def test_blocked_write_closes_the_connection(broker, gateway):
+    client = gateway.subscriber("blocked", qos=0)
+    broker.produce("messages", [("blocked", bytes(500_000))] * 60)
+    broker.wait("the client is gone", lambda: gateway.get(f"/clients?search={client.client_id}").ok()["total"] == 0)
 
 
 def test_packets_that_change_nothing_do_not_store_the_session(broker, gateway):
@@ -182,7 +248,13 @@ def test_deleted_records_are_reported_and_do_not_stall_a_session(broker, gateway
     broker.produce("trimmed", [b"deleted", b"kept"])
     broker.delete_records("trimmed", 2)
     uncached = Gateway(broker, "--services-routes=trimmed/#=trimmed").start()
-    assert uncached.resume(client).message().payload == b"kept"
+    (disconnect,) = uncached.resume(client).until_closed()
+    notice = {"reason_string": "messages may be lost: offsets 0 to 0 of trimmed-0 were deleted"}
+    assert (disconnect.reason, disconnect.properties) == (REJECTED, notice)
+    client = uncached.resume(client)
+    assert notice.items() <= client.connack.properties.items() and client.message().payload == b"kept"
+    assert "reason_string" not in uncached.resume(client).connack.properties
+    broker.wait("it is logged", lambda: re.search(f"{client.client_id}.*offsets 1 to 1 of trimmed-0", uncached.log.read_text()))
     assert (uncached.metric("gaps_total"), gateway.metric("gaps_total")) == (2, gaps)
     uncached.stop()
 
@@ -195,6 +267,7 @@ def test_session_reads_a_recreated_topic_from_its_start(broker, gateway):
     broker.produce(broker.topic(name="recreated"), [b"new"])
     assert closing_reason(client) == UNSPECIFIED
     client = gateway.resume(client)
+    assert "recreated was deleted" in client.connack.properties["reason_string"]
     client.publish("recreated", b"end", 1)
     assert payloads_before(client, b"end") == [b"new"]
 

@@ -3,12 +3,13 @@ import json
 
 import pytest
 
-from system.gateways.mqtt_client import PUBACK, Client, will
-from system.gateways.mqtt_gateway import BAD_CREDENTIALS, NOT_AUTHORIZED, PERSISTENT, QUOTA, REJECTED, Gateway, closing_reason, payloads_before
+from system.gateways.mqtt_client import NO_LOCAL, PUBACK, Client, will
+from system.gateways.mqtt_gateway import BAD_CREDENTIALS, NOT_AUTHORIZED, PERSISTENT, QUOTA, REJECTED, TAKEN_OVER, Gateway, closing_reason, payloads_before
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
 from system.harness.node import Login
 from system.harness.services import GRANTS, SupervisedServices
+from system.harness.web import request
 
 
 @pytest.fixture(scope="module")
@@ -28,12 +29,12 @@ def device(broker):
     return broker.user("device", "topic:messages=read,write", "group:tailwater-mqtt.mine.*=read")
 
 
-def wait_for_denial(broker, user, resource):
+def wait_for_audit(broker, user, resource, kind="denial"):
     def is_logged():
         entries = map(json.loads, (broker.work / "audit").read_text().split("\n")[:-1])
-        return (user, resource) in [(it["actor"]["user"]["name"], it["resources"][0]["name"]) for it in entries if it["message"] == "denial"]
+        return (user, resource) in [(it["actor"]["user"]["name"], it["resources"][0]["name"]) for it in entries if it["message"] == kind]
 
-    broker.wait("the denial is audited", is_logged)
+    broker.wait(f"the {kind} is audited", is_logged)
 
 
 def test_credentials_are_required(gateway, device):
@@ -41,10 +42,9 @@ def test_credentials_are_required(gateway, device):
     assert [gateway.open(4).connect(user=user).reason for user in (None, "device:wrong", device)] == [5, 4, 0]
 
 
-def test_user_without_acls_cannot_occupy_a_client_id(broker, gateway, device):
+def test_user_without_acls_cannot_connect(broker, gateway):
     assert gateway.open().connect("wanted", user=broker.user("nobody"), **PERSISTENT).reason == NOT_AUTHORIZED
-    gateway.connect("wanted", user=device)
-    wait_for_denial(broker, "nobody", "#")
+    wait_for_audit(broker, "nobody", "#")
 
 
 def test_device_has_only_its_own_acls(broker, gateway, device):
@@ -62,7 +62,7 @@ def test_device_has_only_its_own_acls(broker, gateway, device):
     root.publish("secret/a", b"end", 1)
     assert payloads_before(root, b"end") == [b"original"]
     assert [record.value() for record in broker.consume("secrets")] == [b"original", b"end"]
-    wait_for_denial(broker, "device", "secrets")
+    wait_for_audit(broker, "device", "secrets")
 
 
 def test_device_is_confined_to_its_prefix(broker, gateway):
@@ -78,7 +78,8 @@ def test_device_is_confined_to_its_prefix(broker, gateway):
 
 def test_stolen_client_id_gets_nothing(broker, gateway, device):
     def steal(victim):
-        assert {gateway.open().connect(victim.client_id, user=device, clean=clean).reason for clean in (True, False)} == {NOT_AUTHORIZED}
+        for clean in (False, True):
+            assert not gateway.connect(victim.client_id, user=device, clean=clean).connack.session_present
 
     for options in [{}, PERSISTENT]:
         steal(owner := gateway.subscriber("stolen", user=broker.root, **options))
@@ -87,7 +88,57 @@ def test_stolen_client_id_gets_nothing(broker, gateway, device):
     gateway.connect(user=device).publish("stolen", b"queued", 1)
     steal(owner)
     assert gateway.resume(owner, user=broker.root).message().payload == b"queued"
-    wait_for_denial(broker, "device", owner.client_id)
+
+
+def test_squatter_neither_locks_out_a_device_nor_passes_for_it(broker, gateway, device):
+    squatter = gateway.connect(user=broker.root, **PERSISTENT)
+    client = gateway.connect(squatter.client_id, user=device, **PERSISTENT)
+    for each, payload in [(client, "own"), (squatter, "retained")]:
+        each.publish(f"squatted/{payload}", payload, 1, retain=True)
+    for each in (client, squatter):
+        each.subscribe("squatted/#", options=NO_LOCAL)
+    for each, payload in [(client, "own"), (squatter, "live"), (squatter, "end")]:
+        each.publish("squatted", payload, 1)
+    assert payloads_before(client, b"end") == [b"retained", b"live"]
+
+
+@pytest.mark.parametrize("connected", [False, True])
+def test_operator_lists_and_deletes_a_session(broker, gateway, device, connected):
+    viewer = broker.user(name := unique("viewer"), "cluster=describe")
+    watcher = gateway.subscriber(name, user=broker.root, **PERSISTENT)
+    client = gateway.connect(watcher.client_id, user=device, will=will(name, b"will", will_delay=3600), **PERSISTENT)
+    if not connected:
+        client.disconnect(reason=4)
+    url = f"{gateway.urls['mqtt']}/sessions?search={client.client_id}&user=device&client_id={client.client_id}"
+    assert [request(method, url, user=user).status for method, user in [("DELETE", None), ("DELETE", viewer), ("GET", device)]] == [401, 403, 403]
+    listed, root = request("GET", url, user=viewer).ok()["sessions"], broker.root.split(":")[0]
+    assert {(it["client_id"], it["user"], it["connected"]) for it in listed} == {(client.client_id, "device", connected), (client.client_id, root, True)}
+    assert [request("DELETE", url, user=broker.root).status for _ in range(2)] == [204, 404]
+    assert not connected or closing_reason(client) == TAKEN_OVER
+    assert watcher.message().payload == b"will"
+    assert not gateway.connect(client.client_id, user=device, **PERSISTENT).connack.session_present
+    wait_for_audit(broker, name, "kafka-cluster")
+    wait_for_audit(broker, root, client.client_id, "change")
+
+
+def test_rejected_publish_is_logged_but_not_each_time(broker, gateway):
+    user = broker.user("noisy", "topic:messages=write")
+    for _ in range(10):
+        (client := gateway.connect("noisy-1", version=4, user=user)).publish("secret/logged")
+        assert client.until_closed() == []
+    lines = broker.wait("it is logged", lambda: [it for it in gateway.log.read_text().splitlines() if "noisy-1" in it])
+    assert len(lines) < 10 and "secret/logged" in lines[0] and "requires Write" in lines[0]
+
+
+def test_user_at_its_memory_share_affects_no_other(broker, device):
+    def subscribe(user):
+        return small.connect(user=user).subscribe(*(f"{number}" + "/" * 250 for number in range(200)))
+
+    small = Gateway(broker, "--mqtt-client-config", broker.properties(broker.root), "--services-memory=128MiB").start()
+    assert set(granted := subscribe(device)) == {0, QUOTA}
+    assert subscribe(device).count(0) <= 2, "only the first connection's pending offsets have been freed"
+    assert subscribe(broker.root) == granted
+    small.stop()
 
 
 def test_user_at_its_state_quota_affects_no_other(broker, gateway, device):
@@ -119,15 +170,17 @@ def test_expired_retained_message_uses_the_quota_until_it_is_cleared(broker, gat
     fresh.stop()
 
 
-def test_rejected_messages_delay_all_connections_of_their_user(broker):
-    broker.topic(name="tiny", configs={"max.message.bytes": "80"})
+def test_rejected_messages_pause_all_writes_of_their_user(broker):
+    broker.topic(name="tiny", configs={"max.message.bytes": "120"})
     strict = Gateway(broker, "--mqtt-client-config", broker.properties(broker.root), "--services-routes=#=tiny").start()
-    first, second = (strict.connect(user=broker.root) for _ in range(2))
-    first.send(*(first.encode.publish("a", qos=1, id=id + 1) for id in range(200)))
-    assert {first.expect(PUBACK).reason for _ in range(200)} == {REJECTED}
-    throttled = strict.metric("throttled_packets_total")
-    second.ping()
-    assert strict.metric("throttled_packets_total") == throttled + 1
+    first, second = strict.connect("long" * 20, user=broker.root), strict.connect("b", user=broker.root)
+    other = strict.connect("c", user=broker.user("careful", "topic:tiny=write"))
+    first.send(*(first.encode.publish("a", qos=1, id=id + 1) for id in range(1000)))
+    reasons = [first.expect(PUBACK).reason for _ in range(1000)]
+    assert set(reasons) == {REJECTED, QUOTA} and reasons.count(REJECTED) < 20, "only a few are retried alone"
+    second.publish("a", b"paused")
+    assert [other.publish("a", b"other", 1).reason for _ in range(3)] == [0] * 3
+    assert [it.value() for it in broker.consume("tiny")] == [b"other"] * 3
     strict.stop()
 
 
@@ -166,8 +219,8 @@ def test_secure_mode_creates_the_user_and_protects_the_state(deploy):
             client.publish("a", b"1", 2, retain=True)
             assert [client.message().payload for _ in range(2)] == [b"1", b"1"]
         login, write = Login(*user.split(":")), 1 << 4
-        request = {"topics": [{"name": "messages"}, {"name": "_tailwater_mqtt"}], "include_topic_authorized_operations": True}
-        topics = broker.node.call(3, 12, request, login)["topics"]
+        metadata = {"topics": [{"name": "messages"}, {"name": "_tailwater_mqtt"}], "include_topic_authorized_operations": True}
+        topics = broker.node.call(3, 12, metadata, login)["topics"]
         assert {it["name"]: it["topic_authorized_operations"] & write for it in topics} == {"messages": write, "_tailwater_mqtt": 0}
         assert broker.node.call(22, 1, {"transactional_id": "tailwater-mqtt.1", "transaction_timeout_ms": 1000}, login)["error_code"] == 53
 

@@ -268,7 +268,7 @@ impl ServiceContext {
         .await;
     }
 
-    /// Serves a protocol in which the client speaks first. Connections that begin with `GET /` are served as by
+    /// Serves a protocol in which the client speaks first. Connections that begin with `GET /` or `DELETE /` are served as by
     /// [`Self::serve`], and the same limits apply to both kinds.
     ///
     /// A handler's future is dropped when its connection is evicted, and half a second after `shutdown` completes.

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
 use crate::ConnectionPermit;
 
-const HTTP_PREFIX: &[u8] = b"GET /";
+const HTTP_PREFIXES: [&[u8]; 2] = [b"GET /", b"DELETE /"];
 
 pub(crate) type SocketHandler = Arc<dyn Fn(Socket) -> BoxFuture<'static, ()> + Send + Sync>;
 
@@ -44,12 +44,15 @@ impl ClientStream {
         }
     }
 
-    /// Waits for as many bytes as tell whether the stream begins with an HTTP `GET`. They can still be read.
+    /// Waits for as many bytes as tell whether the stream begins with an HTTP `GET` or `DELETE`. They can still be read.
     pub(crate) async fn is_http(&mut self) -> io::Result<bool> {
-        while HTTP_PREFIX.starts_with(&self.peeked) && self.peeked != HTTP_PREFIX {
+        while HTTP_PREFIXES.iter().any(|it| it.starts_with(&self.peeked)) {
+            if HTTP_PREFIXES.contains(&self.peeked.as_slice()) {
+                return Ok(true);
+            }
             self.peeked.push(self.inner.read_u8().await?);
         }
-        Ok(self.peeked == HTTP_PREFIX)
+        Ok(false)
     }
 }
 
@@ -104,7 +107,13 @@ mod tests {
 
     #[tokio::test]
     async fn finding_the_protocol_consumes_nothing() {
-        for (sent, is_http) in [("GET /ready", true), ("GET key", false), ("*", false)] {
+        for (sent, is_http) in [
+            ("GET /ready", true),
+            ("GET key", false),
+            ("DELETE /a", true),
+            ("DEL /a", false),
+            ("*", false),
+        ] {
             let mut stream = ClientStream::new(io::Cursor::new(sent.as_bytes().to_vec()));
             assert_eq!(stream.is_http().await.unwrap(), is_http);
             let mut read = String::new();

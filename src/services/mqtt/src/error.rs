@@ -43,6 +43,8 @@ pub(crate) enum MqttError {
     /// The outcome of a write is unknown.
     #[error("unavailable: {0}")]
     Unavailable(Arc<str>),
+    #[error("messages may be lost: {0}")]
+    Gap(Arc<str>),
     #[error("another connection has taken over the session")]
     TakenOver,
     #[error("no packet arrived within the keep alive time")]
@@ -64,7 +66,7 @@ impl MqttError {
             Self::ConnectionLost => 0x80,
             Self::Malformed => 0x81,
             Self::Protocol(_) => 0x82,
-            Self::Rejected(_) => 0x83,
+            Self::Rejected(_) | Self::Gap(_) => 0x83,
             Self::UnsupportedVersion => 0x84,
             Self::InvalidClientId => 0x85,
             Self::BadCredentials => 0x86,

@@ -9,8 +9,8 @@ use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
 use crate::janitor;
 use crate::session::Session;
-use crate::store::{Claim, Store, session_record};
-use crate::write::{Appender, AtomicWrite, Transactions};
+use crate::store::{Claim, Store, session_record, split_session_name};
+use crate::write::{Appender, AtomicWrite, Topics, Transactions};
 
 /// What the connections share. It has a random ID, and ends with its connections when it is fenced or loses the broker.
 pub(crate) struct Instance {
@@ -25,12 +25,13 @@ pub(crate) struct Instance {
 impl Instance {
     /// Creates the state topic if it is missing, loads it, and starts the background tasks.
     pub(crate) async fn start(environment: &Arc<Environment>) -> Result<Arc<Self>> {
-        let appender = Arc::new(Appender::start(environment));
+        let topics = Topics::new(environment);
+        let appender = Arc::new(Appender::new(environment, &topics));
         let store = Store::load(environment, &appender).await?;
         let instance = Arc::new(Self {
             environment: Arc::clone(environment),
             appender,
-            transactions: Transactions::start(environment, &store),
+            transactions: Transactions::start(environment, &store, &topics),
             store,
             hubs: Hubs::new(environment),
             share_workers: ShareWorkers::default(),
@@ -59,7 +60,8 @@ impl Instance {
         let has_will = will.is_some();
         match self.transactions.submit(write(Vec::from_iter(will))).await {
             Err(error @ MqttError::Rejected(_)) if has_will => {
-                tracing::warn!(client_id = &**claim.name(), %error, "cannot publish an MQTT will");
+                let (client_id, user) = split_session_name(claim.name());
+                tracing::warn!(client_id, user, %error, "cannot publish an MQTT will");
                 self.environment.metrics.rejected_messages.inc();
                 self.transactions.submit(write(Vec::new())).await?;
             }

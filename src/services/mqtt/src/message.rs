@@ -4,6 +4,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use ring::hmac;
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::PublishProperties;
 use serde::{Deserialize, Serialize};
@@ -17,6 +18,7 @@ const OWN_PREFIX: &str = "mqtt.";
 const QOS: &str = "mqtt.qos";
 const RETAIN: &str = "mqtt.retain";
 const CLIENT_ID: &str = "mqtt.client-id";
+const SIGNATURE: &str = "mqtt.signature";
 const EXPIRY: &str = "mqtt.message-expiry";
 const PAYLOAD_FORMAT: &str = "mqtt.payload-format";
 /// The prefix of user properties whose names have another meaning as headers.
@@ -51,8 +53,10 @@ pub(crate) struct Message {
     pub(crate) payload: Bytes,
     pub(crate) qos: u8,
     pub(crate) retain: bool,
-    /// The publisher, or empty for other protocols.
+    /// The publisher, or empty for other protocols. In a record, any producer can forge it.
     pub(crate) client_id: Arc<str>,
+    /// The result of [`Self::sign`], by which a session with No Local recognizes its own messages.
+    pub(crate) signature: Option<u64>,
     pub(crate) timestamp_ms: u64,
     pub(crate) expiry_s: Option<NonZeroU32>,
     pub(crate) is_utf8: bool,
@@ -74,6 +78,7 @@ impl Message {
             qos: publish.qos.value(),
             retain: publish.retain,
             client_id: Arc::clone(client_id),
+            signature: None,
             timestamp_ms: now_ms,
             expiry_s: properties
                 .message_expiry_interval
@@ -114,14 +119,37 @@ impl Message {
         }
     }
 
+    /// Returns the truncated HMAC of the name and the payload.
+    pub(crate) fn sign(&self, key: u128) -> u64 {
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &key.to_be_bytes());
+        let mut context = hmac::Context::with_key(&key);
+        context.update(self.name.as_bytes());
+        context.update(&[0]);
+        context.update(&self.payload);
+        u64::from_be_bytes(
+            *context
+                .sign()
+                .as_ref()
+                .first_chunk()
+                .expect("SHA-256 has 32 bytes"),
+        )
+    }
+
     fn remaining_s(&self, expiry_s: NonZeroU32, now_ms: u64) -> Option<NonZeroU32> {
         let age_s = u32::try_from(now_ms.saturating_sub(self.timestamp_ms) / 1000).ok()?;
         NonZeroU32::new(expiry_s.get().saturating_sub(age_s))
     }
 
+    /// Returns the Unix time from which the message has expired, or `u64::MAX`.
+    pub(crate) fn expires_ms(&self) -> u64 {
+        let lifetime_ms = self
+            .expiry_s
+            .map_or(u64::MAX, |it| 1000 * u64::from(it.get()));
+        self.timestamp_ms.saturating_add(lifetime_ms)
+    }
+
     pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
-        self.expiry_s
-            .is_some_and(|expiry| self.remaining_s(expiry, now_ms).is_none())
+        now_ms >= self.expires_ms()
     }
 
     /// Returns the approximate memory, which exceeds the size of the record.
@@ -158,6 +186,7 @@ impl Message {
                     .map(|it| Bytes::from(*it)),
             ),
             (CLIENT_ID, Some(text(&self.client_id))),
+            (SIGNATURE, self.signature.map(|it| it.to_string().into())),
             (RETAIN, flag(self.retain)),
             (EXPIRY, self.expiry_s.map(|it| it.to_string().into())),
             (PAYLOAD_FORMAT, flag(self.is_utf8)),
@@ -221,6 +250,7 @@ impl Message {
             }
             (QOS, Some(text)) => self.qos = text.parse::<u8>().map_or(2, |qos| qos.min(2)),
             (CLIENT_ID, Some(text)) => self.client_id = text.into(),
+            (SIGNATURE, Some(text)) => self.signature = text.parse().ok(),
             (RETAIN, Some(text)) => self.retain = text == "1",
             (EXPIRY, Some(text)) => self.expiry_s = text.parse().ok(),
             (PAYLOAD_FORMAT, Some(text)) => self.is_utf8 = text == "1",

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use tailwater_feed::{is_valid_filter, is_valid_name, matches};
+use tailwater_security::random_bytes;
 
 use crate::error::{MqttError, Result};
 use crate::message::Message;
@@ -70,7 +71,7 @@ impl Filter {
 
 /// The distinct placements of wildcards in a session's filters.
 ///
-/// Two patterns with the same layout never match the same name, so their number limits a hub's work for each message.
+/// Two patterns with the same layout never match the same name, so their number limits the subscriptions that one message matches.
 pub(crate) struct WildcardLayouts(BTreeSet<Vec<(usize, bool)>>);
 
 impl WildcardLayouts {
@@ -179,6 +180,10 @@ pub(crate) struct TopicProgress {
     pub(crate) cursor: Offsets,
     /// The subscriptions that begin after the cursor.
     pub(crate) starts: Vec<(Filter, Offsets)>,
+    /// Later starts for messages without RETAIN: the high watermarks, if an open transaction held the hub back. A retained
+    /// message before them may have been uncommitted during the scan, so it is still delivered.
+    #[serde(default)]
+    pub(crate) unretained_starts: Vec<(Filter, Offsets)>,
     pub(crate) scans: VecDeque<RetainedScan>,
 }
 
@@ -230,11 +235,9 @@ pub(crate) struct Will {
     pub(crate) delay_s: u32,
 }
 
-/// The state of one client ID.
+/// The state of one user's client ID.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Session {
-    /// The only user who may use the client ID.
-    pub(crate) owner: Arc<str>,
     /// The key of the quota.
     pub(crate) principal: Arc<str>,
     /// `u32::MAX`, which means never, is 136 years.
@@ -249,6 +252,10 @@ pub(crate) struct Session {
     /// In the order in which they must be sent again.
     pub(crate) in_flight: VecDeque<InFlight>,
     pub(crate) last_packet_id: u16,
+    /// The secret for [`Message::sign`], from the first subscription with No Local on.
+    pub(crate) signing_key: Option<u128>,
+    /// The first records that were lost since the last CONNACK, as text for the client.
+    pub(crate) gap: Option<Arc<str>>,
 }
 
 impl Session {
@@ -282,10 +289,16 @@ impl Session {
         (
             will.map(|it| Message {
                 timestamp_ms: now_ms,
+                signature: self.sign(&it.message),
                 ..it.message
             }),
             has_expired,
         )
+    }
+
+    /// Returns the signature of a message of this session, if it needs one.
+    pub(crate) fn sign(&self, message: &Message) -> Option<u64> {
+        self.signing_key.map(|key| message.sign(key))
     }
 
     pub(crate) fn subscription(&self, filter: &Filter) -> Option<&Subscription> {
@@ -303,7 +316,10 @@ impl Session {
         let bytes = |filter: &Filter, at: &Offsets| {
             size_of::<RetainedScan>() + filter.0.len() + INTEGER_BYTES * at.0.len()
         };
-        let starts = self.topics.iter().flat_map(|it| &it.starts);
+        let starts = self
+            .topics
+            .iter()
+            .flat_map(|it| it.starts.iter().chain(&it.unretained_starts));
         let scans = self.topics.iter().flat_map(|it| &it.scans);
         starts
             .map(|(filter, at)| bytes(filter, at))
@@ -351,6 +367,10 @@ impl Session {
 
     /// Adds or replaces a subscription.
     pub(crate) fn subscribe(&mut self, subscription: Subscription) {
+        if subscription.no_local {
+            self.signing_key
+                .get_or_insert_with(|| u128::from_be_bytes(random_bytes()));
+        }
         self.subscriptions
             .retain(|it| it.filter != subscription.filter);
         self.subscriptions.push(subscription);
@@ -360,6 +380,7 @@ impl Session {
     pub(crate) fn unsubscribe(&mut self, filter: &Filter) -> bool {
         for progress in &mut self.topics {
             progress.starts.retain(|(it, _)| it != filter);
+            progress.unretained_starts.retain(|(it, _)| it != filter);
             progress.scans.retain(|it| it.filter != *filter);
         }
         self.subscriptions
@@ -376,12 +397,17 @@ impl Session {
         message: &Message,
         is_own: bool,
     ) -> Option<SendOptions> {
-        let starts = &self.topics[topic].starts;
+        let progress = &self.topics[topic];
+        let unretained = progress
+            .unretained_starts
+            .iter()
+            .filter(|_| !message.retain);
+        let starts = progress.starts.iter().chain(unretained);
         let applies = |it: &&Subscription| {
             !(it.filter.is_shared() || it.no_local && is_own)
                 && matches(it.filter.pattern(), &message.name)
                 && !starts
-                    .iter()
+                    .clone()
                     .any(|(filter, start)| location.is_before(start) && *filter == it.filter)
         };
         let all = self

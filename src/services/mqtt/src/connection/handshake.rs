@@ -22,7 +22,7 @@ use crate::gateway::Gateway;
 use crate::mailbox::Mailbox;
 use crate::message::Message;
 use crate::session::{Session, Will};
-use crate::store::session_record;
+use crate::store::{session_name, session_record};
 use crate::transport::Transport;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,6 +37,7 @@ pub(super) struct Accepted {
     pub(super) session: Session,
     pub(super) subscriptions: Subscriptions,
     pub(super) is_stored: bool,
+    pub(super) has_reported_gap: bool,
     pub(super) window: usize,
     pub(super) keep_alive_s: u16,
 }
@@ -143,7 +144,6 @@ async fn accept(
     let previous = Box::pin(load_session(&peer, connect.clean_start)).await?;
     let session_present = previous.is_some();
     let mut session = Session {
-        owner: peer.device.caller.owner().into(),
         principal: Arc::clone(&peer.principal),
         expiry_s: connect
             .session_expiry_interval_secs
@@ -156,29 +156,22 @@ async fn accept(
     let is_stored = session_present || session.is_persistent() || session.will.is_some();
     if is_stored {
         subscriptions.checkpoint(&mut session);
-        let record = session_record(&client_id, Some(&session));
-        peer.instance
-            .store
-            .table()
-            .check_session_quota(&peer.principal, &client_id, &record)?;
+        let record = session_record(peer.claim.name(), Some(&session));
+        peer.instance.store.table().check_session_quota(
+            &peer.principal,
+            peer.claim.name(),
+            &record,
+        )?;
         // This delays the next packet or CONNECT.
         peer.device.charge_session(&record);
         peer.write_atomically(Vec::new(), Some(record)).await?;
     }
-    let version = if outbox.codec.version == Some(Version::V5) {
-        "5"
-    } else {
-        "3.1.1"
-    };
-    let kind = if session.is_persistent() {
-        "persistent"
-    } else {
-        "clean"
-    };
     peer.registration
-        .set_details(format!("MQTT {version}, {kind} session"));
+        .set_details(describe(outbox.codec.version, &session));
+    let gap = session.gap.take().map(MqttError::Gap);
     outbox.respond(Packet::ConnectAck(Box::new(ConnectAck {
         session_present,
+        reason_string: gap.as_ref().map(|it| it.to_string().into()),
         session_expiry_interval_secs: Some(session.expiry_s)
             .filter(|it| *it != connect.session_expiry_interval_secs),
         receive_max: RECEIVE_MAX,
@@ -192,9 +185,21 @@ async fn accept(
         session,
         subscriptions,
         is_stored,
+        has_reported_gap: gap.is_some(),
         window: window.into(),
         keep_alive_s: connect.keep_alive,
     })
+}
+
+fn describe(version: Option<Version>, session: &Session) -> String {
+    let version = match version {
+        Some(Version::V5) => "5",
+        _ => "3.1.1",
+    };
+    match session.is_persistent() {
+        true => format!("MQTT {version}, persistent session"),
+        false => format!("MQTT {version}, clean session"),
+    }
 }
 
 fn authorize_will(
@@ -220,15 +225,10 @@ async fn claim(
     mailbox: Arc<Mailbox>,
 ) -> Result<Peer> {
     let (instance, caller) = (gateway.instance().await?, &device.caller);
-    let claim = instance
-        .store
-        .claim(client_id, Some((caller.owner(), &mailbox)))
-        .await;
-    if let Err(MqttError::NotAuthorized(_)) = claim {
-        caller.audit_denial("Connect", "MqttClientId", client_id);
-    }
+    let name = session_name(client_id, caller.owner());
     Ok(Peer {
-        claim: claim?,
+        claim: instance.store.claim(&name, Some(&mailbox)).await?,
+        client_id: Arc::clone(client_id),
         registration: gateway.environment.context.register_client(
             caller.name(),
             caller.address(),

@@ -135,6 +135,12 @@ impl Inbound {
         batch
     }
 
+    /// Returns the [`Batch::messages`] of the current batch.
+    pub(super) fn batch_messages(&self) -> impl Iterator<Item = &Message> {
+        let batch = self.requests.iter().zip(&self.was_received);
+        batch.filter_map(|(request, was_received)| request.message().filter(|_| !was_received))
+    }
+
     /// Undoes a batch that was rejected as a whole, to repeat it one request at a time. Returns `false` if it has only one.
     pub(super) fn isolate(&mut self, received: &mut BTreeSet<NonZeroU16>) -> bool {
         if self.was_received.len() <= 1 {

@@ -4,6 +4,7 @@ mod handshake;
 mod inbound;
 mod outbox;
 mod packets;
+mod peer;
 mod sender;
 mod subscriptions;
 
@@ -16,37 +17,34 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, OptionFuture};
 use rmqtt_codec::v5::{Disconnect, DisconnectReasonCode, Packet};
-use tailwater_client::Record;
-use tailwater_service::{
-    ConnectedClient, ConnectionPermit, MemoryReservation, lock, now_ms, reserve_memory,
-};
+use tailwater_service::{ConnectionPermit, MemoryReservation, lock, now_ms, reserve_memory};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use handshake::Accepted;
 use inbound::Inbound;
 use outbox::Outbox;
+use peer::Peer;
 use sender::{Pause, Sender, Window};
 use subscriptions::Subscriptions;
 
-use crate::access::{Device, RATE_UNIT_BYTES};
+use crate::access::RATE_UNIT_BYTES;
 use crate::codec::PACKET_BYTES_MAX;
 use crate::delivery::Page;
 use crate::error::{MqttError, Result};
 use crate::gateway::Gateway;
-use crate::instance::Instance;
-use crate::mailbox::Mailbox;
 use crate::message::Message;
 use crate::session::Session;
-use crate::store::{Claim, session_record};
+use crate::store::session_record;
 use crate::transport::Transport;
-use crate::write::AtomicWrite;
 
 /// The delay before acknowledgements are stored, and before the progress over other clients' messages is.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_mins(5);
 /// The pause for each message that the broker rejects, because finding it delays other clients.
 const REJECTION_PAUSE: Duration = Duration::from_millis(100);
+/// The time after a CONNACK that reports a gap in which a further gap does not yet close the connection.
+const GAP_REPORT_INTERVAL: Duration = Duration::from_mins(1);
 /// The unsent bytes at which no more requests are read.
 const OUTPUT_BYTES_MAX: usize = 2 * PACKET_BYTES_MAX;
 /// The unit in which a connection's memory is reserved. Less than one needs no reservation.
@@ -69,42 +67,6 @@ pub(crate) async fn serve(
     Box::pin(connection.close(ended.err())).await;
 }
 
-/// The part of a connection that does not change.
-struct Peer {
-    instance: Arc<Instance>,
-    device: Device,
-    principal: Arc<str>,
-    claim: Arc<Claim>,
-    mailbox: Arc<Mailbox>,
-    registration: ConnectedClient,
-}
-
-impl Peer {
-    fn write_atomically(
-        &self,
-        messages: Vec<Message>,
-        session: Option<Record>,
-    ) -> impl Future<Output = Result<()>> + use<> {
-        let (claim, principal) = (Arc::clone(&self.claim), Arc::clone(&self.principal));
-        self.instance.transactions.submit(AtomicWrite {
-            claim,
-            principal,
-            messages,
-            session,
-        })
-    }
-
-    /// Reports that the session may have missed messages. MQTT has no way to tell the client.
-    fn report_gap(&self, topic: &str) {
-        self.instance.environment.metrics.gaps.inc();
-        tracing::warn!(
-            client_id = &**self.claim.name(),
-            topic,
-            "records were deleted before an MQTT session had read them"
-        );
-    }
-}
-
 /// A connection's memory in its principal's share.
 #[derive(Default)]
 struct Footprint(Option<MemoryReservation>);
@@ -112,13 +74,15 @@ struct Footprint(Option<MemoryReservation>);
 impl Footprint {
     fn update(&mut self, principal: &str, bytes: usize) -> Result<()> {
         let bytes = bytes - bytes % RESERVATION_BYTES;
-        if bytes != self.0.as_ref().map_or(0, MemoryReservation::units) {
+        let held = self.0.as_ref().map_or(0, MemoryReservation::units);
+        if bytes != held {
             self.0 = None;
-            let reserved = reserve_memory(principal, bytes);
-            self.0 = Some(
-                reserved
-                    .map_err(|_| MqttError::Quota("memory for one user (--services-memory)"))?,
-            );
+            self.0 = reserve_memory(principal, bytes).ok();
+            if self.0.is_none() {
+                // A connection outlives a rejected subscription, and keeps its memory.
+                self.0 = reserve_memory(principal, held).ok();
+                return Err(MqttError::Quota("memory for one user (--services-memory)"));
+            }
         }
         Ok(())
     }
@@ -149,7 +113,7 @@ struct Connection {
     aliases: BTreeMap<NonZeroU16, String>,
     footprint: Footprint,
     writing: Option<BoxFuture<'static, Written>>,
-    /// At most one task.
+    /// At most one task, which loads a page if one is needed and then waits for a turn of the user.
     loading: JoinSet<Result<LoadedPage>>,
     /// Whether the session is in the state topic: it is persistent, or has a will or a shared subscription.
     is_stored: bool,
@@ -164,6 +128,8 @@ struct Connection {
     last_heard: Instant,
     paused_until: Instant,
     next_checkpoint: Instant,
+    /// The time from which a gap closes the connection.
+    next_gap_report: Instant,
 }
 
 impl Connection {
@@ -196,12 +162,13 @@ impl Connection {
             last_heard: now,
             paused_until: now,
             next_checkpoint: now + CHECKPOINT_INTERVAL,
+            next_gap_report: now + GAP_REPORT_INTERVAL * u32::from(accepted.has_reported_gap),
         }
     }
 
     /// Serves until the client's DISCONNECT or an error.
     async fn run(&mut self) -> Result<()> {
-        let (mut loaded, mut was_reading) = (None, true);
+        let (mut turn, mut was_reading) = (None, true);
         loop {
             let mut now = Instant::now();
             if !was_reading {
@@ -209,7 +176,10 @@ impl Connection {
             }
             while self.may_read(now)
                 && let Some((packet, bytes)) =
-                    self.outbox.codec.decode(&mut self.transport.input)?
+                    self.outbox
+                        .codec
+                        .decode(&mut self.transport.input)
+                        .inspect_err(|error| self.peer.log_rejection(None, error))?
             {
                 self.charge(&packet, bytes, now);
                 match packet {
@@ -227,9 +197,12 @@ impl Connection {
             }
             was_reading = self.may_read(now);
             self.peer.mailbox.check()?;
+            self.send_messages(turn.take());
             let mut deadline = self.check_timers(now)?;
-            let has_more = self.send_messages(loaded.take());
-            self.start_write();
+            match self.writes_paused_until() {
+                Some(until) => deadline = deadline.min(until),
+                None => self.start_write(),
+            }
             self.update_footprint()?;
             if self.paused_until > now {
                 (deadline, was_reading) = (deadline.min(self.paused_until), false);
@@ -238,10 +211,9 @@ impl Connection {
                 biased;
                 () = self.peer.device.changed() => self.peer.device.reauthorize(&mut self.session)?,
                 Some(written) = OptionFuture::from(self.writing.as_mut()) => self.finish_write(written)?,
-                Some(page) = self.loading.join_next() => loaded = page.map_err(MqttError::unavailable)??,
+                Some(page) = self.loading.join_next() => turn = Some(page.map_err(MqttError::unavailable)??),
                 transferred = self.transport.transfer(&mut self.outbox.ready, was_reading) => transferred?,
                 () = self.peer.mailbox.changed.notified() => {}
-                () = tokio::task::yield_now(), if has_more => {}
                 () = sleep_until(deadline) => {}
             }
         }
@@ -251,6 +223,12 @@ impl Connection {
         now >= self.paused_until
             && !self.inbound.is_full()
             && self.outbox.bytes() < OUTPUT_BYTES_MAX
+    }
+
+    /// Returns until when queued messages must wait, because the broker has rejected others of the same user.
+    fn writes_paused_until(&self) -> Option<Instant> {
+        let has_unwritten = self.writing.is_none() && self.inbound.bytes > 0;
+        has_unwritten.then(|| self.peer.device.writes_paused_until())?
     }
 
     /// Applies the rate limit. A small acknowledgement that advances an exchange is free.
@@ -282,7 +260,13 @@ impl Connection {
                 self.session.is_persistent() && (has_moved || self.has_acknowledgements);
             (self.next_checkpoint, self.has_acknowledgements) = (now + CHECKPOINT_INTERVAL, false);
         }
-        Ok(silent_at.map_or(self.next_checkpoint, |at| at.min(self.next_checkpoint)))
+        let next = silent_at.map_or(self.next_checkpoint, |at| at.min(self.next_checkpoint));
+        // Only DISCONNECT and CONNACK can tell a client of a gap.
+        match &self.session.gap {
+            Some(gap) if now >= self.next_gap_report => Err(MqttError::Gap(Arc::clone(gap))),
+            Some(_) => Ok(next.min(self.next_gap_report)),
+            None => Ok(next),
+        }
     }
 
     fn schedule_checkpoint(&mut self) {
@@ -312,29 +296,41 @@ impl Connection {
         )
     }
 
-    /// Fills the outbox, and returns whether that must continue without waiting.
-    fn send_messages(&mut self, loaded: LoadedPage) -> bool {
+    /// Fills the outbox. `turn` is the result of [`Self::loading`], if that has just ended.
+    fn send_messages(&mut self, turn: Option<LoadedPage>) {
         let sender = Sender {
             peer: &self.peer,
             subscriptions: &self.subscriptions,
             session: &mut self.session,
             window: &mut self.window,
             outbox: &mut self.outbox,
-            loaded,
+            has_turn: turn.is_some(),
+            loaded: turn.flatten(),
             now_ms: now_ms(),
             work: 0,
             in_flight_bytes: 0,
         };
-        let paused = sender.run();
-        if let Err(Pause::Load(topic, location)) = paused
-            && self.loading.is_empty()
-            && let Some(listener) = self.subscriptions.listener(topic)
-        {
-            let load = Arc::clone(&listener.hub).load(Arc::clone(&self.peer.principal), location);
-            self.loading
-                .spawn(async move { Ok(load.await?.map(|page| (topic, page))) });
-        }
-        matches!(paused, Err(Pause::Yield))
+        let load = match sender.run() {
+            Ok(()) | Err(Pause::Idle) => return,
+            Err(_) if !self.loading.is_empty() => return,
+            Err(Pause::Yield) => None,
+            Err(Pause::Load(topic, location)) => self.subscriptions.listener(topic).map(|it| {
+                let principal = Arc::clone(&self.peer.principal);
+                (
+                    topic,
+                    Box::pin(Arc::clone(&it.hub).load(principal, location)),
+                )
+            }),
+        };
+        let limits = Arc::clone(self.peer.device.limits());
+        self.loading.spawn(async move {
+            let page = match load {
+                Some((topic, load)) => load.await?.map(|page| (topic, page)),
+                None => None,
+            };
+            limits.take_turn().await;
+            Ok(page)
+        });
     }
 
     /// Starts the next batch, unless one is being written or there is nothing to do.
@@ -348,20 +344,11 @@ impl Connection {
             .begin(&mut self.session.received, self.outbox.codec.version);
         let has_session = must_store || batch.changes_session && self.session.is_persistent();
         if !has_session && !batch.messages.iter().any(|it| it.retain) {
-            let appender = &self.peer.instance.appender;
-            let appended = Vec::from_iter(
-                batch
-                    .messages
-                    .iter()
-                    .map(|it| appender.append(&it.topic, it.to_record())),
-            );
-            self.writing = Some(Box::pin(async move {
-                let mut outcomes = Vec::with_capacity(appended.len());
-                for outcome in appended {
-                    outcomes.push(outcome.await.map(drop));
-                }
-                Written::Separately(outcomes)
-            }));
+            let messages = batch.messages.iter();
+            let records = messages.map(|it| (Arc::clone(&it.topic), it.to_record()));
+            let written = Arc::clone(&self.peer.instance.appender)
+                .publish(records.collect(), Arc::clone(&self.peer.principal));
+            self.writing = Some(written.map(Written::Separately).boxed());
             return;
         }
         let record = has_session.then(|| {
@@ -439,16 +426,7 @@ impl Connection {
         }
         let rejected = outcomes.iter().filter(|it| it.is_err()).count();
         if rejected > 0 {
-            self.peer
-                .instance
-                .environment
-                .metrics
-                .rejected_messages
-                .inc_by(rejected as u64);
-            let (now, pause) = (Instant::now(), REJECTION_PAUSE * rejected as u32);
-            self.paused_until = self.paused_until.max(now) + pause;
-            // A new connection must not escape the pause.
-            self.peer.device.charge_time(pause, now);
+            self.charge_rejections(&outcomes);
         }
         self.peer
             .registration
@@ -457,9 +435,25 @@ impl Connection {
             .finish(outcomes, &mut self.session.received, &mut self.outbox)
     }
 
+    /// Reports the rejected messages of the current batch, and delays the connection and its user for them.
+    fn charge_rejections(&mut self, outcomes: &[Result<()>]) {
+        let (now, mut pause) = (Instant::now(), Duration::ZERO);
+        for (message, outcome) in self.inbound.batch_messages().zip(outcomes) {
+            if let Err(error) = outcome {
+                self.peer.reject_message(message, error);
+                pause += REJECTION_PAUSE;
+            }
+        }
+        self.paused_until = self.paused_until.max(now) + pause;
+        self.peer.device.charge_rejections(pause, now);
+    }
+
     /// Completes all writes.
     async fn drain(&mut self) -> Result<()> {
         loop {
+            if let Some(until) = self.writes_paused_until() {
+                sleep_until(until).await;
+            }
             self.start_write();
             let Some(writing) = &mut self.writing else {
                 return Ok(());
@@ -490,7 +484,7 @@ impl Connection {
             error = error.or(peer.instance.settle(&peer.claim, session).await.err());
         }
         if let Some(error) = error.filter(|it| *it != MqttError::ConnectionLost) {
-            tracing::debug!(client_id = &**peer.claim.name(), %error, "MQTT connection closed");
+            tracing::debug!(client_id = &*peer.client_id, %error, "MQTT connection closed");
             _ = outbox.respond(Packet::Disconnect(Disconnect {
                 reason_string: Some(error.to_string().into()),
                 ..Disconnect::new(error.reason(DisconnectReasonCode::UnspecifiedError))

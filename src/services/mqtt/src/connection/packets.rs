@@ -67,7 +67,7 @@ impl Connection {
         );
         let mut message = Box::new(Message::from_packet(
             publish,
-            self.peer.claim.name(),
+            &self.peer.client_id,
             now_ms(),
         ));
         match alias {
@@ -82,26 +82,20 @@ impl Connection {
             Some(alias) => _ = self.aliases.insert(alias, message.name.clone()),
             None => {}
         }
-        let (qos, message) = (message.qos, self.admit(message));
-        match &message {
+        message.signature = self.session.sign(&message);
+        let admitted = self.admit(&mut message);
+        match &admitted {
             Err(error @ MqttError::Unavailable(_)) => return Err(error.clone()),
-            Err(_) => {
-                _ = self
-                    .peer
-                    .instance
-                    .environment
-                    .metrics
-                    .rejected_messages
-                    .inc()
-            }
-            Ok(_) => {}
+            Err(error) => self.peer.reject_message(&message, error),
+            Ok(()) => {}
         }
+        let (qos, message) = (message.qos, admitted.map(|()| message));
         self.inbound.push(Request::Publish { qos, id, message });
         Ok(())
     }
 
     /// Checks a message's permission and quota, and sets its Kafka topic.
-    fn admit(&self, mut message: Box<Message>) -> Result<Box<Message>> {
+    fn admit(&self, message: &mut Message) -> Result<()> {
         message.topic = self.peer.device.authorize_publish(&message.name)?;
         if message.retain && !message.payload.is_empty() {
             let (table, principal) = (self.peer.instance.store.table(), &self.peer.principal);
@@ -115,7 +109,7 @@ impl Connection {
                     .saturating_sub(replaced.map_or(0, |it| it.message.bytes())),
             )?;
         }
-        Ok(message)
+        Ok(())
     }
 
     pub(super) fn handle_disconnect(&mut self, disconnect: &v5::Disconnect) -> Result<()> {
@@ -180,7 +174,7 @@ impl Connection {
                 },
             );
             self.peer.mailbox.check()?;
-            tokio::task::consume_budget().await;
+            self.peer.device.limits().take_turn().await;
         }
         if !attached.is_empty() {
             // The transactions before the start have ended, so this finds their retained messages.
@@ -272,7 +266,7 @@ impl Connection {
                     false => UnsubscribeAckReason::NoSubscriptionExisted,
                 },
             );
-            tokio::task::consume_budget().await;
+            self.peer.device.limits().take_turn().await;
         }
         if status.contains(&UnsubscribeAckReason::Success) {
             self.store_subscriptions().await?;

@@ -1,6 +1,7 @@
 //! The choice of the next messages for a client. It does no I/O, and asks its caller for the pages that are not in memory.
 
 use std::num::NonZeroU16;
+use std::ops::Range;
 use std::sync::Arc;
 
 use rmqtt_codec::types::QoS;
@@ -12,12 +13,15 @@ use super::Peer;
 use super::outbox::Outbox;
 use super::subscriptions::Subscriptions;
 use crate::codec::release_ack;
-use crate::delivery::{Lease, Listener, Page};
+use crate::delivery::{Lease, Listener, Page, Suspended};
 use crate::message::Message;
 use crate::session::{Delivery, InFlight, Location, SendOptions, Session};
 
-/// The comparisons of a name with a filter after which other connections get a turn.
-const WORK_MAX: usize = 4096;
+/// The comparisons of a name with a filter in one round: in a turn of the user, and without waiting for one.
+const TURN_WORK_MAX: usize = 4096;
+const FREE_WORK_MAX: usize = 256;
+/// The bytes of a name, a filter or a signed payload that count as one more comparison.
+const WORK_UNIT_BYTES: usize = 64;
 /// The [`Session::in_flight_bytes`] at which new messages wait, which keeps the session's record small.
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
 
@@ -25,7 +29,7 @@ const IN_FLIGHT_BYTES_MAX: usize = 256 << 10;
 pub(super) enum Pause {
     /// There is nothing to send, or the client cannot take more.
     Idle,
-    /// There may be more.
+    /// There may be more, which needs a turn of the user.
     Yield,
     /// The page with this record is needed. The number is an index of [`Session::topics`].
     Load(usize, Location),
@@ -51,6 +55,7 @@ pub(super) struct Sender<'a> {
     /// The result of the last [`Pause::Load`], which the cache may have evicted already.
     pub(super) loaded: Option<(usize, Arc<Page>)>,
     pub(super) now_ms: u64,
+    pub(super) has_turn: bool,
     pub(super) work: usize,
     /// [`Session::in_flight_bytes`], once the unfinished exchanges are repeated.
     pub(super) in_flight_bytes: usize,
@@ -86,11 +91,29 @@ impl Sender<'_> {
         if self.outbox.is_full() || in_flight + self.window.leases.len() >= self.window.size {
             return Err(Pause::Idle);
         }
-        if self.work >= WORK_MAX {
-            Err(Pause::Yield)
+        let work_max = if self.has_turn {
+            TURN_WORK_MAX
         } else {
-            Ok(())
-        }
+            FREE_WORK_MAX
+        };
+        (self.work < work_max).then_some(()).ok_or(Pause::Yield)
+    }
+
+    /// Returns an estimate of the work to match a message with all subscriptions.
+    fn work_for(&self, message: &Message) -> usize {
+        let signed_bytes = usize::from(self.may_be_own(message)) * message.payload.len();
+        (1 + self.session.subscriptions.len()) * (1 + message.name.len() / WORK_UNIT_BYTES)
+            + signed_bytes / WORK_UNIT_BYTES
+    }
+
+    fn report_deleted(&mut self, topic: usize, partition: usize, offsets: Range<i64>) {
+        let (topic, first, last) = (
+            &self.session.topics[topic].topic,
+            offsets.start,
+            offsets.end - 1,
+        );
+        let records = format!("offsets {first} to {last} of {topic}-{partition} were deleted");
+        self.peer.report_gap(&mut self.session.gap, &records);
     }
 
     fn page(
@@ -150,7 +173,7 @@ impl Sender<'_> {
     }
 
     /// Returns a message that was sent before, unless it has been deleted.
-    fn find(&self, delivery: &Delivery) -> Result<Option<Message>, Pause> {
+    fn find(&mut self, delivery: &Delivery) -> Result<Option<Message>, Pause> {
         let Delivery {
             topic,
             topic_id,
@@ -176,15 +199,26 @@ impl Sender<'_> {
         {
             return Ok(Some(message.clone()));
         }
-        self.peer.report_gap(&self.session.topics[topic].topic);
+        self.report_deleted(
+            topic,
+            location.partition,
+            location.offset..location.offset + 1,
+        );
         Ok(None)
     }
 
     /// Reads on in the backlog, up to the next retained messages. Returns `false` if there is nothing before them.
     fn send_backlog(&mut self, topic: usize, listener: &Listener) -> Result<bool, Pause> {
         let limit = self.session.topics[topic].scans.front().map(|it| &it.at);
-        let Some((partition, offsets)) = listener.first(limit) else {
-            return Ok(false);
+        let (partition, offsets) = match listener.first(limit) {
+            Ok(Some(first)) => first,
+            Ok(None) => return Ok(false),
+            Err(Suspended) if self.has_turn => {
+                listener.resume();
+                self.work += self.session.subscriptions.len();
+                return Ok(true);
+            }
+            Err(Suspended) => return Err(Pause::Yield),
         };
         let page = self.page(
             topic,
@@ -195,7 +229,11 @@ impl Sender<'_> {
             },
         )?;
         if page.is_deleted {
-            self.peer.report_gap(&listener.hub.topic);
+            self.report_deleted(
+                topic,
+                partition,
+                offsets.start..offsets.end.min(page.offsets.end),
+            );
         }
         let mut next_offset = offsets.end.min(page.offsets.end);
         for (offset, message) in page.messages(offsets) {
@@ -203,7 +241,11 @@ impl Sender<'_> {
                 next_offset = *offset;
                 break;
             }
-            self.work += 1 + self.session.subscriptions.len();
+            self.work += self.work_for(message);
+            if !self.has_turn && self.work > FREE_WORK_MAX {
+                listener.advance(partition, *offset);
+                return Err(Pause::Yield);
+            }
             let location = Location {
                 partition,
                 offset: *offset,
@@ -231,8 +273,13 @@ impl Sender<'_> {
         Ok(true)
     }
 
+    fn may_be_own(&self, message: &Message) -> bool {
+        message.signature.is_some() && message.client_id == self.peer.client_id
+    }
+
+    /// Returns whether this session has published a record. Any producer can write its client ID, but not its signature.
     fn is_own(&self, message: &Message) -> bool {
-        message.client_id == *self.peer.claim.name()
+        self.may_be_own(message) && message.signature == self.session.sign(message)
     }
 
     /// Considers the next retained message of a topic's first scan. Returns `false` if there is no scan.
@@ -251,14 +298,16 @@ impl Sender<'_> {
         };
         scan.after = Some(Arc::clone(&name));
         let (message, filter) = (&retained.message, scan.filter.clone());
-        let arrives_later =
-            retained.topic_id == progress.topic_id && !retained.location.is_before(&scan.at);
+        self.work += (name.len() + filter.pattern().len() + self.session.subscriptions.len())
+            / WORK_UNIT_BYTES;
+        let arrives_later = !retained.location.is_before(&scan.at);
         if message.topic == progress.topic
+            && retained.topic_id == progress.topic_id
             && !arrives_later
             && !message.has_expired(self.now_ms)
             && matches(filter.pattern(), &name)
             && let Some(subscription) = self.session.subscription(&filter)
-            && !(subscription.no_local && self.is_own(message))
+            && !(subscription.no_local && self.peer.has_published(&retained))
         {
             let options = SendOptions {
                 retain: true,

@@ -89,7 +89,11 @@ impl Subscriptions {
                 self.listeners.push(None);
             }
             Some(progress) if progress.topic_id != hub.topic_id => {
-                peer.report_gap(topic);
+                let cursor = &progress.cursor.0;
+                peer.report_gap(
+                    &mut session.gap,
+                    &format!("{topic} was deleted, with the session at offsets {cursor:?}"),
+                );
                 *progress = empty;
             }
             // An unclean leader election has truncated the log.
@@ -97,7 +101,13 @@ impl Subscriptions {
                 if !ends.has_reached(&progress.cursor)
                     && ends.0.len() >= progress.cursor.0.len() =>
             {
-                peer.report_gap(topic);
+                let (to, from) = (&ends.0, &progress.cursor.0);
+                peer.report_gap(
+                    &mut session.gap,
+                    &format!(
+                        "{topic} was truncated to offsets {to:?}, with the session at {from:?}"
+                    ),
+                );
                 let unfinished = session
                     .in_flight
                     .iter_mut()
@@ -140,7 +150,13 @@ impl Subscriptions {
             };
             let at = listener.add(filter).merge(&progress.cursor, i64::max);
             if is_new {
-                progress.starts.push((filter.clone(), at.clone()));
+                let end = listener.hub.last_high_watermarks().merge(&at, i64::max);
+                if end == at || handling == RetainHandling::NoAtSubscribe {
+                    progress.starts.push((filter.clone(), end));
+                } else {
+                    progress.starts.push((filter.clone(), at.clone()));
+                    progress.unretained_starts.push((filter.clone(), end));
+                }
             }
             if handling == RetainHandling::AtSubscribe
                 || handling == RetainHandling::AtSubscribeNew && is_new
@@ -184,9 +200,9 @@ impl Subscriptions {
                 .as_ref()
                 .map(|it| it.cursor().merge(&progress.cursor, i64::max))
             {
-                progress
-                    .starts
-                    .retain(|(_, start)| !cursor.has_reached(start));
+                for starts in [&mut progress.starts, &mut progress.unretained_starts] {
+                    starts.retain(|(_, start)| !cursor.has_reached(start));
+                }
                 has_moved |= cursor != progress.cursor;
                 progress.cursor = cursor;
             }

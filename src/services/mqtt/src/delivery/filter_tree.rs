@@ -1,60 +1,83 @@
-//! An index that finds the filters that match a name.
+//! An index that finds the filters that may match a name.
+//!
+//! It has only the beginning of a complex filter, as if `#` followed. So a name visits at most 561 nodes, whatever the
+//! filters are. The subscriber's own task compares the rest.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
-/// A tree with a node for each level of a filter. Its depth, and so the recursion, is limited by the sessions.
+use crate::session::Filter;
+
+/// The most levels of a filter that are indexed, the most `+` among them, and the longest level.
+const DEPTH_MAX: usize = 10;
+const WILDCARDS_MAX: usize = 3;
+const LEVEL_BYTES_MAX: usize = 256;
+
+/// Returns the levels under which a filter is indexed.
+pub(super) fn path_of(filter: &Filter) -> Vec<&str> {
+    let (mut path, mut wildcards) = (Vec::new(), 0);
+    for level in filter.pattern().split('/') {
+        wildcards += usize::from(level == "+");
+        if path.len() == DEPTH_MAX || wildcards > WILDCARDS_MAX || level.len() > LEVEL_BYTES_MAX {
+            path.push("#");
+            break;
+        }
+        path.push(level);
+    }
+    path
+}
+
+/// A tree with a node for each level of a path.
 #[derive(Default)]
 pub(super) struct FilterTree {
     children: HashMap<Box<str>, Box<Self>>,
-    /// The listeners whose filter ends here.
-    listeners: HashSet<u64>,
-}
-
-fn split_level(text: &str) -> (&str, Option<&str>) {
-    text.split_once('/')
-        .map_or((text, None), |(level, rest)| (level, Some(rest)))
+    /// The listeners with a path that ends here, and one of their filters that has it.
+    listeners: BTreeMap<u64, Filter>,
 }
 
 impl FilterTree {
-    pub(super) fn insert(&mut self, filter: &str, listener: u64) {
+    pub(super) fn insert(&mut self, filter: &Filter, listener: u64) {
         let mut node = self;
-        for level in filter.split('/') {
+        for level in path_of(filter) {
             node = node.children.entry(level.into()).or_default();
         }
-        node.listeners.insert(listener);
+        node.listeners.insert(listener, filter.clone());
     }
 
-    pub(super) fn remove(&mut self, filter: &str, listener: u64) {
-        let (level, rest) = split_level(filter);
-        let Some(child) = self.children.get_mut(level) else {
+    pub(super) fn remove(&mut self, path: &[&str], listener: u64) {
+        let Some((level, rest)) = path.split_first() else {
+            self.listeners.remove(&listener);
             return;
         };
-        match rest {
-            Some(rest) => child.remove(rest, listener),
-            None => _ = child.listeners.remove(&listener),
-        }
-        if child.children.is_empty() && child.listeners.is_empty() {
-            self.children.remove(level);
+        if let Some(child) = self.children.get_mut(*level) {
+            child.remove(rest, listener);
+            if child.children.is_empty() && child.listeners.is_empty() {
+                self.children.remove(*level);
+            }
         }
     }
 
-    /// Calls `visit` for each matching filter. Wildcards also match a leading `$`, which the session then excludes.
-    pub(super) fn for_each_match(&self, name: Option<&str>, visit: &mut impl FnMut(u64)) {
-        let complete = self
-            .children
-            .get("#")
-            .map(|it| &**it)
-            .into_iter()
-            .chain(name.is_none().then_some(self));
-        complete
-            .flat_map(|it| &it.listeners)
-            .for_each(|it| visit(*it));
-        if let Some((level, rest)) = name.map(split_level) {
-            for child in [level, "+"]
-                .into_iter()
-                .filter_map(|it| self.children.get(it))
+    /// Calls `keep` for each entry that may match, and removes those for which it returns `false`. Their nodes remain.
+    pub(super) fn retain_matches(
+        &mut self,
+        name: &str,
+        keep: &mut impl FnMut(u64, &Filter) -> bool,
+    ) {
+        self.visit(&Vec::from_iter(name.splitn(DEPTH_MAX + 1, '/')), keep);
+    }
+
+    fn visit(&mut self, levels: &[&str], keep: &mut impl FnMut(u64, &Filter) -> bool) {
+        if let Some(child) = self.children.get_mut("#") {
+            child.visit(&[], keep);
+        }
+        let Some((level, rest)) = levels.split_first() else {
+            self.listeners.retain(|id, filter| keep(*id, filter));
+            return;
+        };
+        for key in [*level, "+"] {
+            if key.len() <= LEVEL_BYTES_MAX
+                && let Some(child) = self.children.get_mut(key)
             {
-                child.for_each_match(rest, visit);
+                child.visit(rest, keep);
             }
         }
     }
@@ -62,26 +85,43 @@ impl FilterTree {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
+
     use proptest::prelude::*;
+    use tailwater_feed::matches;
 
     use super::*;
 
     proptest! {
         #[test]
-        fn agrees_with_matching_each_filter(
-            filters in prop::collection::vec(prop::collection::vec(prop::sample::select(vec!["a", "b", "", "+", "#"]), 1..4), 0..30),
-            name in prop::collection::vec(prop::sample::select(vec!["a", "b", ""]), 1..4),
+        fn finds_every_match_and_only_matching_paths(
+            filters in prop::collection::vec("(a/){0,10}([ab+]?/){0,5}([ab+#]|x{257})", 0..60),
+            name in "(a/){0,10}([ab]?/){0,3}(a|b|x{257})",
         ) {
-            let filters = filters.iter().map(|it| it.join("/")).filter(|it| tailwater_feed::is_valid_filter(it));
-            let (filters, name) = (Vec::from_iter(filters.zip(0..)), name.join("/"));
+            let filters = Vec::from_iter(filters.iter().chain([&name]).map(|it| Filter::parse(it).unwrap()).zip(0..));
             let (mut tree, mut found) = (FilterTree::default(), HashSet::new());
             filters.iter().for_each(|(filter, id)| tree.insert(filter, *id));
-            tree.for_each_match(Some(&name), &mut |id| assert!(found.insert(id)));
+            tree.retain_matches(&name, &mut |id, _| found.insert(id));
             for (filter, id) in &filters {
-                assert_eq!(found.contains(id), tailwater_feed::matches(filter, &name));
-                tree.remove(filter, *id);
+                assert!(found.contains(id) || !matches(filter.pattern(), &name));
+                assert_eq!(found.contains(id), matches(&path_of(filter).join("/"), &name));
+                tree.remove(&path_of(filter), *id);
             }
             assert!(tree.children.is_empty());
         }
+    }
+
+    #[test]
+    fn all_placements_of_wildcards_share_few_nodes() {
+        fn nodes(tree: &FilterTree) -> usize {
+            let inner = tree.children.iter().filter(|it| **it.0 != *"#");
+            1 + inner.map(|it| nodes(it.1)).sum::<usize>()
+        }
+        let mut tree = FilterTree::default();
+        for bits in 0..1_usize << 12 {
+            let levels = Vec::from_iter((0..12).map(|at| ["a", "+"][(bits >> at) & 1]));
+            tree.insert(&Filter::parse(&levels.join("/")).unwrap(), bits as u64);
+        }
+        assert_eq!(nodes(&tree), 561);
     }
 }

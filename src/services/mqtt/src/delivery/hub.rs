@@ -8,17 +8,18 @@ use std::time::Duration;
 
 use tailwater_client::{Client, Consumer, OffsetQuery, Record, Tokio};
 use tailwater_feed::{
-    Event, RETRY_PAUSE, RawFormat, Start, Subscriber, Subscription, ensure_topic,
+    Event, RETRY_PAUSE, RawFormat, Start, Subscriber, Subscription, decode_queue, ensure_topic,
+    log_undecodable,
 };
 use tailwater_service::{Budget, lock};
 use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::backlog::Backlog;
-use super::filter_tree::FilterTree;
+use super::filter_tree::path_of;
+use super::matcher::{Matcher, Suspended};
 use super::pages::{Page, PageCache};
 use crate::error::{MqttError, Result};
-use crate::gateway::Environment;
+use crate::gateway::{Environment, KAFKA_TIMEOUT};
 use crate::mailbox::Mailbox;
 use crate::message::Message;
 use crate::session::{Filter, Location, Offsets};
@@ -30,6 +31,9 @@ const FETCH_WAIT: Duration = Duration::from_millis(500);
 const FETCHES_MAX: usize = 8;
 /// The longest wait for the end of the topic, which another producer's open transaction can delay.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The high watermark of a partition without a leader. No cursor is beyond it, so none counts as truncated.
+const UNKNOWN_END: i64 = i64::MAX;
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 type HubSlot = Arc<AsyncMutex<Option<Arc<Hub>>>>;
@@ -97,9 +101,9 @@ impl Hubs {
 struct HubState {
     /// The records before these offsets have been matched.
     ends: Offsets,
-    filters: FilterTree,
-    listeners: HashMap<u64, (Backlog, Arc<Mailbox>)>,
-    last_listener: u64,
+    /// The last result of [`Hub::high_watermarks`].
+    high_watermarks: Offsets,
+    matcher: Matcher,
     newest: PageCache,
     older: PageCache,
     failure: Option<MqttError>,
@@ -151,10 +155,7 @@ impl Hub {
         tracing::warn!(topic = &*self.topic, %error, "cannot read a topic; closing its MQTT subscribers");
         *slot.lock().await = None;
         let mut state = lock(&self.state);
-        state
-            .listeners
-            .values()
-            .for_each(|(_, mailbox)| mailbox.close(&error));
+        state.matcher.close_all(&error);
         state.failure = Some(error);
     }
 
@@ -181,29 +182,23 @@ impl Hub {
     /// Adds the events of one partition to the backlogs that they match.
     fn dispatch(&self, events: Vec<Event>, ends: &[i64]) {
         let mut messages = Vec::with_capacity(events.len());
-        messages.extend(
-            events
-                .into_iter()
-                .filter_map(|it| Some(self.convert(&RawFormat::decode(it.record?).1))),
-        );
+        for bytes in events.into_iter().filter_map(|it| it.record) {
+            match RawFormat::decode(bytes) {
+                Ok((_, record)) => messages.push(self.convert(&record)),
+                Err(_) => _ = self.environment.metrics.dropped_messages.inc(),
+            }
+        }
         let state = &mut *lock(&self.state);
         let previous = std::mem::replace(&mut state.ends, Offsets(ends.to_vec()));
         let Some(partition) = (0..ends.len()).find(|it| ends[*it] != previous.of(*it)) else {
             return;
         };
         for (offset, message) in &messages {
-            state
-                .filters
-                .for_each_match(Some(&message.name), &mut |id| {
-                    let (backlog, mailbox) = state
-                        .listeners
-                        .get_mut(&id)
-                        .expect("a listener removes its filters");
-                    if backlog.is_empty() {
-                        mailbox.changed.notify_one();
-                    }
-                    backlog.push(partition, *offset..offset + 1);
-                });
+            let location = Location {
+                partition,
+                offset: *offset,
+            };
+            state.matcher.dispatch(&message.name, location, &state.ends);
         }
         let page = Page {
             partition,
@@ -214,43 +209,82 @@ impl Hub {
         state.newest.insert(Arc::new(page), self.cache_bytes);
     }
 
-    /// Returns the high watermarks. Concurrent callers share a request that was sent after their calls.
+    /// Returns the high watermarks. For a partition without a leader, that is the offset up to which the hub has read.
     pub(crate) async fn high_watermarks(&self) -> Result<Offsets> {
+        self.probe().await?;
+        Ok(self.last_high_watermarks())
+    }
+
+    /// Returns the high watermarks, or [`UNKNOWN_END`]. Concurrent callers share a request that was sent after their calls.
+    async fn probe(&self) -> Result<Offsets> {
         let called = Instant::now();
         let mut probe = self.probe.lock().await;
         if let Some((_, last)) = probe.last.as_ref().filter(|(at, _)| *at > called) {
             return last.clone();
         }
-        let (requested, partitions) = (Instant::now(), lock(&self.state).ends.0.len() as i32);
-        let request = Box::pin(async {
-            let mut client = match probe.client.take() {
-                Some(client) => client,
-                None => {
-                    self.environment
-                        .connect_with(|it| it.reads_uncommitted = true)
-                        .await?
-                }
-            };
-            let query = Vec::from_iter(
-                (0..partitions).map(|it| (Arc::clone(&self.topic), it, OffsetQuery::Latest)),
-            );
-            let offsets = client.offsets_or_end(&query).await?;
-            probe.client = Some(client);
-            Ok(Offsets(offsets))
-        });
-        let response = request.await;
+        let requested = Instant::now();
+        let response = loop {
+            let response = Box::pin(self.request_ends(&mut probe.client)).await;
+            match response.transpose() {
+                Some(response) => break response,
+                None if requested.elapsed() < KAFKA_TIMEOUT => {}
+                None => break Err(MqttError::unavailable("a leader does not respond")),
+            }
+        };
         probe.last.insert((requested, response)).1.clone()
     }
 
-    /// Waits until the hub has passed the records that were acknowledged before the call. Returns the high watermarks.
+    /// Makes one attempt of [`Self::probe`]. Returns `None` if it times out, as a partition may have lost its leader.
+    async fn request_ends(&self, client: &mut Option<Client<Tokio>>) -> Result<Option<Offsets>> {
+        let client = match client {
+            Some(client) => client,
+            None => client.insert(self.environment.connect().await?),
+        };
+        let topic = ensure_topic(client, &self.topic).await?;
+        if topic.id.as_u128() != self.topic_id {
+            return Err(MqttError::unavailable(format!(
+                "{} has been recreated",
+                self.topic
+            )));
+        }
+        let mut known = lock(&self.state).ends.clone();
+        let query = Vec::from_iter(
+            (topic.partitions.iter())
+                .filter(|it| it.leader.is_some() && (it.index as usize) < known.0.len())
+                .map(|it| {
+                    (
+                        Arc::clone(&self.topic),
+                        it.index,
+                        OffsetQuery::HighWatermark,
+                    )
+                }),
+        );
+        let Ok(offsets) = timeout(PROBE_TIMEOUT, client.offsets_or_end(&query)).await else {
+            return Ok(None);
+        };
+        let mut ends = vec![UNKNOWN_END; known.0.len()];
+        for ((_, index, _), offset) in query.into_iter().zip(offsets?) {
+            (ends[index as usize], known.0[index as usize]) = (offset, offset);
+        }
+        lock(&self.state).high_watermarks = known;
+        Ok(Some(Offsets(ends)))
+    }
+
+    /// Waits until the hub has passed the records that were acknowledged before the call. Returns like [`Self::probe`].
     pub(crate) async fn catch_up(&self) -> Result<Offsets> {
-        let (ends, mut advanced) = (self.high_watermarks().await?, self.advanced.subscribe());
+        let (ends, mut advanced) = (self.probe().await?, self.advanced.subscribe());
+        let known = self.last_high_watermarks();
         _ = timeout(
             CATCH_UP_TIMEOUT,
-            advanced.wait_for(|()| lock(&self.state).ends.has_reached(&ends)),
+            advanced.wait_for(|()| lock(&self.state).ends.has_reached(&known)),
         )
         .await;
         Ok(ends)
+    }
+
+    /// Returns the high watermarks as of the last [`Self::catch_up`] or later. An open transaction keeps the hub behind them.
+    pub(crate) fn last_high_watermarks(&self) -> Offsets {
+        lock(&self.state).high_watermarks.clone()
     }
 
     /// Returns the page with an offset, if it is in memory.
@@ -278,6 +312,7 @@ impl Hub {
             Some(consumer) => consumer,
             None => Consumer::new(self.environment.connect().await?),
         };
+        consumer.limit_decoding(decode_queue(&principal));
         let page = Box::pin(self.fetch(&mut consumer, location))
             .await?
             .map(Arc::new);
@@ -301,6 +336,11 @@ impl Hub {
         consumer.clear();
         consumer.assign(&self.topic, partition as i32, offset);
         let fetched = consumer.poll(FETCH_WAIT).await?.pop();
+        if let Some(fetched) = &fetched {
+            log_undecodable(fetched);
+            let dropped = &self.environment.metrics.dropped_messages;
+            dropped.inc_by(fetched.undecodable.len() as u64);
+        }
         let page = |end, messages, is_deleted| Page {
             partition,
             offsets: offset..end,
@@ -332,20 +372,8 @@ impl Hub {
     ) -> Result<Listener> {
         let mut state = lock(&self.state);
         state.failure.clone().map_or(Ok(()), Err)?;
-        state.last_listener += 1;
-        let (id, mut backlog) = (state.last_listener, Backlog::default());
-        for (partition, end) in state.ends.0.iter().enumerate() {
-            if let Some(start) = cursor
-                .map(|it| it.of(partition))
-                .filter(|start| start < end)
-            {
-                backlog.push(partition, start..*end);
-            }
-        }
-        state.listeners.insert(id, (backlog, Arc::clone(mailbox)));
-        filters
-            .iter()
-            .for_each(|it| state.filters.insert(it.pattern(), id));
+        let HubState { matcher, ends, .. } = &mut *state;
+        let id = matcher.register(mailbox, &filters, cursor, ends);
         let attached_at = state.ends.clone();
         drop(state);
         Ok(Listener {
@@ -373,15 +401,16 @@ impl Listener {
             self.filters.push(filter.clone());
         }
         let mut state = lock(&self.hub.state);
-        state.filters.insert(filter.pattern(), self.id);
+        state.matcher.add_filter(self.id, filter);
         state.ends.clone()
     }
 
     pub(crate) fn remove(&mut self, filter: &Filter) {
-        for removed in self.filters.extract_if(.., |it| it == filter) {
-            lock(&self.hub.state)
-                .filters
-                .remove(removed.pattern(), self.id);
+        if let Some(index) = self.filters.iter().position(|it| it == filter) {
+            self.filters.swap_remove(index);
+            let path = path_of(filter);
+            let same_path = self.filters.iter().find(|it| path_of(it) == path);
+            self.with_matcher(|matcher, _| matcher.remove_filter(self.id, filter, same_path));
         }
     }
 
@@ -390,40 +419,37 @@ impl Listener {
         self.filters.iter().map(Filter::bytes).sum()
     }
 
-    fn with_backlog<T>(&self, access: impl FnOnce(&mut Backlog, &Offsets) -> T) -> T {
+    fn with_matcher<T>(&self, access: impl FnOnce(&mut Matcher, &Offsets) -> T) -> T {
         let state = &mut *lock(&self.hub.state);
-        access(
-            &mut state
-                .listeners
-                .get_mut(&self.id)
-                .expect("the listener is registered")
-                .0,
-            &state.ends,
-        )
+        access(&mut state.matcher, &state.ends)
     }
 
-    /// See [`Backlog::first`].
-    pub(crate) fn first(&self, limit: Option<&Offsets>) -> Option<(usize, Range<i64>)> {
-        self.with_backlog(|backlog, _| backlog.first(limit))
+    /// Returns the oldest offsets that may have unsent messages, or the oldest that are before `limit`.
+    pub(crate) fn first(
+        &self,
+        limit: Option<&Offsets>,
+    ) -> Result<Option<(usize, Range<i64>)>, Suspended> {
+        self.with_matcher(|matcher, _| matcher.queue(self.id).first(limit))
     }
 
-    /// See [`Backlog::advance`].
+    /// See [`Matcher::resume`].
+    pub(crate) fn resume(&self) {
+        self.with_matcher(|matcher, ends| matcher.resume(self.id, ends));
+    }
+
+    /// Removes the offsets before `offset` from the result of [`Self::first`].
     pub(crate) fn advance(&self, partition: usize, offset: i64) {
-        self.with_backlog(|backlog, _| backlog.advance(partition, offset));
+        self.with_matcher(|matcher, _| matcher.queue(self.id).backlog.advance(partition, offset));
     }
 
-    /// See [`Backlog::cursor`].
+    /// Returns the offsets before which nothing is left to send.
     pub(crate) fn cursor(&self) -> Offsets {
-        self.with_backlog(|backlog, ends| backlog.cursor(ends))
+        self.with_matcher(|matcher, ends| matcher.queue(self.id).cursor(ends))
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        let mut state = lock(&self.hub.state);
-        self.filters
-            .iter()
-            .for_each(|it| state.filters.remove(it.pattern(), self.id));
-        state.listeners.remove(&self.id);
+        self.with_matcher(|matcher, _| matcher.unregister(self.id, &self.filters));
     }
 }

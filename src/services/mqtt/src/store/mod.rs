@@ -1,7 +1,7 @@
 //! The state topic, which every instance follows, and the claims by which they take turns.
 //!
-//! A *claim* is a record that requests a client ID. The earliest that has no tombstone holds it. A holder that sees a later
-//! claim of the same user closes its connection, stores the session, and then writes the tombstone. The topic has one
+//! A *claim* is a record that requests a session. The earliest that has no tombstone holds it. A holder that sees a later
+//! claim of a client closes its connection, stores the session, and then writes the tombstone. The topic has one
 //! partition and is read with `read_committed`, so the next holder has seen all writes of the previous one.
 
 mod record;
@@ -20,9 +20,13 @@ use tailwater_service::{create_state_topic, lock, now_ms};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-pub(crate) use record::{InstanceId, Retained, Share, StateKey, session_record, share_name};
+pub(crate) use record::{
+    InstanceId, Retained, Share, StateKey, session_name, session_record, share_name,
+    split_session_name,
+};
 pub(crate) use table::SHARE_BYTES;
 use table::StateTable;
+pub(crate) use table::TopicKey;
 
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
@@ -57,6 +61,8 @@ pub(crate) struct Store {
     /// The claims that are in use, by serial number, with their connections.
     claims: Mutex<HashMap<u64, Option<Arc<Mailbox>>>>,
     next_serial: AtomicU64,
+    /// The time at which the table was last at the end of the topic.
+    caught_up: Mutex<Instant>,
 }
 
 /// The exclusive right to a client ID or a share, which is released when it is dropped.
@@ -124,6 +130,7 @@ impl Store {
             changes: watch::Sender::new(Ok(())),
             claims: Mutex::default(),
             next_serial: AtomicU64::new(0),
+            caught_up: Mutex::new(Instant::now()),
         });
         let end = store.append(StateKey::Barrier.tombstone()).await?.offset;
         while store.table().next_offset <= end {
@@ -131,6 +138,7 @@ impl Store {
                 .apply_fetched(Box::pin(consumer.poll(FETCH_WAIT)).await?)
                 .await?;
         }
+        *lock(&store.caught_up) = Instant::now();
         let (follower, environment) = (Arc::clone(&store), Arc::clone(environment));
         tokio::spawn(async move {
             let Err(error) = follower.follow(&environment, consumer).await;
@@ -149,8 +157,8 @@ impl Store {
         environment: &Environment,
         mut consumer: Consumer<Tokio>,
     ) -> Result<Infallible> {
-        let mut deadline = Instant::now() + LAG_MAX;
         loop {
+            let deadline = *lock(&self.caught_up) + LAG_MAX;
             let polled =
                 tokio::time::timeout_at(deadline, Box::pin(consumer.poll(FETCH_WAIT))).await;
             // The process may have been suspended with a response in its socket.
@@ -165,7 +173,7 @@ impl Store {
                 }
                 Some(Ok(fetched)) => {
                     if fetched.iter().all(|it| it.next_offset >= it.end_offset) {
-                        deadline = Instant::now() + LAG_MAX;
+                        *lock(&self.caught_up) = Instant::now();
                     }
                     self.apply_fetched(fetched).await?;
                     environment
@@ -205,6 +213,14 @@ impl Store {
         self.changes.borrow().clone()
     }
 
+    /// Fails if the table is so old that the instance is about to stop, for example after the process was suspended.
+    pub(crate) fn check_lag(&self) -> Result<()> {
+        match lock(&self.caught_up).elapsed() < LAG_MAX {
+            true => Ok(()),
+            false => Err(MqttError::unavailable(format!("cannot read {STATE_TOPIC}"))),
+        }
+    }
+
     /// Waits until `read` returns a value. Fails when the instance stops.
     pub(crate) async fn wait_for<T>(&self, read: impl Fn(&StateTable) -> Option<T>) -> Result<T> {
         let mut changes = self.changes.subscribe();
@@ -219,7 +235,8 @@ impl Store {
 
     /// Writes a record outside a transaction, whether or not the result is awaited.
     pub(crate) fn append(&self, record: Record) -> impl Future<Output = Result<Location>> + use<> {
-        self.appender.append(STATE_TOPIC, record)
+        self.appender
+            .append((STATE_TOPIC.into(), 0), record, Arc::default())
     }
 
     /// Writes a record, and waits until the table has it.
@@ -236,29 +253,24 @@ impl Store {
         self.apply(StateKey::Barrier.tombstone()).await
     }
 
-    /// Waits for a claim. With a user and its mailbox, that ends the user's earlier connection.
-    ///
-    /// Fails if another user has the name.
+    /// Waits for a claim. With a mailbox, that ends an earlier connection. Without one, it fails if there is a connection.
     pub(crate) async fn claim(
         self: &Arc<Self>,
         name: &Arc<str>,
-        client: Option<(&str, &Arc<Mailbox>)>,
+        mailbox: Option<&Arc<Mailbox>>,
     ) -> Result<Arc<Claim>> {
-        let ((user, mailbox), serial) = (
-            client.unzip(),
-            self.next_serial.fetch_add(1, Ordering::Relaxed),
-        );
-        // A thief's claim must not stand in the way of the owner's.
-        self.table().is_granted(name, serial, user)?;
+        let takes_over = mailbox.is_some();
+        let serial = self.next_serial.fetch_add(1, Ordering::Relaxed);
+        self.table().is_granted(name, serial, takes_over)?;
         lock(&self.claims).insert(serial, mailbox.cloned());
         let claim = Claim {
             store: Arc::clone(self),
             name: Arc::clone(name),
             serial,
         };
-        self.append(claim.key().with(&user)).await?;
+        self.append(claim.key().with(&takes_over)).await?;
         let decided = self.wait_for(|table| {
-            Some(table.is_granted(name, serial, user)).filter(|it| *it != Ok(false))
+            Some(table.is_granted(name, serial, takes_over)).filter(|it| *it != Ok(false))
         });
         match timeout(WAIT_TIMEOUT, decided).await {
             Ok(decided) => decided?.map(|_| Arc::new(claim)),

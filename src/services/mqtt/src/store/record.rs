@@ -14,7 +14,7 @@ use crate::error::{MqttError, Result};
 use crate::message::Message;
 use crate::session::{Location, Offsets, Session};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// The random ID of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -35,9 +35,9 @@ pub(crate) enum StateKey {
     Heartbeat,
     /// The [`InstanceId`] of an instance that must stop.
     Fence,
-    /// The user who connects, or `None` for the gateway's own work. The key has the name and a serial number.
+    /// Whether it ends the connections with earlier claims. The key has the name and a serial number.
     Claim(Arc<str>, InstanceId, u64),
-    /// The [`Session`] of a client ID.
+    /// The [`Session`] of a [`session_name`].
     Session(Arc<str>),
     /// The [`Retained`] message of a name.
     Retained(Arc<str>),
@@ -73,14 +73,24 @@ pub(crate) struct Share {
     pub(crate) principal: Arc<str>,
 }
 
-/// Returns the name under which a share group is stored and claimed. It is not a valid client ID.
+/// Returns the name under which a session is stored and claimed. Each user has its own client IDs, which have no NUL.
+pub(crate) fn session_name(client_id: &str, user: &str) -> Arc<str> {
+    format!("{client_id}\0{user}").into()
+}
+
+/// Returns the client ID and the user of a [`session_name`].
+pub(crate) fn split_session_name(name: &str) -> (&str, &str) {
+    name.split_once('\0').unwrap_or((name, ""))
+}
+
+/// Returns the name under which a share group is stored and claimed. It is not a [`session_name`].
 pub(crate) fn share_name(group: &str) -> Arc<str> {
     format!("\0{group}").into()
 }
 
 /// Returns the record that stores or deletes a session.
-pub(crate) fn session_record(client_id: &Arc<str>, session: Option<&Session>) -> Record {
-    let key = StateKey::Session(Arc::clone(client_id));
+pub(crate) fn session_record(name: &Arc<str>, session: Option<&Session>) -> Record {
+    let key = StateKey::Session(Arc::clone(name));
     session.map_or_else(|| key.tombstone(), |it| key.with(it))
 }
 

@@ -27,17 +27,17 @@ const WAITING_MAX: usize = 64;
 
 const STATE_QUOTA: MqttError =
     MqttError::Quota("stored sessions and retained messages (--mqtt-state-memory)");
-const FOREIGN_CLIENT_ID: MqttError =
-    MqttError::NotAuthorized("the client ID belongs to another user");
+
+/// The name and the ID of a Kafka topic.
+pub(crate) type TopicKey = (Arc<str>, u128);
 
 struct QueuedClaim {
     id: (InstanceId, u64),
-    user: Option<Arc<str>>,
+    takes_over: bool,
 }
 
 struct StoredSession {
     encoded: Bytes,
-    owner: Arc<str>,
     principal: Arc<str>,
     due_ms: u64,
     shares: Vec<Arc<str>>,
@@ -90,15 +90,16 @@ pub(crate) struct StateTable {
     own_id: InstanceId,
     bytes_max: usize,
     /// The offset up to which the topic is applied.
-    pub(super) next_offset: i64,
+    pub(crate) next_offset: i64,
     /// The serial numbers of own claims whose user has connected again.
     pub(super) taken_over: Vec<u64>,
     entries: HashMap<Arc<str>, Entry>,
     /// The unclaimed entries, by the time at which they need work.
     due: BTreeSet<(u64, Arc<str>)>,
     claimants: HashMap<InstanceId, Claimant>,
-    /// Expired messages stay and use their quota, as their records do: a tombstone could overtake a new message.
     retained: BTreeMap<Arc<str>, Arc<Retained>>,
+    /// The names in `retained`, by their topic and the time at which they expire.
+    expiries: HashMap<TopicKey, BTreeSet<(u64, Arc<str>)>>,
     usage: Usage,
 }
 
@@ -113,6 +114,7 @@ impl StateTable {
             due: BTreeSet::new(),
             claimants: HashMap::new(),
             retained: BTreeMap::new(),
+            expiries: HashMap::new(),
             usage: Usage::default(),
         }
     }
@@ -130,26 +132,18 @@ impl StateTable {
             StateKey::Barrier | StateKey::Fence => {}
             StateKey::Heartbeat => self.apply_heartbeat(instance()?),
             StateKey::Claim(name, instance, serial) => match value.map(decode).transpose()? {
-                Some(user) => self.add_claim(
+                Some(takes_over) => self.add_claim(
                     &name,
                     QueuedClaim {
                         id: (instance, serial),
-                        user,
+                        takes_over,
                     },
                     now_ms,
                 ),
                 None => self.remove_claim(&name, (instance, serial), now_ms),
             },
             StateKey::Session(name) => self.apply_session(&name, record.value, now_ms)?,
-            StateKey::Retained(name) => {
-                if let Some(old) = self.retained.remove(&name) {
-                    self.usage.remove(&old.principal, old.message.bytes());
-                }
-                if let Some(new) = value.map(decode::<Retained>).transpose()? {
-                    self.usage.add(&new.principal, new.message.bytes());
-                    self.retained.insert(name, Arc::new(new));
-                }
-            }
+            StateKey::Retained(name) => self.apply_retained(name, value.map(decode).transpose()?),
             StateKey::Share(name) => {
                 let new = value.map(decode::<Arc<Share>>).transpose()?;
                 if let Some(new) = &new {
@@ -163,6 +157,25 @@ impl StateTable {
             }
         }
         Ok(())
+    }
+
+    fn apply_retained(&mut self, name: Arc<str>, new: Option<Arc<Retained>>) {
+        let topic = |it: &Retained| (Arc::clone(&it.message.topic), it.topic_id);
+        let expiry = |it: &Retained| (it.message.expires_ms(), Arc::clone(&name));
+        if let Some(old) = self.retained.remove(&name) {
+            self.usage.remove(&old.principal, old.message.bytes());
+            let of_topic = self.expiries.entry(topic(&old)).or_default();
+            of_topic.remove(&expiry(&old));
+            if of_topic.is_empty() {
+                self.expiries.remove(&topic(&old));
+            }
+        }
+        if let Some(new) = new {
+            self.usage.add(&new.principal, new.message.bytes());
+            let of_topic = self.expiries.entry(topic(&new)).or_default();
+            of_topic.insert(expiry(&new));
+            self.retained.insert(name, new);
+        }
     }
 
     fn apply_heartbeat(&mut self, sender: InstanceId) {
@@ -187,7 +200,7 @@ impl StateTable {
             .flat_map(|it| &it.claims)
             .take(WAITING_MAX)
         {
-            if earlier.id.0 == self.own_id && earlier.user.is_some() && earlier.user == claim.user {
+            if earlier.id.0 == self.own_id && claim.takes_over {
                 self.taken_over.push(earlier.id.1);
             }
         }
@@ -237,7 +250,6 @@ impl StateTable {
         let stored = StoredSession {
             encoded,
             due_ms: session.due_ms(),
-            owner: session.owner,
             principal: session.principal,
             shares,
         };
@@ -268,33 +280,24 @@ impl StateTable {
         output
     }
 
-    /// Returns whether an own claim is the holder. Fails if another user has the session or an earlier claim.
-    pub(super) fn is_granted(&self, name: &str, serial: u64, user: Option<&str>) -> Result<bool> {
+    /// Returns whether an own claim is the holder. One that does not take over fails rather than wait for a connection.
+    pub(super) fn is_granted(&self, name: &str, serial: u64, takes_over: bool) -> Result<bool> {
         let Some(entry) = self.entries.get(name) else {
             return Ok(false);
         };
         let id = (self.own_id, serial);
-        let earlier = entry
+        let mut earlier = entry
             .claims
             .iter()
             .take_while(|it| it.id != id)
             .take(WAITING_MAX);
-        if user.is_some() && earlier.clone().count() == WAITING_MAX {
+        if takes_over && earlier.clone().count() == WAITING_MAX {
             return Err(MqttError::Quota("connections that wait for one client ID"));
         }
-        let owner = entry
-            .session
-            .as_ref()
-            .filter(|_| user.is_some())
-            .map(|it| &*it.owner);
-        match earlier
-            .filter_map(|it| it.user.as_deref())
-            .chain(owner)
-            .all(|other| Some(other) == user)
-        {
-            true => Ok(entry.claims.first().is_some_and(|it| it.id == id)),
-            false => Err(FOREIGN_CLIENT_ID),
+        if !takes_over && earlier.any(|it| it.takes_over) {
+            return Err(MqttError::TakenOver);
         }
+        Ok(entry.claims.first().is_some_and(|it| it.id == id))
     }
 
     pub(crate) fn has_claims(&self) -> bool {
@@ -335,18 +338,52 @@ impl StateTable {
             .map(|(_, name)| name)
     }
 
-    pub(crate) fn session(&self, client_id: &str) -> Result<Option<Session>> {
-        let stored = self
-            .entries
-            .get(client_id)
-            .and_then(|it| it.session.as_ref());
+    pub(crate) fn session(&self, name: &str) -> Result<Option<Session>> {
+        let stored = self.entries.get(name).and_then(|it| it.session.as_ref());
         stored.map(|it| decode(&it.encoded)).transpose()
+    }
+
+    /// Returns the name of each stored session, the size of its record, and whether it is connected.
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = (Arc<str>, usize, bool)> {
+        self.entries.iter().filter_map(|(name, entry)| {
+            let bytes = entry.session.as_ref()?.encoded.len();
+            Some((
+                Arc::clone(name),
+                bytes,
+                entry.claims.iter().any(|it| it.takes_over),
+            ))
+        })
     }
 
     /// Returns a share, and whether any session subscribes to it.
     pub(crate) fn share(&self, name: &str) -> Option<(Arc<Share>, bool)> {
         let entry = self.entries.get(name)?;
         Some((entry.share.clone()?, entry.members > 0))
+    }
+
+    /// Delays this instance's work on an unclaimed entry, until the entry changes at the latest.
+    pub(crate) fn postpone(&mut self, name: &Arc<str>, until_ms: u64) {
+        if let Some(due_ms) = self.entries.get_mut(name).and_then(|it| it.due_ms.as_mut()) {
+            self.due.remove(&(*due_ms, Arc::clone(name)));
+            *due_ms = until_ms.max(*due_ms);
+            self.due.insert((*due_ms, Arc::clone(name)));
+        }
+    }
+
+    /// Returns the topics that have retained messages.
+    pub(crate) fn retained_topics(&self) -> Vec<TopicKey> {
+        self.expiries.keys().cloned().collect()
+    }
+
+    /// Returns the names of a topic's retained messages that expire by a Unix time. `u64::MAX` selects all.
+    pub(crate) fn retained_expiring(
+        &self,
+        topic: &TopicKey,
+        by_ms: u64,
+    ) -> impl Iterator<Item = &Arc<str>> {
+        let all = self.expiries.get(topic).into_iter().flatten();
+        all.take_while(move |(at, _)| *at <= by_ms)
+            .map(|(_, name)| name)
     }
 
     pub(crate) fn retained(&self, name: &str) -> Option<Arc<Retained>> {
@@ -389,19 +426,16 @@ impl StateTable {
     pub(crate) fn check_session_quota(
         &self,
         principal: &str,
-        client_id: &str,
+        name: &str,
         record: &Record,
     ) -> Result<()> {
         self.check_hard_limit(principal)?;
         let bytes = record.value.as_ref().map_or(0, Bytes::len);
-        let stored = self
-            .entries
-            .get(client_id)
-            .and_then(|it| it.session.as_ref());
+        let stored = self.entries.get(name).and_then(|it| it.session.as_ref());
         let growth = stored.map(|it| bytes.saturating_sub(it.encoded.len() + RESUMPTION_BYTES));
         self.check_quota(
             principal,
-            growth.unwrap_or(SESSION_BYTES + client_id.len() + bytes),
+            growth.unwrap_or(SESSION_BYTES + name.len() + bytes),
         )
     }
 
@@ -429,32 +463,30 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_granted_in_order_and_taken_over_only_by_their_user() {
+    fn claims_are_granted_in_order_and_few_may_wait() {
         let mut table = StateTable::new(OWN, 0);
-        for (key, user) in [
-            (claim(OTHER, 1), "a"),
-            (claim(OWN, 1), "a"),
-            (claim(OWN, 2), "thief"),
-        ] {
-            table.apply(key.with(&Some(user)), 0).unwrap();
+        for key in [claim(OTHER, 1), claim(OWN, 1)] {
+            table.apply(key.with(&true), 0).unwrap();
         }
-        assert_eq!(table.is_granted("c", 1, Some("a")), Ok(false));
-        assert_eq!(
-            table.is_granted("c", 2, Some("thief")),
-            Err(FOREIGN_CLIENT_ID)
-        );
+        assert_eq!(table.is_granted("c", 1, true), Ok(false));
+        assert_eq!(table.is_granted("c", 2, false), Err(MqttError::TakenOver));
         table.apply(claim(OTHER, 1).tombstone(), 0).unwrap();
-        table.apply(claim(OTHER, 2).with(&None::<&str>), 0).unwrap();
-        assert_eq!(table.is_granted("c", 1, Some("a")), Ok(true));
+        table.apply(claim(OTHER, 2).with(&false), 0).unwrap();
+        assert_eq!(table.is_granted("c", 1, true), Ok(true));
         assert!(table.taken_over.is_empty());
-        table.apply(claim(OTHER, 3).with(&Some("a")), 0).unwrap();
+        table.apply(claim(OTHER, 3).with(&true), 0).unwrap();
         assert_eq!(table.taken_over, [1]);
+        for serial in 4..=WAITING_MAX as u64 {
+            assert_eq!(table.is_granted("c", 2, true), Ok(false));
+            table.apply(claim(OTHER, serial).with(&true), 0).unwrap();
+        }
+        assert!(table.is_granted("c", 2, true).is_err());
     }
 
     #[test]
     fn session_of_a_silent_instance_becomes_due_and_leaves_nothing_behind() {
         let (mut table, key) = (StateTable::new(OWN, 0), StateKey::Session("c".into()));
-        table.apply(claim(OTHER, 1).with(&Some("a")), 0).unwrap();
+        table.apply(claim(OTHER, 1).with(&true), 0).unwrap();
         table.apply(key.with(&Session::default()), 0).unwrap();
         for _ in 0..SILENT_HEARTBEATS_MAX {
             assert_eq!(table.silent_instance(), None);
@@ -476,6 +508,6 @@ mod tests {
         let mut table = StateTable::new(OWN, 0);
         assert!(table.apply(StateKey::Fence.with(&OTHER), 0).is_ok());
         assert!(table.apply(StateKey::Fence.with(&OWN), 0).is_err());
-        assert!(table.apply(Record::new("").with_key("\x02"), 0).is_err());
+        assert!(table.apply(Record::new("").with_key("\x7f"), 0).is_err());
     }
 }

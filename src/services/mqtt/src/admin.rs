@@ -1,0 +1,109 @@
+//! The HTTP endpoints that list and delete the stored sessions of all gateways.
+
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::{ErrorResponse, Result};
+use axum::{Extension, Json};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tailwater_security::Operation;
+use tailwater_service::{Caller, error_response};
+
+use crate::error::MqttError;
+use crate::gateway::Gateway;
+use crate::mailbox::Mailbox;
+use crate::store::{session_name, split_session_name};
+
+const LISTED_MAX: usize = 1000;
+
+#[derive(Deserialize)]
+pub(crate) struct ListParams {
+    #[serde(default)]
+    search: String,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct DeleteParams {
+    user: String,
+    client_id: String,
+}
+
+fn unavailable(error: impl ToString) -> ErrorResponse {
+    error_response(StatusCode::SERVICE_UNAVAILABLE, 50302, &error.to_string()).into()
+}
+
+async fn authorize(caller: &Caller, operation: Operation) -> Result<()> {
+    if caller.cluster_operations().await?.contains(&operation) {
+        return Ok(());
+    }
+    caller.audit_denial(&format!("{operation:?}"), "Cluster", "kafka-cluster");
+    let message = format!("this requires the {operation:?} permission on the cluster");
+    Err(error_response(StatusCode::FORBIDDEN, 40301, &message).into())
+}
+
+/// Handles `GET /sessions?search=TEXT`.
+pub(crate) async fn list_sessions(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Query(params): Query<ListParams>,
+) -> Result<Json<Value>> {
+    authorize(&caller, Operation::Describe).await?;
+    let instance = gateway.instance().await.map_err(unavailable)?;
+    instance.store.catch_up().await.map_err(unavailable)?;
+    let mut found = Vec::from_iter(instance.store.table().sessions());
+    found.retain(|(name, ..)| name.contains(&params.search));
+    let total = found.len();
+    if total > LISTED_MAX {
+        found.select_nth_unstable(LISTED_MAX);
+        found.truncate(LISTED_MAX);
+    }
+    found.sort_unstable();
+    let sessions = found.iter().map(|(name, bytes, is_connected)| {
+        let (client_id, user) = split_session_name(name);
+        json!({"client_id": client_id, "user": user, "connected": is_connected, "bytes": bytes})
+    });
+    Ok(Json(
+        json!({"total": total, "sessions": Vec::from_iter(sessions)}),
+    ))
+}
+
+/// Handles `DELETE /sessions?user=USER&client_id=ID`.
+pub(crate) async fn delete_session(
+    State(gateway): State<Arc<Gateway>>,
+    Extension(caller): Extension<Caller>,
+    Query(params): Query<DeleteParams>,
+) -> Result<StatusCode> {
+    authorize(&caller, Operation::Alter).await?;
+    if Box::pin(discard(&gateway, &caller, &params))
+        .await
+        .map_err(unavailable)?
+    {
+        return Ok(StatusCode::NO_CONTENT);
+    }
+    let message = "this user has no stored session with this client ID; see GET /sessions";
+    Err(error_response(StatusCode::NOT_FOUND, 40401, message).into())
+}
+
+/// Ends a stored session as a clean start would, and returns whether there was one.
+async fn discard(
+    gateway: &Gateway,
+    caller: &Caller,
+    DeleteParams { user, client_id }: &DeleteParams,
+) -> Result<bool, MqttError> {
+    let (instance, name) = (gateway.instance().await?, session_name(client_id, user));
+    instance.store.catch_up().await?;
+    if instance.store.table().session(&name)?.is_none() {
+        return Ok(false);
+    }
+    // This comes first, because the following writes take effect even if the request is cancelled.
+    caller.audit_change("Delete", "MqttSession", client_id, json!({"user": user}));
+    let claim = instance.store.claim(&name, Some(&Mailbox::new(0))).await?;
+    let stored = instance.store.table().session(&name)?;
+    if let Some(mut session) = stored {
+        session.expiry_s = 0;
+        instance.settle(&claim, session).await?;
+    }
+    Ok(true)
+}

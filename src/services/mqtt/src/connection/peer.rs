@@ -1,0 +1,88 @@
+//! The identity of a connected client, and the reports about it.
+
+use std::sync::Arc;
+
+use tailwater_client::Record;
+use tailwater_service::ConnectedClient;
+use tokio::time::Instant;
+
+use crate::access::Device;
+use crate::error::{MqttError, Result};
+use crate::instance::Instance;
+use crate::mailbox::Mailbox;
+use crate::message::Message;
+use crate::store::{Claim, Retained};
+use crate::write::AtomicWrite;
+
+/// The length at which a name is truncated in the log, and the description of a gap for the client.
+const TEXT_BYTES_MAX: usize = 400;
+
+/// The part of a connection that does not change.
+pub(super) struct Peer {
+    pub(super) instance: Arc<Instance>,
+    pub(super) device: Device,
+    pub(super) principal: Arc<str>,
+    pub(super) client_id: Arc<str>,
+    pub(super) claim: Arc<Claim>,
+    pub(super) mailbox: Arc<Mailbox>,
+    pub(super) registration: ConnectedClient,
+}
+
+impl Peer {
+    pub(super) fn write_atomically(
+        &self,
+        messages: Vec<Message>,
+        session: Option<Record>,
+    ) -> impl Future<Output = Result<()>> + use<> {
+        let (claim, principal) = (Arc::clone(&self.claim), Arc::clone(&self.principal));
+        self.instance.transactions.submit(AtomicWrite {
+            claim,
+            principal,
+            messages,
+            session,
+        })
+    }
+
+    /// Returns whether a retained message is from this user and client ID. Only gateways can write those fields.
+    pub(super) fn has_published(&self, retained: &Retained) -> bool {
+        let has_users = self.instance.environment.context.requires_credentials();
+        retained.message.client_id == self.client_id
+            && (!has_users || retained.principal == self.principal)
+    }
+
+    /// Logs that the session may have missed messages, and notes that for the client in the session's `gap`.
+    pub(super) fn report_gap(&self, gap: &mut Option<Arc<str>>, records: &str) {
+        self.instance.environment.metrics.gaps.inc();
+        tracing::warn!(
+            client_id = &*self.client_id,
+            user = self.device.caller.owner(),
+            records,
+            "records were deleted before an MQTT session had received them"
+        );
+        gap.get_or_insert_with(|| truncated(records).into());
+    }
+
+    pub(super) fn reject_message(&self, message: &Message, error: &MqttError) {
+        self.instance.environment.metrics.rejected_messages.inc();
+        self.log_rejection(Some(&message.name), error);
+    }
+
+    /// Logs why a packet is rejected, which MQTT 3.1.1 cannot tell the client.
+    pub(super) fn log_rejection(&self, name: Option<&str>, error: &MqttError) {
+        if let Some(suppressed) = self.device.limits().admit_log_line(Instant::now()) {
+            tracing::warn!(
+                client_id = &*self.client_id,
+                user = self.device.caller.owner(),
+                address = %self.device.caller.address(),
+                topic_name = name.map(truncated),
+                %error,
+                suppressed,
+                "rejected an MQTT packet"
+            );
+        }
+    }
+}
+
+fn truncated(text: &str) -> &str {
+    &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]
+}

@@ -1,0 +1,194 @@
+//! The filters and backlogs of a hub's listeners, without I/O.
+//!
+//! All users wait while a hub matches. So a listener that does not keep up is *suspended*: its filters leave the tree, and
+//! it costs the hub nothing until it resumes in its user's turn. It then compares the records that it has missed itself.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::backlog::Backlog;
+use super::filter_tree::{FilterTree, path_of};
+use crate::error::MqttError;
+use crate::mailbox::Mailbox;
+use crate::session::{Filter, Location, Offsets};
+
+/// The matches after which a listener is suspended, unless it has emptied its backlog in between.
+const MATCHES_MAX: usize = 32;
+
+/// The state of a listener whose next records are unknown until it resumes.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Suspended;
+
+/// The unsent records of one listener.
+pub(super) struct ListenerQueue {
+    pub(super) backlog: Backlog,
+    mailbox: Arc<Mailbox>,
+    matches: usize,
+    /// The records from these offsets on have not been matched.
+    suspended_at: Option<Offsets>,
+    /// The filters that have left the tree since then.
+    unindexed: HashSet<Filter>,
+}
+
+impl ListenerQueue {
+    /// See [`Backlog::first`].
+    pub(super) fn first(
+        &self,
+        limit: Option<&Offsets>,
+    ) -> Result<Option<(usize, Range<i64>)>, Suspended> {
+        match self.backlog.first(limit) {
+            None if self.suspended_at.is_some() => Err(Suspended),
+            first => Ok(first),
+        }
+    }
+
+    /// See [`Backlog::cursor`].
+    pub(super) fn cursor(&self, ends: &Offsets) -> Offsets {
+        self.backlog
+            .cursor(self.suspended_at.as_ref().unwrap_or(ends))
+    }
+
+    fn push(&mut self, Location { partition, offset }: Location, ends: &Offsets) {
+        if self.backlog.is_empty() {
+            self.matches = 0;
+            self.mailbox.changed.notify_one();
+        }
+        self.backlog.push(partition, offset..offset + 1);
+        self.matches += 1;
+        if self.matches == MATCHES_MAX {
+            self.suspended_at.insert(ends.clone()).0[partition] = offset + 1;
+        }
+    }
+}
+
+/// The listeners of one hub, by their IDs. The argument `ends` is always the end of the records that the hub has read.
+#[derive(Default)]
+pub(super) struct Matcher {
+    tree: FilterTree,
+    queues: HashMap<u64, ListenerQueue>,
+    last_id: u64,
+}
+
+impl Matcher {
+    /// Adds a listener, whose backlog has all records from `cursor` on, or none.
+    pub(super) fn register(
+        &mut self,
+        mailbox: &Arc<Mailbox>,
+        filters: &[Filter],
+        cursor: Option<&Offsets>,
+        ends: &Offsets,
+    ) -> u64 {
+        let queue = ListenerQueue {
+            backlog: Backlog::default(),
+            mailbox: Arc::clone(mailbox),
+            matches: 0,
+            suspended_at: cursor.cloned(),
+            unindexed: filters.iter().cloned().collect(),
+        };
+        self.last_id += 1;
+        self.queues.insert(self.last_id, queue);
+        self.resume(self.last_id, ends);
+        self.last_id
+    }
+
+    pub(super) fn unregister(&mut self, id: u64, filters: &[Filter]) {
+        for filter in filters {
+            self.tree.remove(&path_of(filter), id);
+        }
+        self.queues.remove(&id);
+    }
+
+    pub(super) fn queue(&mut self, id: u64) -> &mut ListenerQueue {
+        self.queues
+            .get_mut(&id)
+            .expect("the listener is registered")
+    }
+
+    pub(super) fn add_filter(&mut self, id: u64, filter: &Filter) {
+        self.tree.insert(filter, id);
+    }
+
+    /// Removes a filter. `same_path` is a remaining filter of the listener with the same [`path_of`].
+    pub(super) fn remove_filter(&mut self, id: u64, filter: &Filter, same_path: Option<&Filter>) {
+        self.queue(id).unindexed.remove(filter);
+        match same_path {
+            Some(other) => self.tree.insert(other, id),
+            None => self.tree.remove(&path_of(filter), id),
+        }
+    }
+
+    /// Adds a record to the backlogs that it may match. All other partitions must be matched up to `ends`.
+    pub(super) fn dispatch(&mut self, name: &str, location: Location, ends: &Offsets) {
+        self.tree.retain_matches(name, &mut |id, filter| {
+            let queue = self
+                .queues
+                .get_mut(&id)
+                .expect("a listener removes its filters");
+            let is_active = queue.suspended_at.is_none();
+            match is_active {
+                true => queue.push(location, ends),
+                false => _ = queue.unindexed.insert(filter.clone()),
+            }
+            is_active
+        });
+    }
+
+    /// Ends a suspension, and adds all records since its start to the backlog.
+    pub(super) fn resume(&mut self, id: u64, ends: &Offsets) {
+        let queue = self.queue(id);
+        queue.matches = 0;
+        if let Some(starts) = queue.suspended_at.take() {
+            for (partition, end) in ends.0.iter().enumerate() {
+                if starts.of(partition) < *end {
+                    queue.backlog.push(partition, starts.of(partition)..*end);
+                }
+            }
+        }
+        for filter in std::mem::take(&mut queue.unindexed) {
+            self.tree.insert(&filter, id);
+        }
+    }
+
+    pub(super) fn close_all(&self, reason: &MqttError) {
+        self.queues.values().for_each(|it| it.mailbox.close(reason));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn append(matcher: &mut Matcher, ends: &mut Offsets, count: usize) {
+        for partition in (0..2).cycle().take(count) {
+            let offset = ends.0[partition];
+            ends.0[partition] += 1;
+            matcher.dispatch("a", Location { partition, offset }, ends);
+        }
+    }
+
+    #[test]
+    fn suspended_listener_costs_nothing_and_gets_every_offset_once() {
+        let (mut matcher, mut ends) = (Matcher::default(), Offsets(vec![0, 0]));
+        let filters = ["a", "+", "#"].map(|it| Filter::parse(it).unwrap());
+        let id = matcher.register(&Mailbox::new(0), &filters, None, &ends);
+        let mut read = [vec![], vec![]];
+        let mut drain = |queue: &mut ListenerQueue| -> Result<(), Suspended> {
+            while let Some((partition, range)) = queue.first(None)? {
+                queue.backlog.advance(partition, range.end);
+                read[partition].extend(range);
+            }
+            Ok(())
+        };
+        append(&mut matcher, &mut ends, 200);
+        matcher
+            .tree
+            .retain_matches("a", &mut |_, filter| panic!("{filter:?} is still matched"));
+        assert_eq!(drain(matcher.queue(id)), Err(Suspended));
+        assert_eq!(matcher.queue(id).cursor(&ends).0, [6, 5]);
+        matcher.resume(id, &ends);
+        append(&mut matcher, &mut ends, 2);
+        assert_eq!(drain(matcher.queue(id)), Ok(()));
+        assert_eq!(read, [Vec::from_iter(0..101_i64), Vec::from_iter(0..101)]);
+    }
+}
