@@ -1,6 +1,6 @@
 //! The handle of a producer that runs in background tasks on tokio.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,7 +16,7 @@ use super::shared::{FailedBatches, Shared, State, Waiter, retry_shared};
 use super::tasks::Control;
 use super::{Acks, ProducerConfig};
 use crate::on_tokio::wall_clock_ms;
-use crate::{Client, Error, Record, Runtime, Tokio};
+use crate::{Client, Error, Position, Record, Runtime, Tokio};
 
 /// The approximate memory for the delivery of one record, which counts against the buffer.
 const DELIVERY_BYTES: usize = 256;
@@ -158,6 +158,7 @@ impl BackgroundProducer {
             state: Mutex::new(State {
                 accumulator: Accumulator::new(config, session.is_some()),
                 senders: BTreeSet::new(),
+                topic_ids: BTreeMap::new(),
                 failure: None,
                 failed_batches: FailedBatches::default(),
                 session,
@@ -200,12 +201,7 @@ impl BackgroundProducer {
             record.timestamp = wall_clock_ms();
         }
         let mut state = shared.state();
-        if state.is_closed {
-            return Err(Error::Closed);
-        }
-        if let (Some(_), Some(failure)) = (&state.session, &state.failure) {
-            return Err(failure.clone());
-        }
+        state.check_open()?;
         let accumulator = &mut state.accumulator;
         let partition = accumulator.choose_partition(topic, partition, &record)?;
         let (outcome, delivery) = oneshot::channel();
@@ -217,11 +213,42 @@ impl BackgroundProducer {
         Ok(Delivery(delivery))
     }
 
+    /// Buffers records for one partition in a single step, so that no request takes only some of them if they fit into
+    /// a batch. Unlike [`send`](Self::send), it neither looks up nor creates the topic: a missing partition is retried.
+    ///
+    /// # Errors
+    /// Fails if the records together exceed the buffer, and has then buffered none.
+    pub async fn send_batch(
+        &self,
+        partition: &Position,
+        records: Vec<Record>,
+    ) -> Result<Vec<Delivery>, Error> {
+        let bytes = |record: &Record| record.bytes() + DELIVERY_BYTES;
+        let total = records.iter().map(bytes).sum();
+        let mut permits = self.reserve(total).await?;
+        self.shared().update(|state| {
+            state.check_open()?;
+            let (now, mut deliveries) = (Tokio.now(), Vec::with_capacity(records.len()));
+            for mut record in records {
+                if record.timestamp == 0 {
+                    record.timestamp = wall_clock_ms();
+                }
+                let permit = permits.split(bytes(&record)).expect("all are reserved");
+                let (outcome, delivery) = oneshot::channel();
+                let waiter = Waiter { outcome, permit };
+                state
+                    .accumulator
+                    .append(partition.clone(), &record, waiter, now);
+                deliveries.push(Delivery(delivery));
+            }
+            Ok(deliveries)
+        })
+    }
+
     async fn look_up(&self, topic: &Arc<str>) -> Result<(), Error> {
         let shared = self.shared();
         let found = retry_shared!(shared, |client| client.try_topic_to_write(topic).await).await?;
-        let count = found.partitions.len();
-        shared.state().accumulator.set_partition_count(topic, count);
+        shared.state().update_topic(&found);
         Ok(())
     }
 

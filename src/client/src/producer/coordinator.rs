@@ -15,6 +15,7 @@ use kafka_protocol::protocol::Request;
 use super::ProducerId;
 use crate::client::{CoordinatorKind, millis, text};
 use crate::replicas::{by_topic, indexes_by_topic};
+use crate::retry::retry;
 use crate::{Client, Committed, Error, ErrorCode, GroupMetadata, Position, Runtime};
 
 /// Gets a producer ID for idempotence without transactions.
@@ -34,6 +35,35 @@ pub(super) async fn new_producer_id<R: Runtime>(
         id: granted.producer_id.0,
         epoch: granted.producer_epoch,
     })
+}
+
+impl<R: Runtime> Client<R> {
+    /// Waits until a partition accepts replicated writes, without adding a record to it.
+    ///
+    /// Aborts an empty transaction there: the coordinator grants the next epoch only once the marker is written. Until
+    /// then `transactional_id` is unusable, so it must serve no other purpose.
+    ///
+    /// # Errors
+    /// Fails if the partition stays unavailable, or the user may not write to it or to the ID.
+    pub async fn probe_partition(
+        &mut self,
+        transactional_id: &str,
+        partition: &Position,
+    ) -> Result<(), Error> {
+        let unowned = TransactionSession {
+            id: transactional_id.to_owned(),
+            timeout: self.config.timeout,
+            producer: ProducerId { id: -1, epoch: -1 },
+        };
+        let (mut owned, partitions) = (unowned.clone(), std::slice::from_ref(partition));
+        owned.producer = retry!(self, |client| unowned.next_epoch(client).await).await?;
+        retry!(self, |client| owned
+            .add_partitions(client, partitions)
+            .await)
+        .await?;
+        retry!(self, |client| unowned.next_epoch(client).await).await?;
+        Ok(())
+    }
 }
 
 /// A transactional ID with the producer ID and epoch that currently own it.

@@ -1,15 +1,16 @@
 //! The state that a background producer's handles share with its tasks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+use uuid::Uuid;
 
 use super::accumulator::Accumulator;
 use super::background::{PipelineConfig, RecordMetadata};
 use super::coordinator::TransactionSession;
 use super::request::ProduceParams;
-use crate::{Client, Config, Error, Tokio};
+use crate::{Client, Config, Error, Tokio, Topic};
 
 /// Like `retry!`, for the client of a [`Shared`]. Others can use the client between attempts.
 macro_rules! retry_shared {
@@ -65,6 +66,8 @@ pub(super) struct State {
     pub(super) accumulator: Accumulator<Waiter>,
     /// The brokers that have a sender task.
     pub(super) senders: BTreeSet<i32>,
+    /// For each partition of a topic, the ID that the topic had when the partition was last seen.
+    pub(super) topic_ids: BTreeMap<Arc<str>, Vec<Uuid>>,
     /// The first failure of the current transaction. Unused without a `session`.
     pub(super) failure: Option<Error>,
     pub(super) failed_batches: FailedBatches,
@@ -76,6 +79,33 @@ pub(super) struct State {
 }
 
 impl State {
+    /// Fails if no records are accepted.
+    pub(super) fn check_open(&self) -> Result<(), Error> {
+        match (&self.session, &self.failure) {
+            _ if self.is_closed => Err(Error::Closed),
+            (Some(_), Some(failure)) => Err(failure.clone()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Adopts the metadata of a topic, which must have partitions.
+    pub(super) fn update_topic(&mut self, topic: &Topic) {
+        let count = topic.partitions.len();
+        self.accumulator.set_partition_count(&topic.name, count);
+        let ids = self.topic_ids.entry(Arc::clone(&topic.name)).or_default();
+        ids.resize(ids.len().max(count), topic.id);
+        ids[..count].fill(topic.id);
+    }
+
+    /// Returns whether a topic has been recreated without this partition. With the same ID, the metadata is only stale.
+    pub(super) fn is_removed(&self, topic: &Topic, index: i32) -> bool {
+        let ids = self.topic_ids.get(&topic.name);
+        let last_id = ids.and_then(|ids| ids.get(index as usize));
+        !topic.partitions.is_empty()
+            && topic.partition(index).is_none()
+            && last_id.is_some_and(|id| *id != topic.id)
+    }
+
     /// Passes the outcomes of completed batches to their waiters. Returns whether there were any.
     pub(super) fn report_completions(&mut self) -> bool {
         let has_any = !self.accumulator.completions.is_empty();

@@ -190,13 +190,22 @@ fn report(shared: &Shared, partitions: &[Position], error: &Error) {
 
 /// Looks up the leaders of some partitions of one topic.
 async fn find_leaders(shared: &Shared, client: &mut Client<Tokio>, partitions: &[Position]) {
-    if let Err(error) = client.topic(&partitions[0].0).await {
-        return report(shared, partitions, &error);
-    }
+    let topic = match client.topic(&partitions[0].0).await {
+        Ok(topic) => topic,
+        Err(error) => return report(shared, partitions, &error),
+    };
     for partition in partitions {
         let leader = client.leader(&partition.0, partition.1).await;
         shared.update(|state| match leader {
             Ok(leader) => state.accumulator.set_leader(partition, leader),
+            Err(_) if state.is_removed(&topic, partition.1) => {
+                state.update_topic(&topic);
+                let (name, index) = partition;
+                let reason = format!("topic {name} has been recreated without partition {index}");
+                state
+                    .accumulator
+                    .handle_error(partition, &Error::Usage(reason));
+            }
             Err(error) => state.accumulator.handle_error(partition, &error),
         });
     }
@@ -213,8 +222,7 @@ async fn update_partition_counts(shared: &Shared, client: &mut Client<Tokio>) {
     for name in &topics {
         let found = cluster.topics.get(name);
         if let Some(topic) = found.filter(|topic| !topic.partitions.is_empty()) {
-            let count = topic.partitions.len();
-            state.accumulator.set_partition_count(name, count);
+            state.update_topic(topic);
         }
     }
 }

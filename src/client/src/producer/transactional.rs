@@ -9,7 +9,7 @@ use super::background::{BackgroundProducer, Delivery, PipelineConfig};
 use super::coordinator::TransactionSession;
 use super::shared::{Shared, retry_shared};
 use super::{ProducerConfig, ProducerId};
-use crate::{Client, Committed, Error, ErrorCode, GroupMetadata, Record, Tokio};
+use crate::{Client, Committed, Error, ErrorCode, GroupMetadata, Position, Record, Tokio};
 
 /// The settings of a [`TransactionalProducer`].
 #[derive(Debug, Clone)]
@@ -157,6 +157,20 @@ impl TransactionalProducer {
     ) -> Result<Delivery, Error> {
         self.require("send", &[Phase::Open])?;
         let sent = self.producer.send(topic, partition, record).await;
+        sent.or_else(|error| self.check_failure().and(Err(error)))
+    }
+
+    /// Buffers records in the open transaction, like [`BackgroundProducer::send_batch`].
+    ///
+    /// # Errors
+    /// Fails like that method, or if the transaction has already failed.
+    pub async fn send_batch(
+        &mut self,
+        partition: &Position,
+        records: Vec<Record>,
+    ) -> Result<Vec<Delivery>, Error> {
+        self.require("send_batch", &[Phase::Open])?;
+        let sent = self.producer.send_batch(partition, records).await;
         sent.or_else(|error| self.check_failure().and(Err(error)))
     }
 

@@ -17,7 +17,9 @@ use crate::metrics::Metrics;
 use crate::store::STATE_TOPIC;
 
 /// The time for which the gateway's requests are retried. It covers the election of a new leader.
-const KAFKA_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const KAFKA_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time after which a new client also tries the other bootstrap servers, because the first may hang.
+const CONNECT_FALLBACK_DELAY: Duration = Duration::from_millis(500);
 const SUPERVISION_INTERVAL: Duration = Duration::from_secs(5);
 /// The time for storing sessions at shutdown. The process exits after one second.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(800);
@@ -44,7 +46,16 @@ impl Environment {
         let mut config = self.identity.kafka()?;
         (config.timeout, config.reads_uncommitted) = (KAFKA_TIMEOUT, false);
         change(&mut config);
-        Ok(Box::pin(Client::connect(Tokio, config)).await?)
+        let (mut rotated, has_others) = (config.clone(), config.bootstrap.len() > 1);
+        let fallback = async move {
+            sleep(CONNECT_FALLBACK_DELAY).await;
+            rotated.bootstrap.rotate_left(1);
+            Box::pin(Client::connect(Tokio, rotated)).await
+        };
+        tokio::select! {
+            connected = Box::pin(Client::connect(Tokio, config)) => Ok(connected?),
+            Ok(client) = fallback, if has_others => Ok(client),
+        }
     }
 }
 

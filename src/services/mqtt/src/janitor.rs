@@ -14,7 +14,7 @@ use crate::delivery::delete_share;
 use crate::error::Result;
 use crate::instance::Instance;
 use crate::store::{InstanceId, StateKey};
-use crate::write::init_producer;
+use crate::write::RetainedCleaner;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,6 +28,7 @@ pub(crate) async fn run(instance: Arc<Instance>) {
         () = send_heartbeats(&instance) => {}
         () = fence_silent_instances(&instance) => {}
         () = process_due(&instance) => {}
+        () = RetainedCleaner::new(&instance.environment, &instance.store).run() => {}
     }
 }
 
@@ -64,9 +65,8 @@ async fn fence_silent_instances(instance: &Instance) {
 /// Ends another instance's transactions for good, and then releases its claims. Returns their number.
 async fn fence(instance: &Instance, id: InstanceId) -> Result<usize> {
     let store = &instance.store;
-    // This comes first, so that the other instance sees it if it initializes its producer again.
+    // Once this has been read, the other instance commits nothing more: see `write::producer`.
     store.apply(StateKey::Fence.with(&id)).await?;
-    init_producer(&instance.environment, id).await?;
     let claims = store.table().claims_of(id, |_| true);
     try_join_all(Vec::from_iter(
         claims.iter().map(|key| store.append(key.tombstone())),
@@ -105,6 +105,15 @@ async fn attempt(instance: &Instance, name: Arc<str>) -> Arc<str> {
 }
 
 async fn process(instance: &Instance, name: &Arc<str>) -> Result<()> {
+    // The wills for an unavailable partition must not take the turns of all others.
+    let will = instance.store.table().session(name)?.and_then(|it| it.will);
+    if let Some(will) = will
+        && instance.transactions.would_wait(&will.message).await
+    {
+        let due_ms = now_ms() + RETRY_PAUSE.as_millis() as u64;
+        instance.store.table().postpone(name, due_ms);
+        return Ok(());
+    }
     let claim = instance.store.claim(name, None).await?;
     let session = instance.store.table().session(name)?;
     match session {

@@ -4,13 +4,18 @@
 //! rejects a batch as a whole, so a rejected one is halved until the responsible write is alone.
 
 mod appender;
+mod cleaner;
+mod producer;
+mod topics;
 mod transactions;
 
 use tailwater_client::{Record, RecordMetadata};
 use tokio::sync::oneshot;
 
 pub(crate) use appender::Appender;
-pub(crate) use transactions::{AtomicWrite, Transactions, init_producer};
+pub(crate) use cleaner::RetainedCleaner;
+pub(crate) use topics::Topics;
+pub(crate) use transactions::{AtomicWrite, Transactions};
 
 use crate::error::{MqttError, Result};
 use crate::session::Location;

@@ -1,0 +1,173 @@
+//! The transactional producer, and its fencing through the state topic.
+//!
+//! A transaction commits only if no fence of its instance precedes its first record in the state topic. A later fence
+//! becomes readable only after the transaction has ended. So whoever has read a fence has read all that the instance will
+//! ever commit. InitProducerId cannot ensure that: it fails for as long as a marker waits for an unavailable partition.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tailwater_client::{Consumer, Record, Tokio, TransactionConfig, TransactionalProducer};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::location_of;
+use crate::error::{MqttError, Result};
+use crate::gateway::Environment;
+use crate::store::{RESOURCE_PREFIX, STATE_TOPIC, StateKey, Store};
+
+/// The time for which the open transaction of a dead instance holds up the readers of its partitions.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// An idle producer is replaced before the broker forgets its ID.
+const IDLE_MAX: Duration = Duration::from_mins(10);
+/// The time after which an abort continues in the background.
+const ABORT_WAIT: Duration = Duration::from_secs(1);
+/// The time after which a read of the state topic looks for a new leader. All instances are waiting for it.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const FETCH_WAIT: Duration = Duration::from_millis(100);
+
+/// A producer of consecutive transactions that each end with records in the state topic.
+pub(super) struct StateProducer {
+    environment: Arc<Environment>,
+    store: Arc<Store>,
+    /// A transactional ID is this prefix and a number.
+    prefix: String,
+    ids_used: u64,
+    id: Option<String>,
+    /// The aborts of abandoned transactions. Each returns its ID if that is usable again.
+    aborts: JoinSet<Option<String>>,
+    producer: Option<TransactionalProducer>,
+    last_used: Instant,
+    /// A consumer with `read_uncommitted`.
+    reader: Option<Consumer<Tokio>>,
+    /// The instance has no fence before this offset.
+    unfenced_before: i64,
+}
+
+impl StateProducer {
+    /// Creates a producer that connects at its first use. `name` must be unique in the instance.
+    pub(super) fn new(environment: &Arc<Environment>, store: &Arc<Store>, name: &str) -> Self {
+        Self {
+            environment: Arc::clone(environment),
+            store: Arc::clone(store),
+            prefix: format!("{RESOURCE_PREFIX}{}.{name}.", store.id),
+            ids_used: 0,
+            id: None,
+            aborts: JoinSet::new(),
+            producer: None,
+            last_used: Instant::now(),
+            reader: None,
+            unfenced_before: 0,
+        }
+    }
+
+    /// Begins a transaction. Unless it commits, [`Self::abort`] or [`Self::abandon`] must follow.
+    pub(super) async fn begin(&mut self) -> Result<&mut TransactionalProducer> {
+        self.store.check()?;
+        if self.reader.is_none() {
+            let connect = self.environment.connect_with(|it| {
+                (it.reads_uncommitted, it.request_timeout) = (true, READ_TIMEOUT);
+            });
+            self.reader = Some(Consumer::new(connect.await?));
+        }
+        if self.producer.is_none() || self.last_used.elapsed() > IDLE_MAX {
+            let id = self.id.take().unwrap_or_else(|| self.free_id());
+            self.producer = Some(init(&self.environment, self.id.insert(id)).await?);
+        }
+        self.last_used = Instant::now();
+        self.open().begin()?;
+        Ok(self.open())
+    }
+
+    fn free_id(&mut self) -> String {
+        let mut ended = std::iter::from_fn(|| self.aborts.try_join_next());
+        ended.find_map(|it| it.ok().flatten()).unwrap_or_else(|| {
+            self.ids_used += 1;
+            format!("{}{}", self.prefix, self.ids_used)
+        })
+    }
+
+    fn open(&mut self) -> &mut TransactionalProducer {
+        self.producer.as_mut().expect("a transaction has begun")
+    }
+
+    /// Writes at least one record to the state topic, and returns the offset of the last. Fails if the instance is fenced.
+    ///
+    /// From here on, the transaction holds up all instances, so it must not wait for another partition.
+    pub(super) async fn write_state(&mut self, records: Vec<Record>) -> Result<i64> {
+        let (partition, mut offsets) = ((STATE_TOPIC.into(), 0), Vec::new());
+        for delivery in self.open().send_batch(&partition, records).await? {
+            offsets.push(location_of(delivery.await?)?.offset);
+        }
+        let (first, last) = (offsets[0], offsets[offsets.len() - 1]);
+        let start = self.unfenced_before.max(self.store.table().next_offset);
+        let fence = StateKey::Fence.with(&self.store.id);
+        let is_fence = |it: &Record| it.key == fence.key && it.value == fence.value;
+        if self.has_record(start, first, is_fence).await? {
+            return Err(MqttError::unavailable(
+                "another gateway has fenced this one",
+            ));
+        }
+        self.unfenced_before = first;
+        Ok(last)
+    }
+
+    /// Returns whether a record of the state topic matches, committed or not. Reads from `start` to at least `end`.
+    pub(super) async fn has_record(
+        &mut self,
+        mut start: i64,
+        end: i64,
+        matches: impl Fn(&Record) -> bool,
+    ) -> Result<bool> {
+        let reader = self.reader.as_mut().expect("a transaction has begun");
+        reader.assign(&STATE_TOPIC.into(), 0, start);
+        while start < end {
+            if self.last_used.elapsed() > TRANSACTION_TIMEOUT {
+                return Err(MqttError::unavailable("the transaction has timed out"));
+            }
+            let polled = Box::pin(reader.poll(FETCH_WAIT)).await;
+            for fetched in polled.map_err(MqttError::unavailable)? {
+                if fetched.records.iter().any(&matches) {
+                    return Ok(true);
+                }
+                start = fetched.next_offset;
+            }
+        }
+        // Otherwise compaction may have removed the record.
+        self.store.check_lag().map(|()| false)
+    }
+
+    /// Commits after [`Self::write_state`]. After an error, the outcome is unknown.
+    pub(super) async fn commit(&mut self) -> Result<()> {
+        self.open().commit().await.map_err(MqttError::unavailable)
+    }
+
+    /// Aborts the transaction, or abandons it if that takes long.
+    pub(super) async fn abort(&mut self) {
+        if let Some(producer) = &mut self.producer
+            && !matches!(timeout(ABORT_WAIT, producer.abort()).await, Ok(Ok(())))
+        {
+            self.abandon();
+        }
+    }
+
+    /// Aborts the transaction in the background. The next has another ID, as this one is blocked until all markers are written.
+    pub(super) fn abandon(&mut self) {
+        let (Some(mut producer), Some(id)) = (self.producer.take(), self.id.take()) else {
+            return;
+        };
+        let environment = Arc::clone(&self.environment);
+        self.aborts.spawn(async move {
+            // The first discards the unsent records. The second does not wait for the responses of a silent leader.
+            let (_, successor) = tokio::join!(producer.abort(), init(&environment, &id));
+            successor.is_ok().then_some(id)
+        });
+    }
+}
+
+/// Takes over a transactional ID, which fences its previous producer and ends its transaction.
+async fn init(environment: &Environment, id: &str) -> Result<TransactionalProducer> {
+    let mut config = TransactionConfig::new(id);
+    (config.timeout, config.pipeline.linger) = (TRANSACTION_TIMEOUT, Duration::ZERO);
+    Ok(TransactionalProducer::init(environment.connect().await?, config).await?)
+}

@@ -1,0 +1,197 @@
+//! The metadata of the routes' topics, and which of their partitions transactions must avoid.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tailwater_client::{Client, Position, Tokio, Topic, partition_of_key};
+use tailwater_feed::ensure_topic;
+use tailwater_service::lock;
+use tokio::sync::{Mutex as AsyncMutex, Semaphore};
+use tokio::time::Instant;
+
+use crate::error::{MqttError, Result};
+use crate::gateway::Environment;
+use crate::message::Message;
+use crate::store::{InstanceId, RESOURCE_PREFIX};
+
+/// The time for which writes rely on a topic's metadata.
+pub(super) const METADATA_AGE_MAX: Duration = Duration::from_secs(1);
+/// The time after which a lookup moves to another broker.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// The most concurrent probes. Further ones wait.
+const PROBES_MAX: usize = 64;
+
+/// The partition of a message.
+pub(super) struct Target {
+    pub(super) topic: Arc<Topic>,
+    pub(super) index: i32,
+}
+
+impl Target {
+    pub(super) fn position(&self) -> Position {
+        (Arc::clone(&self.topic.name), self.index)
+    }
+}
+
+/// The lookups of one topic.
+#[derive(Default)]
+struct Lookup {
+    client: AsyncMutex<Option<Client<Tokio>>>,
+    /// Metadata with the time of its request, or an error with the time of the failure.
+    last: Mutex<Option<(Instant, Result<Arc<Topic>>)>>,
+}
+
+impl Lookup {
+    fn cached(&self, called: Instant, age_max: Duration) -> Option<Result<Arc<Topic>>> {
+        match &*lock(&self.last) {
+            Some((at, Ok(topic))) if *at + age_max > called => Some(Ok(Arc::clone(topic))),
+            Some((at, Err(error))) if *at > called => Some(Err(error.clone())),
+            _ => None,
+        }
+    }
+}
+
+/// The cached metadata of the topics that messages are written to.
+pub(crate) struct Topics {
+    environment: Arc<Environment>,
+    /// A stored will can name a topic that no longer has a route.
+    lookups: Mutex<HashMap<Arc<str>, Arc<Lookup>>>,
+}
+
+impl Topics {
+    pub(crate) fn new(environment: &Arc<Environment>) -> Arc<Self> {
+        Arc::new(Self {
+            environment: Arc::clone(environment),
+            lookups: Mutex::default(),
+        })
+    }
+
+    /// Returns metadata that is at most `age_max` old, and creates the topic if it is missing. Callers share requests.
+    pub(super) async fn get(&self, name: &Arc<str>, age_max: Duration) -> Result<Arc<Topic>> {
+        let called = Instant::now();
+        let lookup = Arc::clone(lock(&self.lookups).entry(Arc::clone(name)).or_default());
+        if let Some(cached) = lookup.cached(called, age_max) {
+            return cached;
+        }
+        let mut client = lookup.client.lock().await;
+        if let Some(cached) = lookup.cached(called, age_max) {
+            return cached;
+        }
+        let requested = Instant::now();
+        let found = Box::pin(self.request(&mut client, name)).await;
+        let at = if found.is_ok() {
+            requested
+        } else {
+            Instant::now()
+        };
+        *lock(&lookup.last) = Some((at, found.clone()));
+        found
+    }
+
+    async fn request(&self, client: &mut Option<Client<Tokio>>, name: &str) -> Result<Arc<Topic>> {
+        let client = match client {
+            Some(client) => client,
+            None => {
+                let connect = self
+                    .environment
+                    .connect_with(|it| it.request_timeout = LOOKUP_TIMEOUT);
+                client.insert(connect.await?)
+            }
+        };
+        Ok(ensure_topic(client, name).await?)
+    }
+
+    /// Returns the partition of each topic and key. Each topic is looked up once, so equal keys stay together.
+    pub(super) async fn locate(&self, keys: Vec<(&Arc<str>, &[u8])>) -> Vec<Result<Target>> {
+        let (mut topics, mut targets) = (HashMap::new(), Vec::with_capacity(keys.len()));
+        for (name, key) in keys {
+            if !topics.contains_key(&**name) {
+                let found = self.get(name, METADATA_AGE_MAX).await;
+                topics.insert(Arc::clone(name), found);
+            }
+            targets.push(topics[&**name].clone().map(|topic: Arc<Topic>| Target {
+                index: partition_of_key(key, topic.partitions.len() as i32),
+                topic,
+            }));
+        }
+        targets
+    }
+
+    /// Like [`Self::locate`], for messages that are written all or not at all.
+    pub(super) async fn locate_all(&self, messages: &[Message]) -> Result<Vec<Target>> {
+        let keys = Vec::from_iter(messages.iter().map(|it| (&it.topic, it.name.as_bytes())));
+        self.locate(keys).await.into_iter().collect()
+    }
+}
+
+/// The partitions that have stalled a transaction. None joins another before it has passed a probe.
+pub(super) struct StalledPartitions {
+    environment: Arc<Environment>,
+    instance: InstanceId,
+    /// With whether a probe is running.
+    partitions: Mutex<HashMap<Position, bool>>,
+    probes: Semaphore,
+}
+
+impl StalledPartitions {
+    pub(super) fn new(environment: &Arc<Environment>, instance: InstanceId) -> Arc<Self> {
+        Arc::new(Self {
+            environment: Arc::clone(environment),
+            instance,
+            partitions: Mutex::default(),
+            probes: Semaphore::new(PROBES_MAX),
+        })
+    }
+
+    pub(super) fn insert(&self, partition: Position) {
+        tracing::warn!(
+            topic = &*partition.0,
+            partition = partition.1,
+            "a partition has stalled an MQTT transaction"
+        );
+        lock(&self.partitions).entry(partition).or_default();
+    }
+
+    /// Fails if a partition has no leader or is stalled. Starts probes for the stalled ones.
+    pub(super) fn check(self: &Arc<Self>, targets: &[Target]) -> Result<()> {
+        let (mut stalled, mut unavailable) = (lock(&self.partitions), None);
+        for target in targets {
+            let leader = target
+                .topic
+                .partition(target.index)
+                .and_then(|it| it.leader);
+            if leader.is_some() {
+                let Some(is_probed) = stalled.get_mut(&target.position()) else {
+                    continue;
+                };
+                if !std::mem::replace(is_probed, true) {
+                    tokio::spawn(Arc::clone(self).probe(target.position()));
+                }
+            }
+            unavailable = Some(target.position());
+        }
+        match unavailable {
+            Some((topic, index)) => Err(MqttError::unavailable(format!(
+                "partition {topic}-{index} accepts no writes"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    async fn probe(self: Arc<Self>, partition: Position) {
+        let _turn = self.probes.acquire().await;
+        let (topic, index) = &partition;
+        let id = format!("{RESOURCE_PREFIX}{}.probe.{topic}-{index}", self.instance);
+        let probe = async {
+            let mut client = self.environment.connect().await?;
+            Ok::<_, MqttError>(client.probe_partition(&id, &partition).await?)
+        };
+        let probed = Box::pin(probe).await;
+        match probed {
+            // A rejection stalls nothing, and the publishers must learn of it.
+            Ok(()) | Err(MqttError::Rejected(_)) => lock(&self.partitions).remove(&partition),
+            Err(_) => lock(&self.partitions).insert(partition, false),
+        };
+    }
+}
