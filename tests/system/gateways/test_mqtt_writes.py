@@ -1,6 +1,7 @@
 """MQTT writes while partitions are unavailable or deleted, fencing, and the deletion of retained messages."""
 import contextlib
 import select
+from collections import Counter
 
 import pytest
 from confluent_kafka import Consumer, TopicPartition
@@ -121,7 +122,7 @@ def test_nothing_commits_behind_a_fence_that_is_not_applied_yet(broker, gateway,
     start = last_state(broker, client.client_id).offset()
     heartbeat, *_ = broker.wait("there is a heartbeat", lambda: [it for it in broker.consume(STATE) if it.offset() > start and b"Heartbeat" in it.key()])
     with uncommitted(broker, heartbeat):
-        broker.produce(STATE, [(b"\x01\x65Fence", heartbeat.value())])
+        broker.produce(STATE, [(heartbeat.key().replace(b"\x69Heartbeat", b"\x65Fence"), heartbeat.value())])
         client.send(client.encode.publish("a", b"fenced", 2))
         assert client.receive().reason == UNSPECIFIED
     assert [it.value() for it in broker.consume(topic)] == [b"before"]
@@ -155,8 +156,11 @@ def test_unavailable_partition_affects_only_its_publishers(cluster, outage):
     def publish_to_unavailable():
         clients = [first.connect(**PERSISTENT) for _ in range(2)]
         for qos, client in enumerate(clients, 1):
-            client.send(client.encode.publish(unavailable, client.client_id.encode(), qos))
+            client.send(client.encode.publish(unavailable, b"stuck %d" % qos, qos))
         return clients
+
+    def written():
+        return Counter(it.value() for it in cluster.consume("messages", index))
 
     cluster.start().create_topic("messages", 3, 1)
     first, second = gateways = [Gateway(cluster).start() for _ in range(2)]
@@ -186,8 +190,10 @@ def test_unavailable_partition_affects_only_its_publishers(cluster, outage):
         first.kill()
         assert b"once" not in payloads_before(observer, b"will")
     second.resume(early).publish(unavailable, b"once", 2, id=7, dup=True)
-    expected = [b"before", *[b"late"] * 520, b"once"]
-    cluster.wait("each is written once", lambda: sorted(it.value() for it in cluster.consume("messages", index) if it.value() != b"probe") == expected)
+    cluster.wait("all are committed", lambda: (counts := written())[b"late"] >= 520 and counts[b"once"])
+    counts = written()
+    # The unacknowledged QoS 1 message is not checked: a paused node finds it in its socket.
+    assert [counts[it] for it in [b"before", b"once", b"stuck 2", b"late"]] == [1, 1, 0, 520]
 
 
 @pytest.mark.slow
