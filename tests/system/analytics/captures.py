@@ -102,6 +102,31 @@ class Database:
         self.command("alter", "--auto-snapshot")
         assert operations() == "rctrrdr" and self.changes("t")[-1][1] == {"id": 1, "y": 7}
 
+    def check_added_columns_reach_the_lake(self, lake, *definitions):
+        """Adds columns with these definitions and common ones, and changes no row."""
+        self.sql("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1), (2, 2); CREATE TABLE u (id int PRIMARY KEY); INSERT INTO u VALUES (1)")
+        self.post(f"{self.schema}.t", f"{self.schema}.u").ok(201)
+        self.command("status", "--wait")
+        tables = lake.caught_up(lake.create(self.topic("t"), lake.mutable_formats(), mode="merge"))
+        added = {f"c{index}": f"ADD c{index} {it}" for index, it in enumerate([*definitions, "int DEFAULT 7"])}
+        for column, clause in (added | {"v": "DROP v; ALTER TABLE t ADD v int"}).items():
+            self.sql(f"ALTER TABLE t {clause}")
+            self.command("status", "--wait")
+            for table in lake.caught_up(tables):
+                assert table.select("id", column) == self.sql(f"SELECT id, {column} FROM t ORDER BY id")
+        assert len(self.changes("u")) == 1 and "may differ" not in self.warnings()
+
+    def check_interrupted_refill(self, large_text):
+        """Stops at the second row of reading `t` again, and changes rows before it continues."""
+        self.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2), (3)")
+        self.post(f"{self.schema}.t").ok(201)
+        self.command("status", "--wait")
+        self.sql(f"ALTER TABLE t ADD s {large_text}")
+        self.wait_for_failure("max.message.bytes")
+        self.sql("DELETE FROM t WHERE id = 1; ALTER TABLE t DROP s; INSERT INTO t VALUES (4)")
+        self.command("resume")
+        assert " ".join(f"{op}{row['id']}" for op, row in self.changes("t")) == "r1 r2 r3 r1 d1 c4 r2 r3 r4"
+
     def check_snapshot_yields(self):
         """Alters the large table `t` during its snapshot."""
         self.post(f"{self.schema}.t").ok(201)

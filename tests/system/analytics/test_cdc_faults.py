@@ -89,9 +89,9 @@ def test_gap_stops_it_until_a_new_snapshot(database, accident, says):
 
 @pytest.mark.parametrize("kills, encoding", [(2, "json"), pytest.param(20, "json", marks=pytest.mark.slow), pytest.param(4, "avro", marks=pytest.mark.slow)])
 def test_lake_tables_equal_the_database_after_kills(broker, service, database, lake, kills, encoding):
-    pick, columns = random.Random(int(os.environ.get("CDC_SEED", "1"))), ("id", "price", "day", "at", "note", "rate", "tax")
+    pick, columns = random.Random(int(os.environ.get("CDC_SEED", "1"))), ("id", "price", "day", "at", "note", "rate", "tax", "mark")
     insert = "INSERT INTO t (price, day, at, note) SELECT i / 7.0, current_date + i, clock_timestamp(), {} FROM generate_series(1, {}) i"
-    database.sql("CREATE TABLE t (id serial PRIMARY KEY, price numeric(10,2), day date, at timestamptz, note text, rate numeric DEFAULT -0.075, tax numeric DEFAULT 19); CREATE TABLE log (id serial PRIMARY KEY)")
+    database.sql("CREATE TABLE t (id serial PRIMARY KEY, price numeric(10,2), day date, at timestamptz, note text, rate numeric DEFAULT -0.075, tax numeric DEFAULT 19, mark int); CREATE TABLE log (id serial PRIMARY KEY)")
     database.sql(insert.format("'x'", 150 * kills))
     database.capture("public.log", "--encoding", encoding)
     database.command("alter", "--tables", "public.log,public.t")
@@ -99,6 +99,8 @@ def test_lake_tables_equal_the_database_after_kills(broker, service, database, l
     faults = [service.restart, lambda: signal_workers(service, signal.SIGKILL), lambda: database.server.restart("immediate"), broker.restart]
     for kill in range(kills):
         written = database.wait(lambda status: status["state"] == "running")["records_written"]
+        if kill % 5 == 4:
+            database.sql(f"ALTER TABLE t DROP mark, ADD mark int DEFAULT {kill}")
         faults[kill % len(faults)]()
         for _ in range(10):
             some = f"WHERE id % 40 = {pick.randrange(40)}"
@@ -108,7 +110,7 @@ def test_lake_tables_equal_the_database_after_kills(broker, service, database, l
     keys = [it.key() for it in database.messages("log")]
     assert len(keys) == len(set(keys)) == 300 * kills
     for table in lake.caught_up(tables):
-        assert table.select(*columns) == database.sql("SELECT id, price, day, at, note, rate::text, tax::text FROM t ORDER BY id")
+        assert table.select(*columns) == database.sql("SELECT id, price, day, at, note, rate::text, tax::text, mark FROM t ORDER BY id")
 
 
 @pytest.mark.slow

@@ -185,13 +185,15 @@ def test_continues_on_a_promoted_replica(service, cli, cleanup):
 def test_lake_tables_equal_the_database_after_kills(broker, server, service, database, lake):
     pick, kills = random.Random(int(os.environ.get("CDC_SEED", "1"))), 20
     insert = "INSERT INTO t (price, day, note) VALUES " + ",".join(f"({it} / 7, CURRENT_DATE + INTERVAL {it} DAY, REPEAT('é', {it}))" for it in range(20))
-    database.sql("CREATE TABLE t (id bigint AUTO_INCREMENT PRIMARY KEY, price decimal(10,2), day date, note text); CREATE TABLE log (id int AUTO_INCREMENT PRIMARY KEY)" + f"; {insert}" * 100)
+    database.sql("CREATE TABLE t (id bigint AUTO_INCREMENT PRIMARY KEY, price decimal(10,2), day date, note text, mark int); CREATE TABLE log (id int AUTO_INCREMENT PRIMARY KEY)" + f"; {insert}" * 100)
     database.capture("log", "--encoding", "json" if server.flavor == "mysql" else "avro")
     database.command("alter", "--tables", database.names("log,t"))
     tables = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge", commit_interval_ms=1000)
     faults = [service.restart, lambda: signal_workers(service, signal.SIGKILL), server.restart, broker.restart]
     for kill in range(kills):
         before = database.wait(lambda status: status["state"] == "running")["records_written"]
+        if kill % 5 == 4:
+            database.sql(f"ALTER TABLE t DROP mark, ADD mark int DEFAULT {kill}")
         faults[kill % len(faults)]()
         for _ in range(10):
             some = f"WHERE abs(id) % 40 = {pick.randrange(40)}"
@@ -201,7 +203,7 @@ def test_lake_tables_equal_the_database_after_kills(broker, server, service, dat
     keys = [it.key() for it in database.messages("log")]
     assert len(keys) == len(set(keys)) == 300 * kills
     for table in lake.caught_up(tables):
-        assert table.select("id", "price", "day", "note") == database.sql("SELECT * FROM t ORDER BY id")
+        assert table.select("id", "price", "day", "note", "mark") == database.sql("SELECT * FROM t ORDER BY id")
 
 
 @pytest.mark.slow
@@ -261,8 +263,32 @@ def test_snapshot_is_consistent_among_overlapping_transactions_and_aborts_none(d
 @pytest.mark.slow
 def test_ddl_repeats_rows_only_on_request(database):
     database.sql("CREATE TABLE t (id int PRIMARY KEY, v int); INSERT INTO t VALUES (1, 1)")
-    database.capture("t")
+    database.capture("t", "--auto-snapshot=false")
     database.check_ddl_repeats_rows_only_on_request()
+
+
+@pytest.mark.slow
+def test_added_columns_reach_the_lake(database, lake):
+    database.check_added_columns_reach_the_lake(lake, "int NOT NULL", "int AS (id * 2)", "int AUTO_INCREMENT UNIQUE")
+
+
+@pytest.mark.slow
+def test_interrupted_refill_starts_again(database):
+    database.check_interrupted_refill("longtext AS (REPEAT('x', (id - 1) * 2000000))")
+
+
+@pytest.mark.slow
+def test_notices_unlogged_columns_and_writes(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE TABLE logged LIKE t")
+    database.capture("t,logged")
+    database.sql("SET sql_log_bin = 0; ALTER TABLE t ADD n int DEFAULT 7; SET sql_log_bin = 1; INSERT INTO t VALUES (2, 2)")
+    assert summary(database) == "r1 c2 r1 r2"
+    wait_until("the job warns", lambda: database.sql("SET sql_log_bin = 0; UPDATE t SET n = n + 1") or "sql_log_bin" in database.warnings(), 120)
+    database.command("pause")
+    database.sql("INSERT INTO logged VALUES (1)")
+    database.command("snapshot", database.names("t"))
+    database.command("resume")
+    assert summary(database).endswith("t r1 r2") and "sql_log_bin" not in database.warnings()
 
 
 @pytest.mark.slow

@@ -48,6 +48,7 @@ HIDDEN_CHANGES = {
     "widened": (TYPED % "c[]", "ALTER TYPE {0}_c ADD ATTRIBUTE x int", "r"),
     "readded": (PLAIN, "ALTER TABLE {0} ADD n int; UPDATE {0} SET n = 5; ALTER TABLE {0} DROP n; ALTER TABLE {0} ADD n int", "ur"),
     "ungenerated": (PLAIN + "; ALTER TABLE {0} ADD g int GENERATED ALWAYS AS (id * 2) STORED", "ALTER TABLE {0} ALTER g DROP EXPRESSION", "r"),
+    "generated": (PLAIN, "ALTER TABLE {0} DROP v, ADD v int GENERATED ALWAYS AS (id * 2) STORED", "r"),
     "new_column": (PLAIN, "ALTER TABLE {0} DROP v, ADD n int; UPDATE {0} SET n = 5", "u"),
     "reused_label": (TYPED % "e", TYPO % "'typo'" + "; ALTER TYPE {0}_e ADD VALUE 'typo'", "ur"),
     "new_label": (TYPED % "c[]", """ALTER TYPE {0}_e ADD VALUE 'b' BEFORE 'a'; COMMIT; UPDATE {0} SET v = '(,,"[0:0][1:2]={{{{a,NULL}}}}",empty,{{}})'::{0}_c ||
@@ -86,8 +87,36 @@ def test_reads_a_table_again_after_a_change_that_is_not_logged(broker, database,
 
 def test_ddl_repeats_rows_only_on_request(database):
     database.sql(PLAIN.format("t"))
-    database.capture("public.t")
+    database.capture("public.t", "--auto-snapshot=false")
     database.check_ddl_repeats_rows_only_on_request()
+
+
+@pytest.mark.slow
+def test_added_columns_reach_the_lake(database, lake):
+    database.check_added_columns_reach_the_lake(lake, "int GENERATED ALWAYS AS IDENTITY", "text DEFAULT md5(random()::text)")
+    database.sql("ALTER TABLE t ADD late serial")
+    database.follow_advice("may have been rewritten")
+    assert database.changes("t")[-1][1]["late"] == 2
+
+
+@pytest.mark.slow
+def test_interrupted_refill_starts_again(database):
+    database.sql("CREATE SEQUENCE n MINVALUE 0")
+    database.check_interrupted_refill("text DEFAULT repeat('x', nextval('n')::int * 2000000)")
+
+
+@pytest.mark.slow
+def test_stream_continues_while_a_refill_waits_for_another_transaction(database):
+    database.sql(PLAIN.format("t"))
+    database.capture("public.t", "--auto-snapshot")
+    with database.server.connect() as other, other.transaction():
+        other.execute("SELECT pg_current_xact_id()")
+        database.sql("ALTER TABLE t ADD w int DEFAULT 7")
+        database.wait(lambda status: status["source"]["snapshot"])
+        for count in (2, 3):
+            database.sql(f"INSERT INTO t VALUES ({count})")
+            database.wait(lambda status: status["records_written"] == count)
+    assert "".join(op for op, _ in database.changes("t")) == "rccrrr"
 
 
 @pytest.mark.slow
@@ -105,10 +134,10 @@ def test_ordinary_migrations_continue_and_a_truncated_partition_stops(database, 
     if is_paused:
         database.command("resume")
     for name, (_, _, operations) in changes.items():
-        assert "".join(op for op, _ in database.changes(name)[1:]) == operations.replace("r", "")
-        assert (f"in public.{name}," in database.warnings()) == ("r" in operations), name
+        assert "".join(op for op, _ in database.changes(name)[1:]) == operations, name
+    assert "may differ" not in database.warnings()
     database.sql("TRUNCATE emptied; INSERT INTO emptied VALUES (1)")
-    database.wait(lambda status: "truncated and filled" in str(status["source"]["warnings"]))
+    assert "".join(op for op, _ in database.changes("emptied")) == "rttctr"
     database.sql("TRUNCATE emptied; COMMIT; TRUNCATE emptied1")
     database.wait_for_failure("a partition was truncated")
 

@@ -32,9 +32,17 @@ pub(crate) struct Divergence {
     pub(crate) cause: String,
     /// Whether the topic may have keys that the table has lost, so that the snapshot must start with a TRUNCATE.
     pub(crate) removes_keys: bool,
-    /// Whether a routine operation, such as adding a column with a default, has caused it. That never stops a job.
+    /// Whether a routine operation, such as adding a column with a default, has caused it.
     #[serde(default)]
     pub(crate) is_routine: bool,
+}
+
+/// What a job does about a divergence.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Response {
+    ReadAgain,
+    Warn,
+    Stop,
 }
 
 impl Divergence {
@@ -50,6 +58,17 @@ impl Divergence {
         Self {
             is_routine: true,
             ..Self::new(cause, false)
+        }
+    }
+
+    /// Applies the job's settings.
+    pub(crate) fn response(&self, spec: &JobSpec) -> Response {
+        if settings(spec).auto_snapshot.unwrap_or(self.is_routine) {
+            Response::ReadAgain
+        } else if self.is_routine || spec.on_error == ErrorPolicy::Skip {
+            Response::Warn
+        } else {
+            Response::Stop
         }
     }
 
@@ -83,10 +102,9 @@ pub(crate) fn check_divergences<'a>(
     spec: &JobSpec,
     tables: impl Iterator<Item = (&'a str, &'a Divergence)>,
 ) -> Result<()> {
-    let may_stop = !settings(spec).auto_snapshot && spec.on_error != ErrorPolicy::Skip;
     let found = Vec::from_iter(
         tables
-            .filter(|it| may_stop && !it.1.is_routine)
+            .filter(|it| it.1.response(spec) == Response::Stop)
             .take(WARNINGS_MAX),
     );
     let Some((table, first)) = found.first() else {

@@ -29,7 +29,7 @@ use crate::Result;
 use crate::endpoint::Endpoint;
 use crate::envelope::Change;
 use crate::job_type::settings;
-use crate::recovery::{Stage, StoredState, WARNINGS_MAX, divergence_warning, gap};
+use crate::recovery::{Stage, StoredState, WARNINGS_MAX, gap};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -371,6 +371,13 @@ impl Processor for Capture {
                 Instant::now() + CHECK_INTERVAL,
             );
         }
+        let Tables {
+            unlogged,
+            control,
+            states,
+            ..
+        } = &mut self.tables;
+        unlogged.check(control, states, &self.position)?;
         self.request_snapshot()
     }
 
@@ -388,10 +395,7 @@ impl Processor for Capture {
             .update(&self.position, &self.tables.states, rejected > 0, outputs);
         status.records_rejected += rejected;
         status.warning = self.tables.warning.take().or(status.warning.take());
-        let warnings = self
-            .tables
-            .divergences()
-            .map(|(name, it)| divergence_warning(&self.tables.spec, name, &it.cause));
+        let warnings = self.tables.warnings();
         let waiting = (!unread.is_empty()).then(Default::default);
         let source = status.source.insert(SourceStatus {
             position: Some(self.stored.position.coordinates.packed()),

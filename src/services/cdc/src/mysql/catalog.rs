@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use tailwater_jobs::JobError;
 
-use super::connection::{Connection, identifier, literal};
+use super::connection::{Connection, error_code, failed, identifier, literal};
 use super::types::{Column, Definition, Kind};
 use crate::Result;
 
@@ -109,4 +109,17 @@ pub(super) fn plugin_types(
         .into_iter()
         .filter_map(|[column, declared]| Some((column, Kind::declared(&declared, "")?)))
         .collect())
+}
+
+/// Returns the Unix time of a table's last write, unless the server does not know it or the table is locked.
+pub(super) fn update_time_s(connection: &mut Connection, name: &str) -> Result<Option<u64>> {
+    let query = format!(
+        "SELECT unix_timestamp(update_time) {}",
+        rows_of("TABLES", name)
+    );
+    match connection.try_query(&query) {
+        Ok(rows) => Ok(rows.first().and_then(|[time]| time.parse().ok())),
+        Err(error) if error_code(&error).is_some() => Ok(None),
+        Err(error) => Err(failed(error)),
+    }
 }

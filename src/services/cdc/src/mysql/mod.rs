@@ -4,6 +4,7 @@
 //! groups the `binlog`'s events into transactions and keeps a `position`. A `table_map` describes logged rows, and `values` gives
 //! them the text form that a snapshot's rows have. A `table` converts both by their `types`. `tables` keeps the state
 //! of each, and learns from `statements` what DDL does. `xa` holds back the changes of XA transactions until they commit.
+//! `unlogged` looks for writes that bypass the log.
 
 mod binlog;
 mod capture;
@@ -19,6 +20,7 @@ mod table;
 mod table_map;
 mod tables;
 mod types;
+mod unlogged;
 mod values;
 mod xa;
 

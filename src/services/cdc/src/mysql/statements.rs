@@ -167,6 +167,14 @@ impl Statement {
             .starts_with("mysql.")
     }
 
+    /// Returns whether any word is the last part of `DATABASE.TABLE`.
+    pub(super) fn mentions(&self, name: &str) -> bool {
+        let table = super::catalog::split(name).1.to_lowercase();
+        self.tokens
+            .iter()
+            .any(|it| unquoted(it).to_lowercase() == table)
+    }
+
     /// Splits off the name of a table.
     fn name<'a>(&self, tokens: &'a [String]) -> (String, &'a [String]) {
         match skip(tokens, &["."]) {

@@ -34,6 +34,8 @@ const DELETE_ROWS_COMPRESSED: u8 = 168;
 const STANDALONE: u8 = 1;
 /// The flag for the first phase of an XA transaction.
 const PREPARED_XA: u8 = 64;
+/// The log has an XID as two strings of up to 64 bytes in hexadecimal, and a number.
+const XID_BYTES_MAX: usize = 320;
 
 #[derive(Default)]
 pub(super) struct Transaction {
@@ -312,10 +314,7 @@ impl Stream {
             .unwrap_or(encoding_rs::UTF_8)
             .decode_without_bom_handling(&bytes)
             .0;
-        let (verb, xid) = text
-            .strip_prefix("XA ")
-            .and_then(|it| it.split_once(' '))
-            .unwrap_or_default();
+        let (verb, xid) = split_xa(&text)?;
         transaction.thread = Some(query.thread_id());
         transaction.is_explicit |= text == "BEGIN" || verb == "START";
         transaction.is_xa |= verb == "START";
@@ -337,6 +336,14 @@ impl Stream {
             _ if text.starts_with("ROLLBACK") => Message::Rollback,
             _ => Message::Statement(Statement::new(&text, &query.schema(), mode)),
         })
+    }
+}
+
+/// Returns the verb and the XID of an XA statement. Both are empty for any other.
+fn split_xa(text: &str) -> io::Result<(&str, &str)> {
+    match text.strip_prefix("XA ").and_then(|it| it.split_once(' ')) {
+        Some((_, xid)) if xid.len() > XID_BYTES_MAX => Err(malformed()),
+        parts => Ok(parts.unwrap_or_default()),
     }
 }
 
@@ -378,4 +385,16 @@ fn begin(event: &Event) -> io::Result<Transaction> {
         is_xa: flags & PREPARED_XA != 0,
         ..Transaction::default()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_the_xids_that_a_position_stores() {
+        let commit = |bytes| format!("XA COMMIT X'{0}',X'{0}',{1}", "ab".repeat(bytes), i64::MAX);
+        assert_eq!(split_xa(&commit(64)).unwrap().0, "COMMIT");
+        assert!(split_xa(&commit(100)).is_err());
+    }
 }

@@ -16,11 +16,14 @@ use super::statements::{Effect, Statement, Target};
 use super::table::{KeyColumn, Origin, TableWriter};
 use super::table_map::TableMap;
 use super::types::{Cell, Definition, Family, Kind};
+use super::unlogged::{self, LastWrite, UnloggedWrites};
 use super::{binlog, setup};
 use crate::Result;
 use crate::envelope::{Change, Format};
 use crate::job_type::settings;
-use crate::recovery::{Divergence, Stage, check_divergences, gap, rejected};
+use crate::recovery::{
+    Divergence, Response, Stage, check_divergences, divergence_warning, gap, rejected,
+};
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct TableState {
@@ -32,6 +35,10 @@ pub(super) struct TableState {
     key: Option<Vec<KeyColumn>>,
     /// See [`Target::columns`].
     columns: BTreeMap<String, Family>,
+    /// The checksum of its columns' names, unless a logged statement may have changed them.
+    expected_columns: Option<u32>,
+    #[serde(default)]
+    pub(super) last_write: LastWrite,
 }
 
 impl TableState {
@@ -42,7 +49,20 @@ impl TableState {
             divergence: None,
             key: None,
             columns: BTreeMap::new(),
+            expected_columns: None,
+            last_write: LastWrite::Recent,
         }
+    }
+
+    /// Notes the current columns, and returns whether others were expected.
+    fn replace_columns(&mut self, definition: &Definition) -> bool {
+        let mut names = flate2::Crc::new();
+        for column in &definition.columns {
+            names.update(column.name.as_bytes());
+            names.update(&[0]);
+        }
+        let old = self.expected_columns.replace(names.sum());
+        old.is_some() && old != self.expected_columns
     }
 }
 
@@ -52,6 +72,7 @@ pub(super) struct Tables {
     /// The connection for queries of the catalog.
     pub(super) control: Connection,
     pub(super) states: BTreeMap<String, TableState>,
+    pub(super) unlogged: UnloggedWrites,
     pub(super) allows_cascades: bool,
     ignores_case: bool,
     connector: &'static str,
@@ -68,6 +89,10 @@ pub(super) struct Tables {
 impl Tables {
     pub(super) fn new(context: &ProcessorContext, mut control: Connection) -> Result<Self> {
         let (spec, variables) = (context.setup.spec.clone(), Variables::load(&mut control)?);
+        if !control.is_mariadb {
+            // Otherwise update times are cached for a day.
+            control.execute("SET information_schema_stats_expiry = 0")?;
+        }
         let connector = if control.is_mariadb {
             "mariadb"
         } else {
@@ -75,6 +100,7 @@ impl Tables {
         };
         Ok(Self {
             states: BTreeMap::new(),
+            unlogged: UnloggedWrites::new(),
             allows_cascades: setup::allows_cascades(&variables, settings(&spec)),
             ignores_case: variables.get("lower_case_table_names") != "0",
             connector,
@@ -101,7 +127,10 @@ impl Tables {
     pub(super) fn unread(&self) -> Vec<String> {
         let is_unread = |it: &TableState| {
             it.stage != Stage::Streaming
-                || it.divergence.is_some() && settings(&self.spec).auto_snapshot
+                || it
+                    .divergence
+                    .as_ref()
+                    .is_some_and(|it| it.response(&self.spec) == Response::ReadAgain)
         };
         self.states
             .iter()
@@ -121,11 +150,24 @@ impl Tables {
     }
 
     /// Returns the tables that differ from their topics until a snapshot is requested.
-    pub(super) fn divergences(&self) -> impl Iterator<Item = (&str, &Divergence)> {
+    fn divergences(&self) -> impl Iterator<Item = (&str, &Divergence)> {
         self.states
             .iter()
-            .filter(|it| it.1.stage == Stage::Streaming && !settings(&self.spec).auto_snapshot)
+            .filter(|it| it.1.stage == Stage::Streaming)
             .filter_map(|(name, it)| Some((name.as_str(), it.divergence.as_ref()?)))
+            .filter(|it| it.1.response(&self.spec) != Response::ReadAgain)
+    }
+
+    /// Returns a warning for each table that may differ from its topic.
+    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+        let written = self
+            .states
+            .iter()
+            .filter(|it| it.1.last_write == LastWrite::Unlogged);
+        self.divergences()
+            .map(|(name, it)| (name, it.cause.as_str()))
+            .chain(written.map(|it| (it.0.as_str(), unlogged::CAUSE)))
+            .map(|(name, cause)| divergence_warning(&self.spec, name, cause))
     }
 
     /// Fails if a divergence stops the job.
@@ -179,6 +221,8 @@ impl Tables {
 
     /// Applies a table's description in the log.
     pub(super) fn map(&mut self, name: &str, event: &binlog::Event) -> Result<Rc<TableMap>> {
+        let state = self.states.get_mut(name).expect("the table is captured");
+        self.unlogged.note_logged(name, state);
         if let Some((_, map)) = self.maps.get(name).filter(|it| it.0 == event.body) {
             return Ok(Rc::clone(map));
         }
@@ -200,6 +244,10 @@ impl Tables {
                 gap(format!("the log does not describe table {name} ({error})"))
             })?);
         self.define(name, &map.definition)?;
+        if self.state(name).replace_columns(&map.definition) {
+            let cause = "the columns were changed with sql_log_bin=0";
+            self.diverge(name, Divergence::routine(cause));
+        }
         self.maps
             .insert(name.to_owned(), (event.body.clone(), Rc::clone(&map)));
         Ok(map)
@@ -207,6 +255,11 @@ impl Tables {
 
     /// Notes what a statement does to the tables, and returns the one that it truncates.
     pub(super) fn apply(&mut self, statement: &Statement) -> Result<Option<String>> {
+        for (name, state) in self.states.iter_mut().filter(|it| statement.mentions(it.0)) {
+            state.expected_columns = None;
+            self.unlogged.note_logged(name, state);
+            self.maps.remove(name);
+        }
         let is_unlogged = statement.is_unlogged_change();
         let effects = Vec::from_iter(
             self.states
@@ -239,7 +292,7 @@ impl Tables {
                 // Reading all tables after each such statement would never end.
                 _ if is_unlogged
                     && (self.spec.on_error != ErrorPolicy::Skip
-                        || settings(&self.spec).auto_snapshot) =>
+                        || settings(&self.spec).auto_snapshot == Some(true)) =>
                 {
                     return gap(cause);
                 }
@@ -293,6 +346,7 @@ impl Tables {
         outputs: &mut Outputs,
     ) -> Result<()> {
         self.define(name, definition)?;
+        self.state(name).replace_columns(definition);
         let (
             TableState {
                 stage,

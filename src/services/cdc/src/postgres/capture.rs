@@ -25,7 +25,7 @@ use super::{Database, slot};
 use crate::Result;
 use crate::envelope::Change;
 use crate::job_type::settings;
-use crate::recovery::{Divergence, Stage, StoredState, WARNINGS_MAX, gap};
+use crate::recovery::{Divergence, Response, Stage, StoredState, WARNINGS_MAX, gap};
 
 /// The time between checks of the catalog: at least this, and this multiple of the last one's duration up to the maximum.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -191,8 +191,9 @@ impl Capture {
         }
         let mut unread = VecDeque::new();
         for (oid, known) in &self.state.tables {
+            let change = known.unlogged_change.as_ref();
             if known.stage != Stage::Streaming
-                || known.unlogged_change.is_some() && settings(&self.spec).auto_snapshot
+                || change.is_some_and(|it| it.response(&self.spec) == Response::ReadAgain)
             {
                 unread.push_back(self.tables[oid].clone());
             }
@@ -259,7 +260,7 @@ impl Capture {
         }
         self.known(oid).is_truncated = is_truncate && self.writers.rejected == rejected;
         if self.known(oid).is_truncated
-            && !settings(&self.spec).auto_snapshot
+            && settings(&self.spec).auto_snapshot != Some(true)
             && let Some(id) = origin.transaction.id
         {
             self.known(oid).note_truncate(id);
@@ -301,9 +302,12 @@ impl Capture {
         self.position = self.position.max(Some(position));
     }
 
+    /// Returns whether the stream must wait, because it may have reached the point of a snapshot.
     fn is_at_snapshot(&self) -> bool {
-        let point = self.snapshot.as_ref().and_then(|it| it.point);
-        point.is_some_and(|it| self.position >= Some(Position::before(it.commit_lsn)))
+        self.snapshot.as_ref().is_some_and(|it| {
+            let lsn = it.point.map_or(it.earliest_lsn, |point| point.commit_lsn);
+            self.position.is_none_or(|at| at >= Position::before(lsn))
+        })
     }
 
     fn read_snapshot(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
@@ -360,8 +364,8 @@ impl Capture {
             Some(stream) => stream,
             None => self.open_stream()?,
         };
-        stream.confirm(self.verified_lsn().unwrap_or_default())?;
         while !outputs.is_full()
+            && !self.is_at_snapshot()
             && let Some(frame) = stream.receive(deadline)?
         {
             match frame {
@@ -371,9 +375,6 @@ impl Capture {
                         .ok_or_else(|| failed("a change is malformed or of an unknown kind"))?;
                     self.apply(&mut stream, lsn, message, outputs)?;
                 }
-            }
-            if self.is_at_snapshot() {
-                return Ok(());
             }
         }
         self.stream = Some(stream);
@@ -518,7 +519,13 @@ impl Processor for Capture {
     }
 
     fn poll(&mut self, outputs: &mut Outputs, deadline: Instant) -> Result<()> {
-        if let Some(snapshot) = self.snapshot.as_mut().filter(|it| it.point.is_none()) {
+        let verified_lsn = self.verified_lsn().unwrap_or_default();
+        if let Some(stream) = &mut self.stream {
+            stream.confirm(verified_lsn)?;
+        }
+        if !self.is_at_snapshot() {
+            self.read_stream(outputs, deadline)?;
+        } else if let Some(snapshot) = self.snapshot.as_mut().filter(|it| it.point.is_none()) {
             snapshot.establish(
                 &mut self.control,
                 &self.spec,
@@ -532,14 +539,13 @@ impl Processor for Capture {
             if snapshot.point.is_some() {
                 self.check_due = Instant::now();
             }
-        } else if self.is_at_snapshot() {
-            self.read_snapshot(outputs, deadline)?;
         } else {
-            self.read_stream(outputs, deadline)?;
+            self.stream = None;
+            self.read_snapshot(outputs, deadline)?;
         }
         if Instant::now() >= self.check_due {
             self.snapshot
-                .iter()
+                .iter_mut()
                 .try_for_each(|it| it.check_locks(&mut self.control))?;
             self.check_tables()?;
         }

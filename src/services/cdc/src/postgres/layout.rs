@@ -160,7 +160,7 @@ impl Layout {
             None if self.has_column(&column.name) => ("was dropped and added again", true),
             // VACUUM FULL, CLUSTER and TRUNCATE alter no column.
             _ if self.file != new.file && old.is_none_or(|it| it.xmin != column.xmin) => {
-                transaction = (new.xmin != column.xmin).then_some(new.xmin);
+                transaction = (old.is_some() && new.xmin != column.xmin).then_some(new.xmin);
                 ("may have been rewritten", old.is_none())
             }
             // One may have been written under the name that another has now.
@@ -186,6 +186,11 @@ impl Layout {
             && (old..=last).skip(1).any(is_dropped)
         {
             found.push((Divergence::routine("a column was added and dropped"), None));
+        }
+        if !new.generated.is_subset(&self.generated) && self.columns.keys().copied().any(is_dropped)
+        {
+            let cause = "a generated column may have the name of a dropped one";
+            found.push((Divergence::routine(cause), None));
         }
         found.extend(
             new.columns

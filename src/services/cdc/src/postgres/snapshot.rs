@@ -30,6 +30,8 @@ pub(super) struct Snapshot {
     temporary_slot: String,
     /// The point in the log, once it is known. The snapshot has the transactions that commit before it.
     pub(super) point: Option<Transaction>,
+    /// A lower bound for the point, up to which the stream can continue while that is unknown.
+    pub(super) earliest_lsn: u64,
     /// The tables that are left, starting with the current one.
     tables: VecDeque<TableInfo>,
     /// The rows so far of the current table, if it has been started.
@@ -56,6 +58,7 @@ impl Snapshot {
             process_id,
             temporary_slot,
             point: None,
+            earliest_lsn: 0,
             tables,
             table_rows: None,
             held: None,
@@ -85,6 +88,9 @@ impl Snapshot {
         let lsn = log_status(control, temporary)?
             .confirmed_lsn
             .ok_or_else(|| failed("the snapshot's slot is gone"))?;
+        if lsn < self.earliest_lsn {
+            return Err(failed("the stream may have passed the snapshot's point"));
+        }
         if let Some(slot) = new_slot {
             // An earlier attempt may have left it.
             wait_until_inactive(control, slot)?;
@@ -141,7 +147,18 @@ impl Snapshot {
         Ok(())
     }
 
-    pub(super) fn check_locks(&self, control: &mut Connection) -> Result<()> {
+    /// Fails if another session waits for the snapshot. If the point waits for a transaction, it will be after the log's current end.
+    pub(super) fn check_locks(&mut self, control: &mut Connection) -> Result<()> {
+        if self.point.is_none() {
+            let end_lsn = log_status(control, &self.temporary_slot)?.end_lsn;
+            let is_blocked = format!(
+                "EXISTS (SELECT FROM pg_locks WHERE NOT granted AND locktype = 'transactionid' AND pid = {})",
+                self.process_id
+            );
+            if control.value(&is_blocked)? {
+                self.earliest_lsn = end_lsn;
+            }
+        }
         let is_blocking = format!(
             "EXISTS (SELECT FROM pg_locks WHERE NOT granted AND {} = ANY (pg_blocking_pids(pid)))",
             self.process_id

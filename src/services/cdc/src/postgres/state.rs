@@ -9,7 +9,7 @@ use super::catalog::TableInfo;
 use super::layout::Layout;
 use super::types::Parser;
 use crate::job_type::settings;
-use crate::recovery::{Divergence, Stage, check_divergences, divergence_warning};
+use crate::recovery::{Divergence, Response, Stage, check_divergences, divergence_warning};
 
 /// With more, the next one counts as a divergence at once.
 const SUSPICIONS_MAX: usize = 1000;
@@ -172,11 +172,13 @@ impl State {
     /// Applies the job's policy to the divergences, once the log has been captured up to `lsn`. Fails if one stops the job.
     pub(super) fn review(&mut self, spec: &JobSpec, lsn: u64) -> crate::Result<()> {
         for table in self.tables.values_mut() {
-            let is_read_again = settings(spec).auto_snapshot || table.stage != Stage::Streaming;
+            let is_read_again =
+                settings(spec).auto_snapshot == Some(true) || table.stage != Stage::Streaming;
             table.confirm_suspicions(if is_read_again { u64::MAX } else { lsn });
             if spec.on_error == ErrorPolicy::Skip
-                && !settings(spec).auto_snapshot
-                && let Some(change) = table.unlogged_change.take()
+                && let Some(change) = table
+                    .unlogged_change
+                    .take_if(|it| it.response(spec) == Response::Warn)
             {
                 table.divergence = Some(change.cause);
             }
@@ -194,7 +196,7 @@ impl State {
         self.tables.values().filter_map(move |table| {
             let open = table
                 .open_divergence()
-                .filter(|_| !settings(spec).auto_snapshot);
+                .filter(|it| it.response(spec) != Response::ReadAgain);
             let cause = table.divergence.as_ref().or(open.map(|it| &it.cause))?;
             Some(divergence_warning(spec, &table.name, cause))
         })

@@ -83,7 +83,7 @@ const CAPTURE: &[Property] = &[
     optional("key.converter.schemas.enable", "", Boolean, "The same as value.converter.schemas.enable."),
     optional("value.converter.schemas.enable", "", Boolean, "Whether JSON includes the schema, as it does by default."),
     optional("snapshot.mode", "", OneOf(&["initial"]), "Each table starts with a snapshot."),
-    optional("auto.snapshot", "cdc.auto_snapshot", Boolean, "Whether to read a table again when DDL changes its rows, instead of failing or warning."),
+    optional("auto.snapshot", "cdc.auto_snapshot", Boolean, "Whether to read a table again when DDL changes its rows. By default, only to fill an added column."),
     optional("skipped.operations", "", OneOf(&["none"]), "TRUNCATE is captured too."),
     optional("tombstones.on.delete", "", OneOf(&["true"]), "A tombstone follows each delete."),
     optional("include.schema.changes", "", OneOf(&["false"]), "There is no topic with DDL."),
