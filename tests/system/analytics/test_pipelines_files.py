@@ -139,3 +139,14 @@ def test_changes_during_a_pause_are_read_or_reported(broker, pipelines, tmp_path
         warning = written(pipelines, name, len(expected := expected + lines))["warning"]
     assert [it.value().decode() for it in broker.consume(topic)] == list(expected)
     assert says in warning if says else warning is None
+
+
+@pytest.mark.slow
+def test_file_that_came_and_went_during_a_pause_is_reported(broker, pipelines, tmp_path):
+    (tmp_path / "a.log").write_text("1\n")
+    written(pipelines, name := pipelines.create(source={"file": {"path": f"{tmp_path}/*.log"}}, output={"topic": broker.topic()}), 1)
+    for count, commands, is_reported in (2, ":", False), (3, "echo lost >b.log; rm b.log", True):
+        pipelines.request("POST", f"/{name}/pause").ok()
+        subprocess.run(["sh", "-ec", f"{commands}; echo {count} >>a.log"], cwd=tmp_path, check=True)
+        pipelines.request("POST", f"/{name}/resume").ok()
+        assert ("created and removed" in str(written(pipelines, name, count)["warning"])) == is_reported

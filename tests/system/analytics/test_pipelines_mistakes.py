@@ -4,6 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
+from confluent_kafka.admin import NewPartitions
 from visitor import Visitor, field
 
 from system.analytics.connectors import Connector
@@ -26,6 +27,8 @@ def copying(database):
 @pytest.mark.parametrize("step, statement, says", [
     (SELECT, "DELETE FROM t", "delete of id=1 .* drop it"),
     (SELECT, "UPDATE t SET status = 'paid'", "update of id=1 .* drop it"),
+    ('.value //= {status: "gone"}', "DELETE FROM t", "delete of id=1 .* into a row"),
+    ('if .value.payload.op == "d" then .key = 9 end', "DELETE FROM t", "delete of id=1 .* only from `.key`"),
     (SELECT, "TRUNCATE t", "TRUNCATE of .* drop it"),
     ("if .value.payload.after.note then .key = .value.payload.after.note end", "UPDATE t SET note = '7', status = 'paid'", "update of id=1 .* only from `.key`"),
     ('.value.payload.after.note = "x"', "DELETE FROM t", "delete of id=1 .* step 2: .* correct the steps"),
@@ -49,6 +52,8 @@ def test_step_that_loses_a_change_fails_and_the_documented_steps_repair_it(cli, 
     ("select(.value.v != 2)", [("1", {"v": 1}), ("1", {"v": 2})], "keep outdated rows"),
     (".key = .value.v", [("1", {"v": 5})], "only from `.key`"),
     (".key = (.value.id // 0)", [("1", {"id": 1}), ("1", None)], "only from `.key`"),
+    (".key = .offset", [("1", {"v": 5})], "only from `.key`"),
+    ("., (.value = {v: 0})", [("1", None)], "keep deleted rows"),
     ("del(.key)", [("1", {"id": 5})], "only from `.key`"),
     (".key += (10, 20)", [("1", {"v": 1}), ("2", {"v": 2}), ("1", None)], [(12,), (22,)]),
     ('select(.value.op != "d")', [change("c", id=1), change("c", id=2), change("d", id=1)], [(2,)]),
@@ -69,6 +74,25 @@ def test_steps_leave_no_stale_row_of_a_topic(broker, cli, pipelines, database, j
 def test_truncate_among_partitions_is_rejected(broker, pipelines, copying):
     broker.produce(topic := broker.topic(2), [change("t")], partition=0)
     pipelines.wait_for_state(pipelines.create(**copying | {"source": {"topics": [topic]}}), "failed", "no order")
+
+
+def test_added_partition_is_remembered_after_a_restart(broker, pipelines, copying):
+    name = pipelines.create(**copying | {"source": {"topics": [topic := broker.topic()]}})
+    broker.admin.create_partitions([NewPartitions(topic, 2)])[topic].result()
+    broker.produce(topic, [change("c", id=1)], partition=1)
+    written(pipelines, name, 1)
+    pipelines.request("POST", f"/{name}/pause").ok()
+    broker.produce(topic, [change("t")], partition=0)
+    pipelines.request("POST", f"/{name}/resume").ok()
+    pipelines.wait_for_state(name, "failed", "no order")
+
+
+@pytest.mark.parametrize("mode, value", [("upsert", 7), ("insert", None)])
+def test_added_column_repeats_rows_only_for_an_output_that_replaces_them(cli, pipelines, database, copying, mode, value):
+    written(pipelines, name := pipelines.create(**copying | {"output": postgres_output(database, "copy", mode=mode)}), 1)
+    database.sql("ALTER TABLE copy ADD n int; ALTER TABLE t ADD n int DEFAULT 7")
+    cli.run("pipelines", "status", name, "--wait", says="" if value else "pipelines snapshot")
+    assert database.sql("SELECT id, n FROM copy") == [(1, value)]
 
 
 def test_apply_knows_that_an_unreachable_database_has_changed_nothing(cli, tmp_path):

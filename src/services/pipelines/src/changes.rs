@@ -22,6 +22,9 @@ const NOT_REMOVED: &str = "the steps drop it or turn it into a row, so the outpu
 const REKEYED: &str = "the steps give it a key that they do not give its tombstone, so an update or a delete could leave an outdated row (compute the key only from `.key` and let tombstones pass; if the new key never changes, set `allow_stale_rows`)";
 const UNORDERED: &str = "it is a TRUNCATE, which has no order among the source's topics and partitions, and would delete the rows of all";
 
+/// The key of a state record, which says that the source has gained a partition.
+const SEVERAL_INPUTS_KEY: &[u8] = b"several-inputs";
+
 /// The results of one record, or the reason to reject it.
 type Outcome = Result<Vec<Record>, String>;
 
@@ -89,7 +92,7 @@ impl CheckedSteps {
         })
     }
 
-    /// Returns the results for a tombstone with the record's key.
+    /// Returns the results for a tombstone that shares only the key with the record.
     fn run_tombstone(
         &mut self,
         input: &InputPartition,
@@ -97,8 +100,9 @@ impl CheckedSteps {
         outputs: &mut Outputs,
     ) -> Result<Vec<Record>> {
         let tombstone = Record {
-            value: None,
-            ..record.clone()
+            key: record.key.clone(),
+            offset: record.offset + 1,
+            ..Record::default()
         };
         Ok(self.run(input, &tombstone, outputs)?.unwrap_or_default())
     }
@@ -111,13 +115,14 @@ impl CheckedSteps {
         }
     }
 
-    fn contains(&mut self, results: &[Record], operation: &str) -> Result<bool> {
+    /// Returns whether there are results, and all have this operation.
+    fn are_all(&mut self, results: &[Record], operation: &str) -> Result<bool> {
         for result in results {
-            if self.operation(result)?.as_deref() == Some(operation) {
-                return Ok(true);
+            if self.operation(result)?.as_deref() != Some(operation) {
+                return Ok(false);
             }
         }
-        Ok(false)
+        Ok(!results.is_empty())
     }
 
     /// Returns the reason to reject a record that has these results.
@@ -129,7 +134,6 @@ impl CheckedSteps {
         outputs: &mut Outputs,
     ) -> Result<Option<&'static str>> {
         let was_deleted = std::mem::take(&mut self.has_passed);
-        self.has_several_inputs |= input.1 > 0;
         let keeps_key = results.iter().all(|it| it.key == record.key);
         if keeps_key && !self.is_key_verified && record.key.is_some() && !results.is_empty() {
             let deletes = self.run_tombstone(input, record, outputs)?;
@@ -148,20 +152,26 @@ impl CheckedSteps {
         }
         Ok(match self.operation(record)?.as_deref() {
             Some("t") if self.has_several_inputs => Some(UNORDERED),
-            Some("t") => (!self.contains(results, "t")?).then_some(NOT_REMOVED),
-            Some("d") if self.is_database && record.value.is_some() => {
-                self.has_passed = keeps_key && self.contains(results, "d")?;
+            Some("t") => (!self.are_all(results, "t")?).then_some(NOT_REMOVED),
+            Some("d") if self.is_database && record.value.is_some() && keeps_key => {
+                self.has_passed = self.are_all(results, "d")?;
                 None
             }
             Some("d") if record.value.is_none() => {
-                let is_done = was_deleted || record.key.is_none() || self.contains(results, "d")?;
+                let is_done = was_deleted && results.is_empty()
+                    || record.key.is_none()
+                    || self.are_all(results, "d")?;
                 (!is_done).then_some(NOT_REMOVED)
             }
-            Some("d") if keeps_key && self.contains(results, "d")? => None,
+            Some("d") if keeps_key && self.are_all(results, "d")? => None,
             // In a topic, no tombstone need follow.
-            Some("d") => {
-                *results = self.run_tombstone(input, record, outputs)?;
-                (!self.contains(results, "d")?).then_some(NOT_REMOVED)
+            Some("d") if !self.is_database => {
+                let tombstone = Record {
+                    value: None,
+                    ..record.clone()
+                };
+                *results = self.run(input, &tombstone, outputs)?.unwrap_or_default();
+                (!self.are_all(results, "d")?).then_some(NOT_REMOVED)
             }
             // It is an event, which replaces no other.
             None if record.key.is_none() => None,
@@ -184,6 +194,7 @@ impl Processor for CheckedSteps {
     }
 
     fn restore(&mut self, record: &Record) -> Result<()> {
+        self.has_several_inputs |= record.key.as_deref() == Some(SEVERAL_INPUTS_KEY);
         self.chain.restore(record)
     }
 
@@ -197,6 +208,9 @@ impl Processor for CheckedSteps {
         records: &[Record],
         outputs: &mut Outputs,
     ) -> Result<Processed> {
+        if input.1 > 0 && !std::mem::replace(&mut self.has_several_inputs, true) {
+            outputs.push_state(SEVERAL_INPUTS_KEY.into(), Some(Vec::new()));
+        }
         let mut results = match self.run(input, &records[0], outputs)? {
             Ok(results) => results,
             Err(reason) => {

@@ -24,6 +24,11 @@ pub(crate) fn capture(spec: &JobSpec) -> Option<JobSpec> {
     })
 }
 
+/// Returns whether a table may be read again without a request. Other outputs would insert or deliver each row twice.
+pub(crate) fn tolerates_repeated_rows(output: &PipelineOutput) -> bool {
+    output.is_keyed() || matches!(output, PipelineOutput::Topic(_) | PipelineOutput::Kafka(_))
+}
+
 /// Replaces the commands that a capture recommends with those of a pipeline.
 pub(crate) fn reword(message: &str) -> String {
     message

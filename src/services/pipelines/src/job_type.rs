@@ -164,9 +164,11 @@ impl ProcessorType for Pipelines {
         check(spec)?;
         let mut prepared = self.prepare_steps(spec, old.map(settings), caller).await?;
         let (source, secrets) = (settings(spec).source.clone(), self.secrets.clone());
-        on_thread(move || sources::open(&source, Uuid::nil(), &secrets, Value::Null).map(drop))
-            .await
-            .map_err(JobError::into_rejection)?;
+        on_thread(move || {
+            sources::open(&source, Uuid::nil(), &secrets, Value::Null, Value::Null).map(drop)
+        })
+        .await
+        .map_err(JobError::into_rejection)?;
         // Other settings can be changed while the output is down.
         if old.is_none_or(|it| settings(it).output != settings(spec).output) {
             self.validate(spec, caller)

@@ -40,7 +40,12 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
         return Ok(chain);
     }
     let reader = match derived::capture(spec) {
-        Some(capture) => {
+        Some(mut capture) => {
+            if let Some(cdc) = capture.capture_mut()
+                && !derived::tolerates_repeated_rows(&settings(spec).output)
+            {
+                cdc.auto_snapshot.get_or_insert(false);
+            }
             let changes = Outputs::detached(capture.written_topics());
             Reader::Capture(
                 tailwater_cdc::open(&context.with_spec(capture)).map_err(reword_error)?,
@@ -71,6 +76,9 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct State {
     position: Value,
+    /// See [`Source::observation`].
+    #[serde(default)]
+    observation: Value,
     next_offset: i64,
     /// The source's last warning.
     warning: Option<String>,
@@ -186,6 +194,7 @@ impl Processor for ExternalPipeline {
                     self.steps.id,
                     secrets,
                     self.stored.position.clone(),
+                    self.stored.observation.clone(),
                 )?;
                 self.reader = Reader::Source(source.expect("it is neither topics nor a database"));
             }
@@ -226,7 +235,7 @@ impl Processor for ExternalPipeline {
         outputs: &mut Outputs,
         status: &mut JobStatus,
     ) -> Result<()> {
-        let (position, warning) = match &mut self.reader {
+        let (position, observation, warning) = match &mut self.reader {
             // Its position is after all its changes. An error here prevents the commit, unlike one in `poll`.
             Reader::Capture(capture, changes) => {
                 capture
@@ -236,13 +245,14 @@ impl Processor for ExternalPipeline {
                 for (table, record) in changes.take_results(outputs) {
                     self.steps.apply(table, Item::Record(record), outputs)?;
                 }
-                (Value::Null, None)
+                (Value::Null, Value::Null, None)
             }
             Reader::Restoring(_) => unreachable!("the job has started"),
-            Reader::Source(source) => (source.position(), source.warning()),
+            Reader::Source(source) => (source.position(), source.observation(), source.warning()),
         };
         let state = State {
             position,
+            observation,
             warning,
             next_offset: self.steps.next_offset,
         };

@@ -10,7 +10,7 @@ use tailwater_analytics_api::FileSource;
 use tailwater_client::{Header, Record};
 use tailwater_jobs::{JobError, Secrets};
 
-use super::rotation::{CONTEXT_BYTES, Directory, FilePosition};
+use super::rotation::{CONTEXT_BYTES, Directory, DirectoryVersion, FilePosition};
 use super::{VALUE_BYTES_MAX, fingerprint};
 use crate::{Item, Result, Source, invalid};
 
@@ -33,6 +33,8 @@ enum Advance {
 pub(super) struct FileTail {
     directory: Directory,
     files: Vec<FilePosition>,
+    /// The directory at the last scan.
+    version: Option<DirectoryVersion>,
     /// The index of the file that is being read.
     current: usize,
     /// Empty, or that file's bytes around its offset, which is at `consumed`.
@@ -48,6 +50,7 @@ impl FileTail {
         spec: &FileSource,
         secrets: &Secrets,
         files: Vec<FilePosition>,
+        version: Option<DirectoryVersion>,
     ) -> Result<Self> {
         let is_valid = |(parent, name): &(&str, &str)| {
             spec.path.starts_with('/') && !parent.contains('*') && !name.is_empty()
@@ -67,6 +70,7 @@ impl FileTail {
             directory,
             current: files.len(),
             files,
+            version,
             chunk: Bytes::new(),
             consumed: 0,
             next: None,
@@ -164,10 +168,12 @@ impl FileTail {
         {
             let scan = self.directory.scan(
                 &self.files,
+                self.version.as_ref(),
                 self.scanned.is_some_and(|it| it.elapsed() < SCAN_AGE_MAX),
             )?;
             (self.scanned, self.warning) =
                 (Some(Instant::now()), scan.warning.or(self.warning.take()));
+            self.version = Some(scan.version);
             self.next = Some(Advance::Files(scan.files));
             if !scan.losses.is_empty() {
                 return Ok(Some(Item::Rejected(scan.losses.join("; "))));
@@ -243,6 +249,10 @@ impl Source for FileTail {
     fn position(&mut self) -> Value {
         self.update_context();
         json!(self.files)
+    }
+
+    fn observation(&self) -> Value {
+        json!(self.version)
     }
 
     fn warning(&self) -> Option<String> {

@@ -45,6 +45,11 @@ pub trait Source {
     /// Returns the position, of at most 1 MiB.
     fn position(&mut self) -> Value;
 
+    /// Returns what helps to notice a loss after a restart. It is stored with the position, but earlier versions discard it.
+    fn observation(&self) -> Value {
+        Value::Null
+    }
+
     /// Acknowledges the items before the position, which has just been committed.
     ///
     /// # Errors
@@ -65,12 +70,16 @@ pub(crate) fn open(
     id: Uuid,
     secrets: &Secrets,
     position: Value,
+    observation: Value,
 ) -> Result<Option<Box<dyn Source>>> {
     Ok(Some(match spec {
         PipelineSource::Topics(_) | PipelineSource::Database(_) => return Ok(None),
-        PipelineSource::File(spec) => {
-            Box::new(file::FileTail::new(spec, secrets, parse(position)?)?)
-        }
+        PipelineSource::File(spec) => Box::new(file::FileTail::new(
+            spec,
+            secrets,
+            parse(position)?,
+            parse(observation)?,
+        )?),
         PipelineSource::Http(spec) => {
             Box::new(polling::HttpPoller::new(spec, secrets, parse(position)?)?)
         }

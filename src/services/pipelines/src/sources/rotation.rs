@@ -118,6 +118,15 @@ impl Change<'_> {
     }
 }
 
+/// A directory as it was last listed. If only its time changes, an entry has come and gone.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct DirectoryVersion {
+    /// Unix seconds and nanoseconds.
+    modified: (i64, i64),
+    /// The fingerprint of its files' names and identities.
+    files: String,
+}
+
 /// The result of comparing positions with the directory.
 #[derive(Default)]
 pub(super) struct Scan {
@@ -126,6 +135,7 @@ pub(super) struct Scan {
     /// Why lines are, or may well be, lost.
     pub(super) losses: Vec<String>,
     pub(super) warning: Option<String>,
+    pub(super) version: DirectoryVersion,
 }
 
 /// The files of a source. Methods fail with [`ErrorKind::Interrupted`] if they race with a rotation.
@@ -371,9 +381,40 @@ impl Directory {
         Some(format!("{} {event} {UNOBSERVED}", old.name))
     }
 
+    /// Starts a scan of `entries`, with a warning if a selected file may have come and gone since the version `unobserved_since`.
+    fn begin_scan(
+        &self,
+        entries: &[Entry],
+        unobserved_since: Option<&DirectoryVersion>,
+    ) -> io::Result<Scan> {
+        let metadata = fs::metadata(&self.path)?;
+        let files = Vec::from_iter(entries.iter().map(|it| (&it.name, it.inode, it.created_us)));
+        let version = DirectoryVersion {
+            modified: (metadata.mtime(), metadata.mtime_nsec()),
+            files: fingerprint(&serde_json::to_vec(&files)?),
+        };
+        let has_free_name = entries.iter().all(|it| it.name != self.pattern);
+        let warning = unobserved_since
+            .filter(|old| {
+                has_free_name && old.files == version.files && old.modified != version.modified
+            })
+            .map(|_| format!("a file may have been created and removed {UNOBSERVED}"));
+        Ok(Scan {
+            warning,
+            version,
+            ..Scan::default()
+        })
+    }
+
     /// Finds the `known` files and new ones. `is_recent` says whether the last scan was moments ago.
-    pub(super) fn scan(&self, known: &[FilePosition], is_recent: bool) -> io::Result<Scan> {
-        let (mut entries, mut scan) = (self.list()?, Scan::default());
+    pub(super) fn scan(
+        &self,
+        known: &[FilePosition],
+        version: Option<&DirectoryVersion>,
+        is_recent: bool,
+    ) -> io::Result<Scan> {
+        let mut entries = self.list()?;
+        let mut scan = self.begin_scan(&entries, version.filter(|_| !is_recent))?;
         let (listed, mut changes, mut ignored) = (entries.clone(), Vec::new(), Vec::new());
         for position in known {
             let found = self.locate(position, &entries, known)?;
