@@ -17,6 +17,7 @@ SECRETS = {
     "producer.override.sasl.jaas.config": 'Plain required password="hunter5";', "oracle": "jdbc:oracle:thin:app/hunter6@db", "headers": "Authorization: Bearer hunter7", "json": '{"private_key": "a hunter8"}',
     "ampersand": "jdbc:sqlserver://h;password=qz&hunter;x=1", "space": "jdbc:sqlserver://h;password=qz hunter;x=1", "digits": "postgres://u:12;hunter@h", "slash": "mongodb://u:pa/hunter@h",
     "bare": "https://hunterA@h", "query": "https://h/?key=hunterB", "session": "Cookie: a=b; c=hunter", "password.primary": "hunterC",
+    "url.like.password": "hunter://D", "pem": "-----BEGIN EC PRIVATE KEY-----\nhunterE\n-----END EC PRIVATE KEY-----",
 }
 PUBLIC = {"name": "mongo", "connector.class": "Mongo", "key.converter": "Json", "jdbc": "jdbc:sqlserver://db:1433;user=a", "other.password": "${file:/a:b}", "transforms.mask.replacement": MASK, "oauth.token.url": "https://id/a@b"}
 CONFIG = {**SECRETS, **PUBLIC}
@@ -117,6 +118,10 @@ def test_new_inline_secrets_are_rejected_by_default(start_service, server):
             (response := call(*request)).rejected(400, f"secret in {key} in its config topic: write ${{file:")
             assert b"hunter" not in response.body
     call("PATCH", "/connectors/mongo/config", {"pin": "new"}).rejected(400, "config topic")
+    for value in "wss://h/new", "HTTPS://h/new", "new gs://b":
+        call("PUT", "/connectors/new/config", {"connector.class": "Mongo", "pin": value}).rejected(400, "config topic")
+    server.routes["GET /connector-plugins/Broken/config"] = 500, {"error_code": 500, "message": "broken"}
+    call("PUT", "/connectors/new/config", {"connector.class": "Broken", "pin": "new"}).rejected(502, "are passwords")
     assert {it[0] for it in server.requests} == {"GET"}
     call("PATCH", "/connectors/mongo/config", {"tasks.max": "2"}).ok()
     provided = {"uri": "mongodb://${file:/a:u}:${file:/a:p}@db:1", "sasl.jaas.config": 'Plain required password="${env:P}";', "headers": "Authorization: Bearer ${env:T}"}

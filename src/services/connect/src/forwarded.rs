@@ -114,20 +114,26 @@ impl<'a> Forwarded<'a> {
         })
     }
 
-    /// Restores masked secrets, and returns the properties that the class is known to declare as passwords.
-    fn unmask(&mut self, class: &str, config: &mut ConnectorConfig) -> Result<BTreeSet<String>> {
+    /// Restores masked secrets, and returns the properties that the class declares as passwords, unless it fails to.
+    fn unmask(
+        &mut self,
+        class: &str,
+        config: &mut ConnectorConfig,
+    ) -> Result<Option<BTreeSet<String>>> {
         let keys = password_keys(self.session, class)?;
         self.masker.learn(config, keys.clone());
         self.masker.restore(config, self.stored.as_ref())?;
-        Ok(keys.unwrap_or_default())
+        Ok(keys)
     }
 
     /// Unmasks and checks a configuration that the cluster is to store.
     fn prepare(&mut self, class: &str, config: &mut ConnectorConfig) -> Result<()> {
-        let keys = self.unmask(class, config)?;
-        match self.session.allows_inline_secrets {
-            true => Ok(()),
-            false => inline_secrets::check(config, self.stored.as_ref(), &keys),
+        match self.unmask(class, config)? {
+            _ if self.session.allows_inline_secrets => Ok(()),
+            Some(keys) => inline_secrets::check(config, self.stored.as_ref(), &keys),
+            None => Err(unusable(
+                "it fails to say which properties of the class are passwords, so inline secrets cannot be ruled out",
+            )),
         }
     }
 

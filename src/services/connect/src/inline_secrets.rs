@@ -26,9 +26,23 @@ fn without_references(value: &str) -> String {
     text
 }
 
-/// Returns whether a config provider (KIP-297) supplies part of a value.
+/// Returns whether a config provider (KIP-297) may supply part of a value. Kafka accepts more forms than [`REFERENCE`].
 pub(crate) fn has_reference(value: &str) -> bool {
-    without_references(value) != value
+    value.contains("${")
+}
+
+/// Returns whether a value is the URL of a database or a broker. The path of a web URL can be a secret by itself.
+fn is_connection_url(text: &str) -> bool {
+    let is_other_scheme = |scheme: &str| {
+        scheme
+            .chars()
+            .all(|it| it.is_ascii_lowercase() || it.is_ascii_digit() || "+-.".contains(it))
+            && !["http", "https", "ws", "wss"].contains(&scheme)
+    };
+    text.starts_with("jdbc:")
+        || text
+            .split_once("://")
+            .is_some_and(|it| is_other_scheme(it.0))
 }
 
 fn is_inline_secret(key: &str, value: &str, is_declared: bool) -> bool {
@@ -37,10 +51,8 @@ fn is_inline_secret(key: &str, value: &str, is_declared: bool) -> bool {
     let is_named = is_secret_key(key)
         && text.parse::<bool>().is_err()
         && !LOCATIONS.iter().any(|it| key.ends_with(it));
-    // Classes declare these as passwords because they can contain one. The path of an HTTP URL can be a secret by itself.
-    let is_container = key.ends_with("jaas.config")
-        || text.starts_with("jdbc:")
-        || text.contains("://") && !text.contains("http");
+    // Classes declare these as passwords because they can contain one.
+    let is_container = key.ends_with("jaas.config") || !is_named && is_connection_url(&text);
     (is_declared || is_named) && !is_container && is_literal(&text)
         || embedded_secrets(&text)
             .into_iter()

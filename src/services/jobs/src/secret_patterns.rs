@@ -28,6 +28,7 @@ static EMBEDDED: LazyLock<Regex> = LazyLock::new(|| {
     let forms = [
         // Digits before a semicolon are a port, as in SQL Server's URLs.
         r"://(?:\$\{[^{}\s]*\}|[^\s/:;$]*):(\d*[^\s/;\d][^\s/]*|\d+)@",
+        r"BEGIN [A-Z ]*PRIVATE KEY-----([^-]+)",
         r"jdbc:oracle:[a-z]+:[^\s/@]+/(\S+)@",
         r#"authorization["']?\s*[:=]\s*["']?(?:bearer |basic |token )?([^\s"',|]+)"#,
         &format!(
