@@ -227,6 +227,15 @@ def test_delta_features_and_int96_timestamps(broker, service, lake):
     assert lake.caught_up([spark])[0].select("id", "until") == [(2, datetime(9999, 12, 31, tzinfo=UTC))]
 
 
+@pytest.mark.slow
+def test_delta_table_whose_offsets_expire_stops_the_sink(broker, service, lake):
+    broker.produce(topic := broker.topic(), [{"n": 1}])
+    [table] = lake.caught_up(lake.create(topic, [Delta(lake)]))
+    table.load().alter.set_table_properties({"delta.setTransactionRetentionDuration": "interval 1 day"})
+    broker.produce(topic, [{"n": 2}])
+    service.wait_for_state("sinks", table.name, "failed", "offsets expire")
+
+
 def test_overwrite_replaces_the_rows_once_for_each_job(broker, service, lake):
     sinks = Sinks(lake, [{"n": 0}], mode="append")
     sinks.topic = broker.topic()

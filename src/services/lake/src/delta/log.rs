@@ -267,6 +267,17 @@ impl LogState {
         Ok(())
     }
 
+    /// Rejects a table from which other engines may remove the offsets of an idle sink.
+    pub(super) fn check_offset_retention(&self) -> Result<()> {
+        const PROPERTY: &str = "delta.setTransactionRetentionDuration";
+        match self.metadata["configuration"][PROPERTY].is_null() {
+            true => Ok(()),
+            false => Err(JobError::Fatal(format!(
+                "the table sets {PROPERTY}, which lets the sink's offsets expire and its rows repeat; unset it, or use a new table if the sink has not committed for that long"
+            ))),
+        }
+    }
+
     /// Rejects a table whose writers must do more than add and remove files.
     pub(super) fn check_protocol(&self) -> Result<()> {
         let mut features = self.protocol["writerFeatures"]

@@ -62,6 +62,7 @@ impl DeltaCommitter {
         };
         if this.state.next_version > 0 {
             this.state.check_protocol()?;
+            this.state.check_offset_retention()?;
             let names: Vec<String> =
                 serde_json::from_value(this.state.metadata["partitionColumns"].clone())
                     .or_fatal("read the table's partition columns")?;
