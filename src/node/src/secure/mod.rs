@@ -348,7 +348,7 @@ impl Secure {
     pub(crate) fn next(&self) -> String {
         let (dir, address) = (self.dir.display(), &self.address);
         format!(
-            "\nTLS and SASL authentication are enabled. The admin password is in {dir}/admin.password;\n\
+            "\nKafka clients now need TLS and SASL. The admin password is in {dir}/admin.password;\n\
              client configuration files, readable only by their owner, are in the same directory:\n  \
              tailwater info -F {dir}/client.properties\n  \
              tailwater users add alice -F {dir}/client.properties\n  \
