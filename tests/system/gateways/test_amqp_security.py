@@ -6,7 +6,7 @@ import pytest
 from proton import ConnectionException, Message, SSLDomain, symbol
 from proton.utils import LinkDetached
 
-from system.gateways.amqp_support import SASL_HEADER, AmqpGateway, Client, RawClient, detached
+from system.gateways.amqp_support import SASL_HEADER, AmqpGateway, Client, RawClient, body_of, detached
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
 from system.harness.services import SupervisedServices
@@ -44,6 +44,24 @@ def test_acls_decide_and_are_audited(services, connect):
         return {(it["message"], it.get("resources", [it.get("user")])[0]["name"]) for it in entries}
 
     broker.wait("the audit log has all", lambda: audited() >= {("change", "jobs"), ("denial", "jobs"), ("denial", "other"), ("failed authentication", "reader")})
+
+
+def test_queue_skips_aborted_transactions_with_only_read_permissions(services, connect):
+    broker, topic = services.broker, unique("jobs")
+    connect(writer := broker.user("producer", f"topic:{topic}=create,write", f"transactional-id:{topic}=write")).sender(topic)
+    name, password = writer.split(":")
+    sasl = {"security.protocol": "SASL_SSL", "ssl.ca.location": str(services.ca), "sasl.mechanism": "SCRAM-SHA-256", "sasl.username": name, "sasl.password": password}
+    producer = broker.producer({"transactional.id": topic, **sasl})
+    producer.list_topics(topic, timeout=30)
+    producer.init_transactions()
+    receiver = connect(broker.user("consumer", f"topic:{topic}=read", f"group:amqp.{topic}=read")).receiver(topic)
+    receiver.flow(2)
+    for value, end in [("aborted", producer.abort_transaction), ("committed", producer.commit_transaction)]:
+        producer.begin_transaction()
+        producer.produce(topic, value)
+        producer.flush()
+        end()
+    assert body_of(receiver.receive()) == b"committed"
 
 
 def test_denials_name_the_missing_permission(services, connect):

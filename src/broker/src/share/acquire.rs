@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tailwater_group::{Acquisition, DeliveryRules, DeliveryWindow};
+use tailwater_partition::Isolation;
 use tailwater_record::{BatchHeader, HEADER_BYTES};
 use tailwater_shards::mutant::{self, Mutant};
 use tailwater_shards::{Instant, ReadyMarker, now};
@@ -104,7 +105,12 @@ pub(super) async fn acquire(
         request.bytes_max.min(READ_BYTES_MAX),
         request.first_batch_bytes_max,
     );
-    let read = read_as_leader(broker, request.key.1, from, settings.isolation, limits).await;
+    // The waiver marks a gateway's fetch. Its users may not configure the group, and must not see aborted records.
+    let isolation = match result.fetch.waives_limit {
+        true => Isolation::ReadCommitted,
+        false => settings.isolation,
+    };
+    let read = read_as_leader(broker, request.key.1, from, isolation, limits).await;
     if from < share.log.log_start() || !share.is_ready_for(holder) {
         return Ok(result.with(Readiness::Ready));
     }
