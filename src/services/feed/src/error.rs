@@ -31,6 +31,9 @@ pub enum FeedError {
     /// This topic has more partitions than a position can hold.
     #[error("topic {0} has more than {PARTITIONS_MAX} partitions")]
     TooManyPartitions(Arc<str>),
+    /// This partition of this topic has no leader, so a starting offset cannot be found.
+    #[error("partition {0}-{1} has no leader; retry later")]
+    NoLeader(Arc<str>, usize),
     /// The instance or the user is at its limit of feeds.
     #[error("too many streamed topics; retry later")]
     TooManyFeeds,
@@ -67,7 +70,9 @@ impl FeedError {
             Self::Kafka(error) => ServiceError::from(Error::clone(error)).is_transient(),
             Self::Service(error) => error.is_transient(),
             Self::Render { is_transient, .. } => *is_transient,
-            Self::TooManyFeeds | Self::FetchFailed | Self::FetchTimedOut => true,
+            Self::NoLeader(..) | Self::TooManyFeeds | Self::FetchFailed | Self::FetchTimedOut => {
+                true
+            }
             Self::InvalidPosition
             | Self::Denied(_)
             | Self::UnknownTopic(_)

@@ -27,6 +27,8 @@ pub struct Event {
 enum Source {
     Ring(Arc<Chunk>),
     Fallback(usize),
+    /// No records: an unlocated partition has got its offset.
+    Located,
 }
 
 /// A position, and the rules for advancing it.
@@ -36,6 +38,8 @@ struct Cursor {
     is_confirmed: Vec<bool>,
     /// The partition to look at first, so that a busy one does not starve the others.
     next_partition: usize,
+    /// See [`Subscriber::unlocated`].
+    unlocated: Vec<usize>,
 }
 
 impl Cursor {
@@ -44,10 +48,18 @@ impl Cursor {
             is_confirmed: vec![is_confirmed; position.offsets.len()],
             position,
             next_partition: 0,
+            unlocated: Vec::new(),
         }
     }
 
     fn next_source(&mut self, ring: &Ring) -> Option<Source> {
+        for (index, partition) in self.unlocated.iter().enumerate() {
+            if let Some(end) = ring.end(*partition) {
+                self.position.offsets[*partition] = end;
+                self.unlocated.remove(index);
+                return Some(Source::Located);
+            }
+        }
         // An added partition is read from its very beginning.
         let count = ring.partition_count().max(self.position.offsets.len());
         self.position.offsets.resize(count, 0);
@@ -112,10 +124,28 @@ impl Subscriber {
         })
     }
 
+    pub(crate) fn with_unlocated(mut self, partitions: Vec<usize>) -> Self {
+        self.cursor.unlocated = partitions;
+        self
+    }
+
+    /// Returns the partitions that have been unavailable since [`Subscription::subscribe_available`]. Their offset is 0.
+    /// When one returns, [`Self::next`] moves to its end and yields no events. The caller must fetch what it needs before that.
+    #[must_use]
+    pub fn unlocated(&self) -> &[usize] {
+        &self.cursor.unlocated
+    }
+
     /// Returns the position after the last event.
     #[must_use]
     pub fn position(&self) -> &Position {
         &self.cursor.position
+    }
+
+    /// Moves one partition of the position to `offset`, to continue after [`Self::next`] has found it out of range.
+    pub fn seek(&mut self, partition: usize, offset: i64) {
+        self.cursor.position.offsets[partition] = offset;
+        self.current = None;
     }
 
     /// Waits for the next events. `subscription` must be the one that created this subscriber.
@@ -130,7 +160,8 @@ impl Subscriber {
                 // The feed's offset need not be this subscriber's, so join a new feed and check.
                 Some(error) if error.is_out_of_range() || error.is_transient() => {
                     sleep(RETRY_PAUSE).await;
-                    *self = Self::new(subscription, self.position().clone(), false)?;
+                    *self = Self::new(subscription, self.position().clone(), false)?
+                        .with_unlocated(self.unlocated().to_vec());
                     continue;
                 }
                 Some(error) => return Err(error),
@@ -147,6 +178,7 @@ impl Subscriber {
                 // Not kept: stalled subscribers would fill the memory with evicted chunks, and so stop the feed.
                 Some(Source::Ring(chunk)) => return Ok(self.cursor.advance(&chunk)),
                 Some(Source::Fallback(partition)) => self.fall_back(partition).await?,
+                Some(Source::Located) => return Ok(Vec::new()),
                 None => _ = self.changes.changed().await,
             }
         }

@@ -161,7 +161,9 @@ impl From<FeedError> for ApiError {
             FeedError::TopicRecreated(_) => TOPIC_RECREATED,
             FeedError::TooManyPartitions(_) => REJECTED,
             FeedError::TooManyFeeds => LIMIT_REACHED,
-            FeedError::FetchFailed | FeedError::FetchTimedOut => UNAVAILABLE,
+            FeedError::NoLeader(..) | FeedError::FetchFailed | FeedError::FetchTimedOut => {
+                UNAVAILABLE
+            }
             FeedError::Render { code, .. } => code,
         };
         Self::new(code, error.to_string())
