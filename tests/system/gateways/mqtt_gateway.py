@@ -8,6 +8,7 @@ from system.harness.web import request
 PERSISTENT = {"clean": False, "session_expiry": 3600}
 UNSPECIFIED, REJECTED, BAD_CREDENTIALS, NOT_AUTHORIZED, UNAVAILABLE = 0x80, 0x83, 0x86, 0x87, 0x88
 SHUTTING_DOWN, TAKEN_OVER, RECEIVE_MAXIMUM, TOO_LARGE, QUOTA = 0x8B, 0x8E, 0x93, 0x95, 0x97
+ADMINISTRATIVE = 0x98
 
 
 class Gateway(ServicesProcess):

@@ -145,8 +145,9 @@ def test_mqtt_is_ready_only_if_it_can_store_sessions(deploy):
     with deploy("readiness", Standalone) as broker:
         broker.enable_acls().start()
         assert first_status("nobody:wrong") == 503
-        for old, new in [("create,", ""), ("write,", ""), ("transactional-id:", "transactional-id:other")]:
-            assert first_status(broker.user(unique("user"), *(it.replace(old, new) for it in GRANTS["mqtt"]))) == 503, old
+        for old, new in [("create,", ""), ("write,", ""), ("transactional-id:", "transactional-id:other"), ("*=write", "*=describe"),
+                         *(("messages=create,read,write", f"messages={it}") for it in ("read,write", "create,read", "create,write"))]:
+            assert first_status(broker.user(unique("user"), *(it.replace(old, new) for it in GRANTS["mqtt"]))) == 503, (old, new)
         gateway = Gateway(broker, *create_service_users(broker, ["mqtt"])).start()
         assert "_tailwater_mqtt" not in broker.admin.list_topics().topics
         gateway.connect(user=broker.root)
@@ -158,6 +159,8 @@ def test_mqtt_is_ready_only_if_it_can_store_sessions(deploy):
         broker.wait("it is not ready", lambda: gateway.get("/ready").status == 503)
         blocker.abort_transaction()
         gateway.wait_until_ready()
+        broker.delete_topic("_tailwater_mqtt")
+        broker.wait("it is not ready", lambda: gateway.get("/ready").status == 503 and "_tailwater_mqtt has been deleted" in gateway.log.read_text())
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ import json
 import pytest
 
 from system.gateways.mqtt_client import NO_LOCAL, PUBACK, Client, will
-from system.gateways.mqtt_gateway import BAD_CREDENTIALS, NOT_AUTHORIZED, PERSISTENT, QUOTA, REJECTED, TAKEN_OVER, Gateway, closing_reason, payloads_before
+from system.gateways.mqtt_gateway import ADMINISTRATIVE, BAD_CREDENTIALS, NOT_AUTHORIZED, PERSISTENT, QUOTA, REJECTED, Gateway, closing_reason, payloads_before
 from system.harness.cluster import Standalone
 from system.harness.deployment import unique
 from system.harness.node import Login
@@ -114,7 +114,7 @@ def test_operator_lists_and_deletes_a_session(broker, gateway, device, connected
     listed, root = request("GET", url, user=viewer).ok()["sessions"], broker.root.split(":")[0]
     assert {(it["client_id"], it["user"], it["connected"]) for it in listed} == {(client.client_id, "device", connected), (client.client_id, root, True)}
     assert [request("DELETE", url, user=broker.root).status for _ in range(2)] == [204, 404]
-    assert not connected or closing_reason(client) == TAKEN_OVER
+    assert not connected or closing_reason(client) == ADMINISTRATIVE
     assert watcher.message().payload == b"will"
     assert not gateway.connect(client.client_id, user=device, **PERSISTENT).connack.session_present
     wait_for_audit(broker, name, "kafka-cluster")

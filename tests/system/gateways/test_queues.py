@@ -76,6 +76,23 @@ def test_shared_subscription_has_no_delivery_limit(broker, mqtt, end):
             broker.wait("the gateway has left the group", lambda: re.search(f"{name}.*Empty", broker.cli.text("groups", "list")))
 
 
+def test_queue_reports_deleted_records_unless_they_were_delivered(broker, amqp, client):
+    client.send(topic := broker.topic(), 0)
+    before = metric(amqp, "amqp", "queue_gaps_total")
+    with contextlib.closing(client.receiver(topic)) as holder:
+        holder.receive()
+        broker.delete_records(topic, 1)
+        with Client(amqp.url) as other:
+            assert other.bodies(topic) == []
+        holder.accept()
+    assert metric(amqp, "amqp", "queue_gaps_total") == before
+    client.send(topic, 1, 2, 3)
+    broker.delete_records(topic, 3)
+    assert [client.bodies(topic) for _ in range(2)] == [[3], [3]]
+    assert metric(amqp, "amqp", "queue_gaps_total") == before + 1
+    broker.wait("it is logged", lambda: f"offsets 1 to 2 of {topic}-0 were deleted" in amqp.log.read_text())
+
+
 def test_delivery_limit_applies_with_a_dead_letter_topic(broker, client):
     dead_letters = add_dead_letter_topic(broker, topic := broker.topic())
     client.send(topic, "poison")
@@ -104,6 +121,7 @@ def test_last_delivery_is_reported_if_the_broker_would_skip_the_message(broker, 
     assert metric(amqp, "amqp", "queue_last_deliveries_total") - before == (0 if broker.is_tailwater else 1)
     if not broker.is_tailwater:
         broker.wait("it is logged", lambda: re.search(f"may be skipped.*{topic}.* partition=0 offset=0", amqp.log.read_text()))
+        assert "set share.isolation.level=read_committed" in amqp.log.read_text()
 
 
 @pytest.mark.slow

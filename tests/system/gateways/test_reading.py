@@ -73,7 +73,7 @@ def topic(broker):
 
 
 def test_subscribers_pass_an_undecodable_record(broker, services):
-    online, offline = services.mqtt("live"), services.mqtt("live", **PERSISTENT)
+    online, offline = services.mqtt("live", **PERSISTENT), services.mqtt("live", **PERSISTENT)
     offline.disconnect()
     with services.redis.raw() as raw:
         raw.call("SUBSCRIBE live")
@@ -82,6 +82,10 @@ def test_subscribers_pass_an_undecodable_record(broker, services):
     assert payloads_before(online, b"after") == [b"before"]
     uncached = Gateway(broker, ROUTES).start()
     assert payloads_before(uncached.resume(offline), b"after") == [b"before"]
+    online.ping()
+    for client in online, offline:
+        notices = [uncached.resume(client).connack.properties.get("reason_string") for _ in range(2)]
+        assert notices == ["messages may be lost: offset 1 of live-0 cannot be decoded", None]
     for process, name in (services, "mqtt"), (services, "redis"), (uncached, "mqtt"):
         assert metric(process, name, "dropped_messages_total") == 1
         broker.wait("the record is logged", lambda log=process.log: re.search('cannot decode records topic="?live"? partition=0 offset=1', log.read_text()))

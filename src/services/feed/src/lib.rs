@@ -37,7 +37,7 @@ pub use decoding::{decode_queue, log_undecodable, resume_message};
 pub use error::FeedError;
 pub use feeds::Feeds;
 pub use position::Position;
-pub use queue::{QueueMember, QueueMetrics};
+pub use queue::{QueueMember, QueueMetrics, report_queue_gap};
 pub use raw::RawFormat;
 pub use render::{Page, Render};
 pub use routes::{Routes, is_valid_filter, is_valid_name, matches};

@@ -2,6 +2,7 @@
 //!
 //! Each acquisition counts as a delivery, so gateways ask the broker to waive the delivery limit. It still applies with a
 //! dead-letter topic, which keeps the records, and on Apache Kafka, where each last delivery is reported.
+//! Asking for the waiver also makes Tailwater deliver only committed records.
 
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -9,19 +10,22 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use tailwater_client::{Client, Error, ShareConsumer, ShareRecord, Tokio, Topic};
 use tailwater_service::ServiceContext;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::decode_queue;
 
 /// The default of `share.delivery.count.limit`. A consumer's ACLs do not allow it to read the real one.
 const DELIVERY_LIMIT: i16 = 5;
 const POLL_BYTES: usize = 4 << 20;
+/// The time after which delivery starts without the check for deleted records.
+const GAP_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A gateway's counters of the records that its share groups may not deliver.
 #[derive(Clone)]
 pub struct QueueMetrics {
     undecodable_records: Counter,
     last_deliveries: Counter,
+    gaps: Counter,
 }
 
 impl QueueMetrics {
@@ -38,12 +42,70 @@ impl QueueMetrics {
                 "queue_undecodable_records",
                 "Records of share groups that were rejected because they cannot be decoded",
             ),
+            gaps: counter(
+                "queue_gaps",
+                "Times that a starting consumer found records deleted that its share group had not acknowledged",
+            ),
             last_deliveries: counter(
                 "queue_last_deliveries",
                 "Deliveries after which the broker may skip an unacknowledged record",
             ),
         }
     }
+}
+
+/// Logs and counts that records were deleted before a share group had acknowledged them, and returns a description.
+///
+/// This must precede the first fetch, at which the broker skips them without a trace. A failed check is only logged.
+pub async fn report_queue_gap(
+    client: &mut Client<Tokio>,
+    group: &str,
+    topic: &Topic,
+    metrics: &QueueMetrics,
+) -> Option<String> {
+    let found = timeout(GAP_CHECK_TIMEOUT, Box::pin(find_gaps(client, group, topic))).await;
+    let error = match found {
+        Ok(Ok(gaps)) if gaps.is_empty() => return None,
+        Ok(Ok(gaps)) => {
+            let records = format!("{} were deleted", gaps.join(", "));
+            metrics.gaps.inc();
+            tracing::warn!(
+                group,
+                records,
+                "records were deleted before a share group had acknowledged them"
+            );
+            return Some(records);
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(elapsed) => elapsed.to_string(),
+    };
+    tracing::warn!(
+        group,
+        error,
+        "cannot check a share group for deleted records"
+    );
+    None
+}
+
+async fn find_gaps(
+    client: &mut Client<Tokio>,
+    group: &str,
+    topic: &Topic,
+) -> Result<Vec<String>, Error> {
+    // In this order, records that are acknowledged and deleted meanwhile do not count.
+    let bounds = client.bounds(topic).await?;
+    let offsets = client.share_offsets(group).await?;
+    let gaps = bounds
+        .into_iter()
+        .filter_map(|(partition, (log_start, _))| {
+            let progress = offsets.get(&(Arc::clone(&topic.name), partition))?;
+            let (first, last) = (progress.start_offset, log_start - 1);
+            let delivered = (progress.status.as_ref())
+                .map_or(0, |it| it.finished + it.in_flight + it.pending_dead_letters);
+            (first >= 0 && first + delivered <= last)
+                .then(|| format!("offsets {first} to {last} of {}-{partition}", topic.name))
+        });
+    Ok(gaps.collect())
 }
 
 /// A member of a share group that reads all partitions of one topic.
@@ -154,6 +216,7 @@ impl QueueMember {
         }
         UNSUPPORTED.call_once(|| {
             tracing::warn!("the broker skips messages at share.delivery.count.limit, even if clients have only prefetched them");
+            tracing::warn!("the broker delivers records of aborted transactions to AMQP queues; set share.isolation.level=read_committed on their groups");
         });
         for (partition, range) in &report.acquired {
             if range.delivery_count >= DELIVERY_LIMIT {

@@ -13,7 +13,6 @@ use tailwater_service::{Caller, error_response};
 
 use crate::error::MqttError;
 use crate::gateway::Gateway;
-use crate::mailbox::Mailbox;
 use crate::store::{session_name, split_session_name};
 
 const LISTED_MAX: usize = 1000;
@@ -99,7 +98,7 @@ async fn discard(
     }
     // This comes first, because the following writes take effect even if the request is cancelled.
     caller.audit_change("Delete", "MqttSession", client_id, json!({"user": user}));
-    let claim = instance.store.claim(&name, Some(&Mailbox::new(0))).await?;
+    let claim = instance.store.claim_for_deletion(&name).await?;
     let stored = instance.store.table().session(&name)?;
     if let Some(mut session) = stored {
         session.expiry_s = 0;

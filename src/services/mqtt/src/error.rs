@@ -43,10 +43,15 @@ pub(crate) enum MqttError {
     /// The outcome of a write is unknown.
     #[error("unavailable: {0}")]
     Unavailable(Arc<str>),
+    /// A subscription cannot start. The connection's others are not affected.
+    #[error("partition {0}-{1} has no leader; retry later")]
+    NoLeader(Arc<str>, usize),
     #[error("messages may be lost: {0}")]
     Gap(Arc<str>),
     #[error("another connection has taken over the session")]
     TakenOver,
+    #[error("an administrator has deleted the session")]
+    SessionDeleted,
     #[error("no packet arrived within the keep alive time")]
     KeepAlive,
     #[error("the gateway is shutting down")]
@@ -71,7 +76,7 @@ impl MqttError {
             Self::InvalidClientId => 0x85,
             Self::BadCredentials => 0x86,
             Self::NotAuthorized(_) => 0x87,
-            Self::Unavailable(_) => 0x88,
+            Self::Unavailable(_) | Self::NoLeader(..) => 0x88,
             Self::ShuttingDown => 0x8b,
             Self::BadAuthenticationMethod => 0x8c,
             Self::KeepAlive => 0x8d,
@@ -82,6 +87,7 @@ impl MqttError {
             Self::InvalidAlias => 0x94,
             Self::TooLarge => 0x95,
             Self::Quota(_) => 0x97,
+            Self::SessionDeleted => 0x98,
         };
         T::try_from(code).unwrap_or(fallback)
     }

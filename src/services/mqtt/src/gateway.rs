@@ -110,6 +110,11 @@ impl Gateway {
             .clone()
     }
 
+    /// Returns whether an instance has ever been needed.
+    pub(crate) async fn was_started(&self) -> bool {
+        self.started.lock().await.is_some()
+    }
+
     fn report(&self, error: Option<&MqttError>) {
         if let Some(error) = error {
             tracing::warn!(%error, "cannot load the MQTT state");
@@ -123,8 +128,7 @@ impl Gateway {
         let gateway = Arc::clone(&self);
         let supervisor = tokio::spawn(async move {
             loop {
-                let was_started = gateway.started.lock().await.is_some();
-                if was_started || Box::pin(gateway.has_state_topic()).await {
+                if gateway.was_started().await || Box::pin(gateway.has_state_topic()).await {
                     _ = gateway.instance().await;
                 }
                 sleep(SUPERVISION_INTERVAL).await;

@@ -18,6 +18,7 @@ pub(crate) struct Instance {
     pub(crate) appender: Arc<Appender>,
     pub(crate) transactions: Transactions,
     pub(crate) store: Arc<Store>,
+    pub(crate) topics: Arc<Topics>,
     pub(crate) hubs: Hubs,
     pub(crate) share_workers: ShareWorkers,
 }
@@ -33,6 +34,7 @@ impl Instance {
             appender,
             transactions: Transactions::start(environment, &store, &topics),
             store,
+            topics,
             hubs: Hubs::new(environment),
             share_workers: ShareWorkers::default(),
         });

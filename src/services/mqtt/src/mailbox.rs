@@ -15,6 +15,8 @@ pub(crate) struct Mailbox {
     /// The unsent messages of shared subscriptions. Each has a permit of `credit`.
     pub(crate) leases: Mutex<VecDeque<Lease>>,
     pub(crate) credit: Arc<Semaphore>,
+    /// The records that a shared subscription has lost, until the connection has noted that in its session.
+    pub(crate) gap: Mutex<Option<Arc<str>>>,
     closed: OnceLock<MqttError>,
 }
 
@@ -24,6 +26,7 @@ impl Mailbox {
             changed: Notify::new(),
             leases: Mutex::default(),
             credit: Arc::new(Semaphore::new(leases_max)),
+            gap: Mutex::default(),
             closed: OnceLock::new(),
         })
     }

@@ -2,17 +2,14 @@
 
 use std::sync::Arc;
 
-use tailwater_client::kafka_protocol::messages::FindCoordinatorRequest;
+use tailwater_client::kafka_protocol::messages::{EndTxnRequest, ProducerId, TransactionalId};
 use tailwater_client::{Client, ErrorCode, NewTopic, Tokio};
 use tailwater_feed::describe;
-use tailwater_security::Operation::{Create, DescribeConfigs, Read, Write};
+use tailwater_security::Operation::{self, Create, DescribeConfigs, Read, Write};
 
 use crate::error::{MqttError, Result};
 use crate::gateway::Gateway;
 use crate::store::{RESOURCE_PREFIX, STATE_TOPIC};
-
-/// FindCoordinator's key type for a transactional ID.
-const TRANSACTION_KEY: i8 = 1;
 
 pub(crate) fn register(gateway: &Arc<Gateway>) {
     let weak = Arc::downgrade(gateway);
@@ -22,7 +19,7 @@ pub(crate) fn register(gateway: &Arc<Gateway>) {
             let checked = Box::pin(check(gateway.ok_or("the gateway has stopped")?)).await;
             checked.map_err(|error| {
                 tracing::warn!(%error, "the MQTT gateway is not ready");
-                "cannot store MQTT sessions; see the log".to_owned()
+                "cannot store MQTT sessions or messages; see the log".to_owned()
             })
         })
     });
@@ -30,39 +27,57 @@ pub(crate) fn register(gateway: &Arc<Gateway>) {
 
 /// Writes to the state topic and reads that back, as CONNECT does. Only the first client creates the topic.
 async fn check(gateway: Arc<Gateway>) -> Result<()> {
-    let mut client = gateway.environment.connect().await?;
-    let exists = match Box::pin(describe(&mut client, STATE_TOPIC)).await {
-        Err(error) if !error.is_unknown_topic() => return Err(error.into()),
-        described => described.is_ok(),
-    };
-    if gateway.environment.context.requires_credentials() {
-        Box::pin(check_permissions(&mut client, exists)).await?;
+    let (environment, was_started) = (&gateway.environment, gateway.was_started().await);
+    let mut client = environment.connect().await?;
+    if environment.context.requires_credentials() {
+        check_topic_acls(&mut client, STATE_TOPIC, &[Read, Write, DescribeConfigs]).await?;
+        for topic in environment.routes.topics() {
+            check_topic_acls(&mut client, &topic, &[Read, Write]).await?;
+        }
+        check_transaction_acl(&mut client).await?;
     }
-    if !exists {
+    let state_id = topic_id(&mut client, STATE_TOPIC).await?;
+    if state_id.is_none() && !was_started {
         return Ok(());
     }
     // A task, because loading the state may take longer than a probe.
     let instance = tokio::spawn(async move { gateway.instance().await }).await;
     let instance = instance.map_err(MqttError::unavailable)??;
+    if state_id != Some(instance.store.topic_id) {
+        return Err(MqttError::unavailable(format!(
+            "{STATE_TOPIC} has been deleted"
+        )));
+    }
     instance.store.catch_up().await
 }
 
-async fn check_permissions(client: &mut Client<Tokio>, topic_exists: bool) -> Result<()> {
-    let lacks = |what: String| {
-        Err(MqttError::unavailable(format!(
-            "its Kafka user lacks {what}"
-        )))
-    };
-    let allowed = Box::pin(client.topic_operations(&[STATE_TOPIC])).await?;
-    for operation in [Read, Write, DescribeConfigs] {
-        if !allowed[STATE_TOPIC].contains(&operation) {
-            return lacks(format!("{operation:?} on {STATE_TOPIC}"));
-        }
+/// Returns a topic's ID, if it exists.
+async fn topic_id(client: &mut Client<Tokio>, name: &str) -> Result<Option<u128>> {
+    match Box::pin(describe(client, name)).await {
+        Err(error) if error.is_unknown_topic() => Ok(None),
+        described => Ok(Some(described?.id.as_u128())),
     }
-    if !topic_exists && !allowed[STATE_TOPIC].contains(&Create) {
+}
+
+fn lacks(permission: &str) -> MqttError {
+    MqttError::unavailable(format!("its Kafka user lacks {permission}"))
+}
+
+/// Fails unless the `needed` operations are allowed, and the topic exists or may be created.
+async fn check_topic_acls(
+    client: &mut Client<Tokio>,
+    name: &str,
+    needed: &[Operation],
+) -> Result<()> {
+    let mut by_topic = Box::pin(client.topic_operations(&[name])).await?;
+    let allowed = by_topic.remove(name).unwrap_or_default();
+    if let Some(operation) = needed.iter().find(|it| !allowed.contains(it)) {
+        return Err(lacks(&format!("{operation:?} on {name}")));
+    }
+    if !allowed.contains(&Create) && topic_id(client, name).await?.is_none() {
         // Create on the cluster also suffices.
         let topic = NewTopic {
-            name: STATE_TOPIC.to_owned(),
+            name: name.to_owned(),
             partitions: None,
             replicas: None,
             configs: Vec::new(),
@@ -70,12 +85,19 @@ async fn check_permissions(client: &mut Client<Tokio>, topic_exists: bool) -> Re
         let only_validate = true;
         Box::pin(client.create_topic(&topic, only_validate)).await?;
     }
-    let request = FindCoordinatorRequest::default()
-        .with_key_type(TRANSACTION_KEY)
-        .with_key(format!("{RESOURCE_PREFIX}ready").into());
+    Ok(())
+}
+
+/// Aborts a transaction that does not exist. That changes nothing, and any broker checks the Write permission first.
+async fn check_transaction_acl(client: &mut Client<Tokio>) -> Result<()> {
+    let request = EndTxnRequest::default()
+        .with_transactional_id(TransactionalId(format!("{RESOURCE_PREFIX}ready").into()))
+        .with_producer_id(ProducerId(-1));
     let response = Box::pin(client.custom_request(None, 3, &request)).await?;
     match response.error_code == ErrorCode::TransactionalIdAuthorizationFailed.code() {
-        true => lacks(format!("Write on the transactional IDs {RESOURCE_PREFIX}*")),
+        true => Err(lacks(&format!(
+            "Write on the transactional IDs {RESOURCE_PREFIX}*"
+        ))),
         false => Ok(()),
     }
 }

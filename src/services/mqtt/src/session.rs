@@ -1,6 +1,6 @@
 //! The state of a session (MQTT 5, section 4.1), without I/O. These types are part of the stored format.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::Arc;
 
@@ -256,6 +256,11 @@ pub(crate) struct Session {
     pub(crate) signing_key: Option<u128>,
     /// The first records that were lost since the last CONNACK, as text for the client.
     pub(crate) gap: Option<Arc<str>>,
+    /// Like `gap`, for an undecodable record. It does not close the connection, or any writer could disconnect everyone.
+    pub(crate) undecodable: Option<Arc<str>>,
+    /// The IDs of the topics that the shared subscriptions read.
+    #[serde(default)]
+    pub(crate) shared_topics: BTreeMap<Arc<str>, u128>,
 }
 
 impl Session {

@@ -11,7 +11,7 @@ use tailwater_client::{
     AcknowledgeType, Client, Committed, ConfigResource, Error, ErrorCode, OffsetQuery, Record,
     ShareRecord, Tokio, Topic,
 };
-use tailwater_feed::QueueMember;
+use tailwater_feed::{QueueMember, report_queue_gap};
 use tailwater_security::Operation;
 use tailwater_service::{MemoryReservation, WorkerPool};
 use tokio::sync::{mpsc, watch};
@@ -83,6 +83,7 @@ pub(crate) async fn run(
     let mut client = peer.caller.connect().await?;
     let initialized = Box::pin(initialize_group(&mut client, &group, &topic)).await;
     initialized.map_err(|it| worker.audited(it, "Read", "Group", &group))?;
+    report_queue_gap(&mut client, &group, &topic, &peer.gateway.queues).await;
     let member = QueueMember::new(
         client,
         &group,

@@ -168,10 +168,11 @@ async fn accept(
     }
     peer.registration
         .set_details(describe(outbox.codec.version, &session));
-    let gap = session.gap.take().map(MqttError::Gap);
+    let has_reported_gap = session.gap.is_some();
+    let gap = session.gap.take().or(session.undecodable.take());
     outbox.respond(Packet::ConnectAck(Box::new(ConnectAck {
         session_present,
-        reason_string: gap.as_ref().map(|it| it.to_string().into()),
+        reason_string: gap.map(|it| MqttError::Gap(it).to_string().into()),
         session_expiry_interval_secs: Some(session.expiry_s)
             .filter(|it| *it != connect.session_expiry_interval_secs),
         receive_max: RECEIVE_MAX,
@@ -185,7 +186,7 @@ async fn accept(
         session,
         subscriptions,
         is_stored,
-        has_reported_gap: gap.is_some(),
+        has_reported_gap,
         window: window.into(),
         keep_alive_s: connect.keep_alive,
     })

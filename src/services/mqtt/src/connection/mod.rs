@@ -261,6 +261,9 @@ impl Connection {
             (self.next_checkpoint, self.has_acknowledgements) = (now + CHECKPOINT_INTERVAL, false);
         }
         let next = silent_at.map_or(self.next_checkpoint, |at| at.min(self.next_checkpoint));
+        if let Some(records) = lock(&self.peer.mailbox.gap).take() {
+            self.peer.report_gap(&mut self.session.gap, &records);
+        }
         // Only DISCONNECT and CONNACK can tell a client of a gap.
         match &self.session.gap {
             Some(gap) if now >= self.next_gap_report => Err(MqttError::Gap(Arc::clone(gap))),
@@ -309,6 +312,7 @@ impl Connection {
             now_ms: now_ms(),
             work: 0,
             in_flight_bytes: 0,
+            postponed: Vec::new(),
         };
         let load = match sender.run() {
             Ok(()) | Err(Pause::Idle) => return,

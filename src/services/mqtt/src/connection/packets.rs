@@ -11,6 +11,7 @@ use tailwater_service::now_ms;
 
 use super::Connection;
 use super::inbound::Request;
+use super::subscriptions::track_shared_topics;
 use crate::codec::release_ack;
 use crate::delivery::open_share;
 use crate::error::{MqttError, Result};
@@ -180,6 +181,7 @@ impl Connection {
             // The transactions before the start have ended, so this finds their retained messages.
             self.peer.instance.store.catch_up().await?;
         }
+        Box::pin(track_shared_topics(&self.peer, &mut self.session)).await?;
         self.store_subscriptions().await?;
         let ack = v5::SubscribeAck {
             packet_id: packet.packet_id,
@@ -245,7 +247,7 @@ impl Connection {
                     }
                 }
                 self.subscriptions
-                    .add(&mut self.session, subscription, &topics, handling);
+                    .add(&mut self.session, subscription, &topics, handling)?;
             }
         }
         Ok(())
@@ -269,6 +271,7 @@ impl Connection {
             self.peer.device.limits().take_turn().await;
         }
         if status.contains(&UnsubscribeAckReason::Success) {
+            Box::pin(track_shared_topics(&self.peer, &mut self.session)).await?;
             self.store_subscriptions().await?;
         }
         let ack = v5::UnsubscribeAck {

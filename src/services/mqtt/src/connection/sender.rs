@@ -59,12 +59,21 @@ pub(super) struct Sender<'a> {
     pub(super) work: usize,
     /// [`Session::in_flight_bytes`], once the unfinished exchanges are repeated.
     pub(super) in_flight_bytes: usize,
+    /// The [`unsent_source`] of each exchange that cannot be repeated in this round.
+    pub(super) postponed: Vec<(usize, usize)>,
+}
+
+/// Returns the topic's index and the partition of a message that is yet to be repeated.
+fn unsent_source(exchange: &InFlight) -> Option<(usize, usize)> {
+    let delivery = exchange.delivery.as_ref().filter(|_| !exchange.is_sent)?;
+    Some((delivery.topic, delivery.location.partition))
 }
 
 impl Sender<'_> {
     /// Adds packets until it has to pause.
     pub(super) fn run(mut self) -> Result<(), Pause> {
         self.resend()?;
+        self.postponed = Vec::from_iter(self.session.in_flight.iter().filter_map(unsent_source));
         self.in_flight_bytes = self.session.in_flight_bytes();
         let (sources, mut empty) = (self.session.topics.len() + 1, 0);
         while empty < sources {
@@ -116,6 +125,25 @@ impl Sender<'_> {
         self.peer.report_gap(&mut self.session.gap, &records);
     }
 
+    /// Reports the deleted and undecodable records among a page's `offsets`, unless the session has passed them.
+    fn report_missing(&mut self, topic: usize, page: &Page, offsets: &Range<i64>) {
+        let (progress, partition) = (&self.session.topics[topic], page.partition);
+        let unread =
+            offsets.start.max(progress.cursor.of(partition))..offsets.end.min(page.offsets.end);
+        if let Some(offset) = page.first_undecodable(&unread) {
+            let record = format!(
+                "offset {offset} of {}-{partition} cannot be decoded",
+                progress.topic
+            );
+            self.session
+                .undecodable
+                .get_or_insert_with(|| record.into());
+        }
+        if page.is_deleted && !unread.is_empty() {
+            self.report_deleted(topic, partition, unread);
+        }
+    }
+
     fn page(
         &self,
         topic: usize,
@@ -147,7 +175,7 @@ impl Sender<'_> {
                 false,
             );
         }
-        while let Some(index) = self.session.in_flight.iter().position(|it| !it.is_sent) {
+        while let Some(index) = self.next_to_resend() {
             self.check_room(
                 self.session
                     .in_flight
@@ -170,6 +198,18 @@ impl Sender<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the first unsent exchange whose partition has a leader, as an index of [`Session::in_flight`].
+    fn next_to_resend(&self) -> Option<usize> {
+        let has_leader = |(topic, partition)| {
+            let listener = self.subscriptions.listener(topic);
+            listener.is_none_or(|it| !it.hub.is_leaderless(partition))
+        };
+        let mut sources = self.session.in_flight.iter().map(unsent_source);
+        let source = sources.clone().flatten().find(|it| has_leader(*it))?;
+        // The leader may have returned during the search.
+        sources.position(|it| it == Some(source))
     }
 
     /// Returns a message that was sent before, unless it has been deleted.
@@ -220,21 +260,16 @@ impl Sender<'_> {
             }
             Err(Suspended) => return Err(Pause::Yield),
         };
-        let page = self.page(
-            topic,
-            listener,
-            Location {
-                partition,
-                offset: offsets.start,
-            },
-        )?;
-        if page.is_deleted {
-            self.report_deleted(
-                topic,
-                partition,
-                offsets.start..offsets.end.min(page.offsets.end),
-            );
+        // The leader has returned during this round, and the repeated messages come first.
+        if self.postponed.contains(&(topic, partition)) {
+            return Err(Pause::Yield);
         }
+        let at = |offset| Location { partition, offset };
+        let page = self.page(topic, listener, at(offsets.start))?;
+        if listener.has_filters() {
+            self.report_missing(topic, &page, &offsets);
+        }
+        let attached_at = listener.attached_at(partition);
         let mut next_offset = offsets.end.min(page.offsets.end);
         for (offset, message) in page.messages(offsets) {
             if self.check_room_for_new().is_err() {
@@ -246,16 +281,13 @@ impl Sender<'_> {
                 listener.advance(partition, *offset);
                 return Err(Pause::Yield);
             }
-            let location = Location {
-                partition,
-                offset: *offset,
-            };
+            let location = at(*offset);
             // This hub may be behind the previous connection's, which may also have sent QoS 0 without storing that.
             if !location.is_before(&self.session.topics[topic].cursor)
                 && let Some(options) =
                     self.session
                         .select(topic, location, message, self.is_own(message))
-                && (options.qos > 0 || !location.is_before(&listener.attached_at))
+                && (options.qos > 0 || *offset >= attached_at)
             {
                 self.send(
                     message,

@@ -1,6 +1,8 @@
 //! The ties between a connected session and the hubs and share groups that it reads.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rmqtt_codec::v5::RetainHandling;
 
@@ -23,6 +25,7 @@ pub(super) struct Subscriptions {
 impl Subscriptions {
     /// Resumes a session's subscriptions. Fails if the device has lost the permission for one.
     pub(super) async fn resume(peer: &Peer, session: &mut Session) -> Result<Self> {
+        Box::pin(track_shared_topics(peer, session)).await?;
         let (mut resumed, mut topics) = (Self::default(), Vec::new());
         resumed.listeners.resize_with(session.topics.len(), || None);
         for Subscription { filter, .. } in &session.subscriptions {
@@ -85,6 +88,7 @@ impl Subscriptions {
         );
         match session.topics.get_mut(index) {
             None => {
+                hub.check_located()?;
                 session.topics.push(empty);
                 self.listeners.push(None);
             }
@@ -131,16 +135,22 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Adds or replaces an unshared subscription in its topics, which must be attached.
+    /// Adds or replaces an unshared subscription in its topics, which must be attached. A new one needs an offset in
+    /// every partition.
     pub(super) fn add(
         &mut self,
         session: &mut Session,
         subscription: Subscription,
         topics: &[Arc<str>],
         handling: RetainHandling,
-    ) {
+    ) -> Result<()> {
         let filter = &subscription.filter;
         let is_new = session.subscription(filter).is_none();
+        for Listener { hub, .. } in self.listeners.iter().flatten() {
+            if is_new && topics.contains(&hub.topic) {
+                hub.check_located()?;
+            }
+        }
         for (progress, listener) in session.topics.iter_mut().zip(&mut self.listeners) {
             let Some(listener) = listener
                 .as_mut()
@@ -170,6 +180,7 @@ impl Subscriptions {
             }
         }
         session.subscribe(subscription);
+        Ok(())
     }
 
     /// Starts to receive the messages of a stored shared subscription.
@@ -209,4 +220,29 @@ impl Subscriptions {
         }
         has_moved
     }
+}
+
+/// Updates [`Session::shared_topics`], and reports those that have been deleted since. Creates missing topics.
+pub(super) async fn track_shared_topics(peer: &Peer, session: &mut Session) -> Result<()> {
+    let (mut topics, mut ids) = (BTreeSet::new(), BTreeMap::new());
+    for Subscription { filter, .. } in &session.subscriptions {
+        if filter.is_shared() {
+            topics.extend(peer.instance.environment.routes.topics_of(filter.pattern()));
+        }
+    }
+    for topic in topics {
+        let current = peer.instance.topics.get(&topic, Duration::ZERO).await?;
+        let id = current.id.as_u128();
+        if session
+            .shared_topics
+            .get(&topic)
+            .is_some_and(|it| *it != id)
+        {
+            let records = format!("{topic} was deleted, with the queue of a shared subscription");
+            peer.report_gap(&mut session.gap, &records);
+        }
+        ids.insert(topic, id);
+    }
+    session.shared_topics = ids;
+    Ok(())
 }

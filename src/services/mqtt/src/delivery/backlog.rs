@@ -31,13 +31,16 @@ impl Backlog {
         self.0.push_back((partition, offsets));
     }
 
-    /// Returns the oldest offsets, or the oldest that are before `limit`.
-    pub(super) fn first(&self, limit: Option<&Offsets>) -> Option<(usize, Range<i64>)> {
+    /// Returns the oldest offsets, or the oldest that are before `limit`, except in the `postponed` partitions.
+    pub(super) fn first(
+        &self,
+        limit: Option<&Offsets>,
+        postponed: &[usize],
+    ) -> Option<(usize, Range<i64>)> {
         let end = |partition| limit.map_or(i64::MAX, |it| it.of(partition));
-        let (partition, range) = self
-            .0
-            .iter()
-            .find(|(partition, range)| range.start < end(*partition))?;
+        let (partition, range) = self.0.iter().find(|(partition, range)| {
+            range.start < end(*partition) && !postponed.contains(partition)
+        })?;
         Some((*partition, range.start..range.end.min(end(*partition))))
     }
 
@@ -78,7 +81,7 @@ mod tests {
         }
         assert_eq!(backlog.0.len(), RANGES_MAX);
         assert_eq!(backlog.cursor(&Offsets(vec![5000; 4])).0, [12, 19, 5, 5000]);
-        while let Some((partition, range)) = backlog.first(None) {
+        while let Some((partition, range)) = backlog.first(None, &[]) {
             backlog.advance(partition, range.end);
             read[partition].extend(range);
         }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tailwater_client::{Client, Consumer, OffsetQuery, Record, Tokio};
 use tailwater_feed::{
-    Event, RETRY_PAUSE, RawFormat, Start, Subscriber, Subscription, decode_queue, ensure_topic,
-    log_undecodable,
+    Event, RETRY_PAUSE, RawFormat, Start, Subscriber, Subscription, decode_queue, describe,
+    ensure_topic, log_undecodable,
 };
 use tailwater_service::{Budget, lock};
 use tokio::sync::{Mutex as AsyncMutex, watch};
@@ -34,6 +34,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The high watermark of a partition without a leader. No cursor is beyond it, so none counts as truncated.
 const UNKNOWN_END: i64 = i64::MAX;
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const DELETION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 type HubSlot = Arc<AsyncMutex<Option<Arc<Hub>>>>;
@@ -72,7 +74,8 @@ impl Hubs {
             renderer: Arc::new(RawFormat),
             start: Start::Query(OffsetQuery::Latest),
         };
-        let position = subscription.locate().await?;
+        let subscriber = subscription.subscribe_available().await?;
+        let position = subscriber.position();
         let hub = Arc::new(Hub {
             environment: Arc::clone(environment),
             topic: Arc::clone(topic),
@@ -80,6 +83,7 @@ impl Hubs {
             cache_bytes: CACHE_BYTES / self.slots.len(),
             state: Mutex::new(HubState {
                 ends: Offsets(position.offsets().to_vec()),
+                unlocated: subscriber.unlocated().to_vec(),
                 ..HubState::default()
             }),
             advanced: watch::Sender::new(()),
@@ -87,7 +91,6 @@ impl Hubs {
             fetches: Budget::new(FETCHES_MAX),
             idle_consumers: Mutex::default(),
         });
-        let subscriber = subscription.subscribe(position)?;
         tokio::spawn(Arc::clone(&hub).run(
             Arc::clone(&self.slots[topic]),
             subscription,
@@ -103,6 +106,14 @@ struct HubState {
     ends: Offsets,
     /// The last result of [`Hub::high_watermarks`].
     high_watermarks: Offsets,
+    /// The log start offsets as of the last probe. Cached messages before them are not delivered.
+    log_starts: HashMap<usize, i64>,
+    /// See [`Subscriber::unlocated`].
+    unlocated: Vec<usize>,
+    /// The offsets at which the hub has started to read the partitions that were unlocated.
+    late_starts: HashMap<usize, i64>,
+    /// The partitions without a leader at the last probe. Listeners postpone their records.
+    leaderless: Vec<usize>,
     matcher: Matcher,
     newest: PageCache,
     older: PageCache,
@@ -150,6 +161,7 @@ impl Hub {
         };
         let Err(error) = tokio::select! {
             followed = self.follow(subscription, subscriber) => followed,
+            never = Box::pin(self.watch_partitions()) => match never {},
             () = until_unused => return,
         };
         tracing::warn!(topic = &*self.topic, %error, "cannot read a topic; closing its MQTT subscribers");
@@ -165,11 +177,84 @@ impl Hub {
         mut subscriber: Subscriber,
     ) -> Result<Infallible> {
         loop {
-            let events = subscriber.next(&subscription).await?;
-            self.dispatch(events, subscriber.position().offsets());
+            match subscriber.next(&subscription).await {
+                Ok(events) => {
+                    self.start_located(&subscriber);
+                    self.dispatch(events, subscriber.position().offsets());
+                }
+                Err(error) => {
+                    if !error.is_out_of_range()
+                        || !Box::pin(self.skip_deleted(&mut subscriber)).await?
+                    {
+                        return Err(error.into());
+                    }
+                }
+            }
             self.advanced.send_replace(());
             tokio::task::yield_now().await;
         }
+    }
+
+    /// Passes the records that were deleted before the hub had read them, and returns whether there were any. Each
+    /// listener finds the gap in its backlog.
+    async fn skip_deleted(&self, subscriber: &mut Subscriber) -> Result<bool> {
+        self.probe().await?;
+        let (state, mut has_skipped) = (&mut *lock(&self.state), false);
+        state.ends = Offsets(subscriber.position().offsets().to_vec());
+        for partition in (0..state.ends.0.len()).filter(|it| !state.unlocated.contains(it)) {
+            let deleted =
+                state.ends.of(partition)..state.log_starts.get(&partition).copied().unwrap_or(0);
+            if !deleted.is_empty() {
+                subscriber.seek(partition, deleted.end);
+                state.ends.0[partition] = deleted.end;
+                state
+                    .matcher
+                    .dispatch_to_all(partition, &deleted, &state.ends);
+                has_skipped = true;
+            }
+        }
+        Ok(has_skipped)
+    }
+
+    /// Probes for deleted records, and more often while partitions have no leader, so that listeners learn of their return.
+    async fn watch_partitions(&self) -> Infallible {
+        let mut probed = Instant::now();
+        loop {
+            sleep(LEADER_CHECK_INTERVAL).await;
+            if !lock(&self.state).leaderless.is_empty()
+                || probed.elapsed() >= DELETION_CHECK_INTERVAL
+            {
+                probed = Instant::now();
+                _ = self.probe().await;
+            }
+        }
+    }
+
+    /// Starts the partitions that the subscriber has just located.
+    fn start_located(&self, subscriber: &Subscriber) {
+        let state = &mut *lock(&self.state);
+        if state.unlocated == subscriber.unlocated() {
+            return;
+        }
+        let is_located = |it: &mut usize| !subscriber.unlocated().contains(it);
+        for partition in state.unlocated.extract_if(.., is_located) {
+            let offset = subscriber.position().offsets()[partition];
+            state.ends.0[partition] = offset;
+            state.late_starts.insert(partition, offset);
+            state.matcher.start_partition(partition, offset);
+        }
+    }
+
+    /// Fails unless the hub has an offset in every partition. A new subscription could not tell old records from new ones.
+    pub(crate) fn check_located(&self) -> Result<()> {
+        match lock(&self.state).unlocated.first() {
+            Some(partition) => Err(MqttError::NoLeader(Arc::clone(&self.topic), *partition)),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn is_leaderless(&self, partition: usize) -> bool {
+        lock(&self.state).leaderless.contains(&partition)
     }
 
     fn convert(&self, record: &Record) -> (i64, Message) {
@@ -181,11 +266,14 @@ impl Hub {
 
     /// Adds the events of one partition to the backlogs that they match.
     fn dispatch(&self, events: Vec<Event>, ends: &[i64]) {
-        let mut messages = Vec::with_capacity(events.len());
+        let (mut messages, mut undecodable) = (Vec::with_capacity(events.len()), Vec::new());
         for bytes in events.into_iter().filter_map(|it| it.record) {
             match RawFormat::decode(bytes) {
                 Ok((_, record)) => messages.push(self.convert(&record)),
-                Err(_) => _ = self.environment.metrics.dropped_messages.inc(),
+                Err(record) => {
+                    self.environment.metrics.dropped_messages.inc();
+                    undecodable.push(record.offset);
+                }
             }
         }
         let state = &mut *lock(&self.state);
@@ -193,17 +281,25 @@ impl Hub {
         let Some(partition) = (0..ends.len()).find(|it| ends[*it] != previous.of(*it)) else {
             return;
         };
-        for (offset, message) in &messages {
-            let location = Location {
-                partition,
-                offset: *offset,
-            };
-            state.matcher.dispatch(&message.name, location, &state.ends);
+        let offsets = previous.of(partition)..ends[partition];
+        if undecodable.is_empty() {
+            for (offset, message) in &messages {
+                let location = Location {
+                    partition,
+                    offset: *offset,
+                };
+                state.matcher.dispatch(&message.name, location, &state.ends);
+            }
+        } else {
+            state
+                .matcher
+                .dispatch_to_all(partition, &offsets, &state.ends);
         }
         let page = Page {
             partition,
-            offsets: previous.of(partition)..ends[partition],
+            offsets,
             messages,
+            undecodable,
             is_deleted: false,
         };
         state.newest.insert(Arc::new(page), self.cache_bytes);
@@ -211,6 +307,7 @@ impl Hub {
 
     /// Returns the high watermarks. For a partition without a leader, that is the offset up to which the hub has read.
     pub(crate) async fn high_watermarks(&self) -> Result<Offsets> {
+        self.check_located()?;
         self.probe().await?;
         Ok(self.last_high_watermarks())
     }
@@ -240,7 +337,7 @@ impl Hub {
             Some(client) => client,
             None => client.insert(self.environment.connect().await?),
         };
-        let topic = ensure_topic(client, &self.topic).await?;
+        let topic = describe(client, &self.topic).await?;
         if topic.id.as_u128() != self.topic_id {
             return Err(MqttError::unavailable(format!(
                 "{} has been recreated",
@@ -248,25 +345,22 @@ impl Hub {
             )));
         }
         let mut known = lock(&self.state).ends.clone();
-        let query = Vec::from_iter(
-            (topic.partitions.iter())
-                .filter(|it| it.leader.is_some() && (it.index as usize) < known.0.len())
-                .map(|it| {
-                    (
-                        Arc::clone(&self.topic),
-                        it.index,
-                        OffsetQuery::HighWatermark,
-                    )
-                }),
-        );
-        let Ok(offsets) = timeout(PROBE_TIMEOUT, client.offsets_or_end(&query)).await else {
+        let Ok(bounds) = timeout(PROBE_TIMEOUT, client.bounds(&topic)).await else {
             return Ok(None);
         };
-        let mut ends = vec![UNKNOWN_END; known.0.len()];
-        for ((_, index, _), offset) in query.into_iter().zip(offsets?) {
-            (ends[index as usize], known.0[index as usize]) = (offset, offset);
+        let (mut state, mut ends) = (lock(&self.state), vec![UNKNOWN_END; known.0.len()]);
+        for (index, (start, end)) in bounds? {
+            let partition = index as usize;
+            state.log_starts.insert(partition, start);
+            if partition < ends.len() {
+                (ends[partition], known.0[partition]) = (end, end);
+            }
         }
-        lock(&self.state).high_watermarks = known;
+        let leaderless = Vec::from_iter((0..ends.len()).filter(|it| ends[*it] == UNKNOWN_END));
+        if state.leaderless != leaderless {
+            state.matcher.wake_all();
+        }
+        (state.high_watermarks, state.leaderless) = (known, leaderless);
         Ok(Some(Offsets(ends)))
     }
 
@@ -287,9 +381,12 @@ impl Hub {
         lock(&self.state).high_watermarks.clone()
     }
 
-    /// Returns the page with an offset, if it is in memory.
+    /// Returns the page with an offset, if it is in memory or known to be deleted.
     pub(crate) fn cached(&self, location: Location) -> Option<Arc<Page>> {
-        let state = lock(&self.state);
+        let (state, Location { partition, offset }) = (lock(&self.state), location);
+        if let Some(start) = state.log_starts.get(&partition).filter(|it| offset < **it) {
+            return Some(Arc::new(Page::deleted(partition, offset..*start)));
+        }
         state
             .newest
             .get(location)
@@ -341,24 +438,20 @@ impl Hub {
             let dropped = &self.environment.metrics.dropped_messages;
             dropped.inc_by(fetched.undecodable.len() as u64);
         }
-        let page = |end, messages, is_deleted| Page {
-            partition,
-            offsets: offset..end,
-            messages,
-            is_deleted,
-        };
         match consumer.resets().first() {
-            Some(reset) if reset.to > offset => Ok(Some(page(reset.to, Vec::new(), true))),
+            Some(reset) if reset.to > offset => {
+                Ok(Some(Page::deleted(partition, offset..reset.to)))
+            }
             Some(_) => Err(MqttError::unavailable(format!(
                 "{}-{partition} ends before offset {offset}",
                 self.topic
             ))),
-            None => Ok(fetched.map(|it| {
-                page(
-                    it.next_offset,
-                    it.records.iter().map(|it| self.convert(it)).collect(),
-                    false,
-                )
+            None => Ok(fetched.map(|it| Page {
+                partition,
+                offsets: offset..it.next_offset,
+                messages: it.records.iter().map(|it| self.convert(it)).collect(),
+                undecodable: it.undecodable.iter().map(|it| it.offset).collect(),
+                is_deleted: false,
             })),
         }
     }
@@ -388,13 +481,18 @@ impl Hub {
 /// A connection's filters and backlog in a hub, which are removed when it is dropped.
 pub(crate) struct Listener {
     pub(crate) hub: Arc<Hub>,
-    /// The records before these offsets are older than the connection.
-    pub(crate) attached_at: Offsets,
+    attached_at: Offsets,
     id: u64,
     filters: Vec<Filter>,
 }
 
 impl Listener {
+    /// Returns the offset before which a partition's records may be older than the connection.
+    pub(crate) fn attached_at(&self, partition: usize) -> i64 {
+        let late_start = lock(&self.hub.state).late_starts.get(&partition).copied();
+        self.attached_at.of(partition).max(late_start.unwrap_or(0))
+    }
+
     /// Adds a filter, and returns the offsets from which it applies.
     pub(crate) fn add(&mut self, filter: &Filter) -> Offsets {
         if !self.filters.contains(filter) {
@@ -414,6 +512,10 @@ impl Listener {
         }
     }
 
+    pub(crate) fn has_filters(&self) -> bool {
+        !self.filters.is_empty()
+    }
+
     /// Returns the approximate memory of the filters.
     pub(crate) fn bytes(&self) -> usize {
         self.filters.iter().map(Filter::bytes).sum()
@@ -424,12 +526,14 @@ impl Listener {
         access(&mut state.matcher, &state.ends)
     }
 
-    /// Returns the oldest offsets that may have unsent messages, or the oldest that are before `limit`.
+    /// Returns the oldest offsets that may have unsent messages, or the oldest that are before `limit`, in the partitions
+    /// that have a leader.
     pub(crate) fn first(
         &self,
         limit: Option<&Offsets>,
     ) -> Result<Option<(usize, Range<i64>)>, Suspended> {
-        self.with_matcher(|matcher, _| matcher.queue(self.id).first(limit))
+        let state = &mut *lock(&self.hub.state);
+        state.matcher.queue(self.id).first(limit, &state.leaderless)
     }
 
     /// See [`Matcher::resume`].

@@ -25,6 +25,8 @@ pub(super) struct ListenerQueue {
     pub(super) backlog: Backlog,
     mailbox: Arc<Mailbox>,
     matches: usize,
+    /// The cursor with which the listener has registered.
+    resumed_at: Option<Offsets>,
     /// The records from these offsets on have not been matched.
     suspended_at: Option<Offsets>,
     /// The filters that have left the tree since then.
@@ -36,8 +38,9 @@ impl ListenerQueue {
     pub(super) fn first(
         &self,
         limit: Option<&Offsets>,
+        postponed: &[usize],
     ) -> Result<Option<(usize, Range<i64>)>, Suspended> {
-        match self.backlog.first(limit) {
+        match self.backlog.first(limit, postponed) {
             None if self.suspended_at.is_some() => Err(Suspended),
             first => Ok(first),
         }
@@ -49,15 +52,16 @@ impl ListenerQueue {
             .cursor(self.suspended_at.as_ref().unwrap_or(ends))
     }
 
-    fn push(&mut self, Location { partition, offset }: Location, ends: &Offsets) {
+    fn push(&mut self, partition: usize, offsets: Range<i64>, ends: &Offsets) {
         if self.backlog.is_empty() {
             self.matches = 0;
-            self.mailbox.changed.notify_one();
         }
-        self.backlog.push(partition, offset..offset + 1);
+        // A listener also waits with a backlog, if all of that is postponed.
+        self.mailbox.changed.notify_one();
+        self.backlog.push(partition, offsets.clone());
         self.matches += 1;
         if self.matches == MATCHES_MAX {
-            self.suspended_at.insert(ends.clone()).0[partition] = offset + 1;
+            self.suspended_at.insert(ends.clone()).0[partition] = offsets.end;
         }
     }
 }
@@ -83,6 +87,7 @@ impl Matcher {
             backlog: Backlog::default(),
             mailbox: Arc::clone(mailbox),
             matches: 0,
+            resumed_at: cursor.cloned(),
             suspended_at: cursor.cloned(),
             unindexed: filters.iter().cloned().collect(),
         };
@@ -120,6 +125,7 @@ impl Matcher {
 
     /// Adds a record to the backlogs that it may match. All other partitions must be matched up to `ends`.
     pub(super) fn dispatch(&mut self, name: &str, location: Location, ends: &Offsets) {
+        let Location { partition, offset } = location;
         self.tree.retain_matches(name, &mut |id, filter| {
             let queue = self
                 .queues
@@ -127,11 +133,25 @@ impl Matcher {
                 .expect("a listener removes its filters");
             let is_active = queue.suspended_at.is_none();
             match is_active {
-                true => queue.push(location, ends),
+                true => queue.push(partition, offset..offset + 1, ends),
                 false => _ = queue.unindexed.insert(filter.clone()),
             }
             is_active
         });
+    }
+
+    /// Like [`Self::dispatch`], for records whose names are unknown.
+    pub(super) fn dispatch_to_all(
+        &mut self,
+        partition: usize,
+        offsets: &Range<i64>,
+        ends: &Offsets,
+    ) {
+        for queue in self.queues.values_mut() {
+            if queue.suspended_at.is_none() {
+                queue.push(partition, offsets.clone(), ends);
+            }
+        }
     }
 
     /// Ends a suspension, and adds all records since its start to the backlog.
@@ -147,6 +167,30 @@ impl Matcher {
         }
         for filter in std::mem::take(&mut queue.unindexed) {
             self.tree.insert(&filter, id);
+        }
+    }
+
+    /// Adds what resumed listeners have missed in a partition that the hub only now starts to read, at `start`.
+    pub(super) fn start_partition(&mut self, partition: usize, start: i64) {
+        for queue in self.queues.values_mut() {
+            if let Some(suspended_at) = &mut queue.suspended_at {
+                suspended_at.0[partition] = start;
+            }
+            match queue.resumed_at.as_ref().map(|it| it.of(partition)) {
+                Some(cursor) if cursor < start => queue.backlog.push(partition, cursor..start),
+                // The next connection checks for truncation, and reports the gap.
+                Some(cursor) if cursor > start => queue.mailbox.close(&MqttError::unavailable(
+                    format!("partition {partition} ends before offset {cursor}"),
+                )),
+                _ => {}
+            }
+        }
+        self.wake_all();
+    }
+
+    pub(super) fn wake_all(&self) {
+        for queue in self.queues.values() {
+            queue.mailbox.changed.notify_one();
         }
     }
 
@@ -174,7 +218,7 @@ mod tests {
         let id = matcher.register(&Mailbox::new(0), &filters, None, &ends);
         let mut read = [vec![], vec![]];
         let mut drain = |queue: &mut ListenerQueue| -> Result<(), Suspended> {
-            while let Some((partition, range)) = queue.first(None)? {
+            while let Some((partition, range)) = queue.first(None, &[])? {
                 queue.backlog.advance(partition, range.end);
                 read[partition].extend(range);
             }

@@ -15,11 +15,33 @@ pub(crate) struct Page {
     pub(crate) partition: usize,
     pub(crate) offsets: Range<i64>,
     pub(super) messages: Vec<(i64, Message)>,
+    /// The offsets of the records that cannot be decoded, in ascending order.
+    pub(super) undecodable: Vec<i64>,
     /// Whether the range is before the start of the log.
     pub(crate) is_deleted: bool,
 }
 
 impl Page {
+    /// Creates the page of a range before the start of the log.
+    pub(super) fn deleted(partition: usize, offsets: Range<i64>) -> Self {
+        Self {
+            partition,
+            offsets,
+            messages: Vec::new(),
+            undecodable: Vec::new(),
+            is_deleted: true,
+        }
+    }
+
+    /// Returns the offset of the first undecodable record in a range.
+    pub(crate) fn first_undecodable(&self, offsets: &Range<i64>) -> Option<i64> {
+        let index = self.undecodable.partition_point(|it| *it < offsets.start);
+        self.undecodable
+            .get(index)
+            .copied()
+            .filter(|it| *it < offsets.end)
+    }
+
     pub(crate) fn contains(&self, location: Location) -> bool {
         self.partition == location.partition && self.offsets.contains(&location.offset)
     }
@@ -52,7 +74,9 @@ impl PageCache {
     }
 
     pub(super) fn insert(&mut self, page: Arc<Page>, bytes_max: usize) {
-        let bytes = PAGE_BYTES + page.messages.iter().map(|it| it.1.bytes()).sum::<usize>();
+        let bytes = PAGE_BYTES
+            + size_of_val(&*page.undecodable)
+            + page.messages.iter().map(|it| it.1.bytes()).sum::<usize>();
         self.bytes += bytes;
         while self.bytes > bytes_max
             && let Some((key, bytes)) = self.sizes.pop_front()

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use tailwater_client::{
     AcknowledgeType, Committed, ConfigChange, ConfigResource, ErrorCode, Record, ShareConsumer,
-    ShareRecord, Tokio,
+    ShareRecord, Tokio, Topic,
 };
-use tailwater_feed::{QueueMember, describe, matches};
+use tailwater_feed::{QueueMember, describe, matches, report_queue_gap};
 use tailwater_service::{MemoryReservation, lock, reserve_memory};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
@@ -35,6 +35,7 @@ const POLL_RECORDS_MAX: usize = 1000;
 const POLL_BYTES_MAX: usize = 24 << 20;
 /// The time for which polls may fail before the members are disconnected.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(30);
+const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts a shared subscription at the end of its topics, unless a session has it. The caller must keep the claim until it
 /// has stored its own subscription.
@@ -66,6 +67,7 @@ pub(crate) async fn open_share(
         group,
         starts,
         principal: Arc::clone(principal),
+        reported_gaps: Mutex::default(),
     };
     // This comes first, so that the janitor cleans up after a failure.
     store
@@ -203,6 +205,21 @@ impl ShareWorkers {
     }
 }
 
+/// Waits until a topic is deleted or recreated. A poll cannot tell that from a leader with outdated metadata.
+async fn until_deleted(environment: &Environment, topic: &Topic) {
+    loop {
+        sleep(TOPIC_CHECK_INTERVAL).await;
+        let Ok(mut client) = environment.identity.client().await else {
+            continue;
+        };
+        match describe(&mut client, &topic.name).await {
+            Ok(current) if current.id != topic.id => return,
+            Err(error) if error.is_unknown_topic() => return,
+            _ => {}
+        }
+    }
+}
+
 /// The task of one consumer. It ends when no connection is a member or has a lease.
 struct Worker {
     environment: Arc<Environment>,
@@ -259,7 +276,35 @@ impl Worker {
         let mut client = self.environment.connect().await?;
         let topic = describe(&mut client, &self.topic).await?;
         let (share, metrics) = (&self.share, &self.environment.metrics.queues);
-        let mut member = QueueMember::new(client, &share.group, &topic, &share.principal, metrics);
+        if let Some(gap) = report_queue_gap(&mut client, &share.group, &topic, metrics).await {
+            self.tell_members(&gap.into());
+        }
+        let member = QueueMember::new(client, &share.group, &topic, &share.principal, metrics);
+        let environment = Arc::clone(&self.environment);
+        tokio::select! {
+            delivered = self.deliver(member, &topic) => delivered,
+            () = Box::pin(until_deleted(&environment, &topic)) => {
+                Err(MqttError::unavailable(format!("{} has been deleted", topic.name)))
+            }
+        }
+    }
+
+    /// Reports a gap only once: that disconnects the members, so the group may not get past it until they return.
+    fn tell_members(&self, gap: &Arc<str>) {
+        let Some(members) = self.members.upgrade() else {
+            return;
+        };
+        let previous =
+            lock(&self.share.reported_gaps).insert(Arc::clone(&self.topic), Arc::clone(gap));
+        if previous.as_ref() != Some(gap) {
+            for mailbox in &*lock(&members.mailboxes) {
+                *lock(&mailbox.gap) = Some(Arc::clone(gap));
+                mailbox.changed.notify_one();
+            }
+        }
+    }
+
+    async fn deliver(&mut self, mut member: QueueMember, topic: &Topic) -> Result<()> {
         let (mut renewed, mut succeeded, mut skipped) = (Instant::now(), Instant::now(), 0_usize);
         while self.members.strong_count() > 0 || self.held.len() > self.waiting.len() {
             // The more records the filter skips, the more are acquired for each free place.

@@ -13,13 +13,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use tailwater_client::{ConfigEntry, Consumer, ErrorCode, Fetched, OffsetQuery, Record, Tokio};
+use tailwater_client::{
+    ConfigEntry, Consumer, ErrorCode, Fetched, Header, OffsetQuery, Record, Tokio,
+};
 use tailwater_feed::{RETRY_PAUSE, describe, ensure_topic};
 use tailwater_security::random_bytes;
 use tailwater_service::{create_state_topic, lock, now_ms};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use record::DELETION_HEADER;
 pub(crate) use record::{
     InstanceId, Retained, Share, StateKey, session_name, session_record, share_name,
     split_session_name,
@@ -54,6 +57,7 @@ const POLL_BYTES: usize = 4 << 20;
 /// An instance's view of the state topic.
 pub(crate) struct Store {
     pub(crate) id: InstanceId,
+    pub(crate) topic_id: u128,
     appender: Arc<Appender>,
     table: Mutex<StateTable>,
     /// Notified after every change to the table. Has the error that has stopped the instance.
@@ -122,6 +126,7 @@ impl Store {
         let id = InstanceId(u64::from_be_bytes(random_bytes()));
         let store = Arc::new(Self {
             id,
+            topic_id: topic.id.as_u128(),
             appender: Arc::clone(appender),
             table: Mutex::new(StateTable::new(
                 id,
@@ -194,9 +199,9 @@ impl Store {
             }
             self.table().next_offset = fetched.next_offset;
             let taken_over = std::mem::take(&mut self.table().taken_over);
-            for serial in taken_over {
+            for (serial, reason) in taken_over {
                 if let Some(Some(mailbox)) = lock(&self.claims).get(&serial) {
-                    mailbox.close(&MqttError::TakenOver);
+                    mailbox.close(&reason);
                 }
             }
             self.changes.send_modify(|_| {});
@@ -259,6 +264,28 @@ impl Store {
         name: &Arc<str>,
         mailbox: Option<&Arc<Mailbox>>,
     ) -> Result<Arc<Claim>> {
+        self.claim_with(name, mailbox, Vec::new()).await
+    }
+
+    /// Waits for a claim that ends an earlier connection with [`MqttError::SessionDeleted`].
+    pub(crate) async fn claim_for_deletion(
+        self: &Arc<Self>,
+        name: &Arc<str>,
+    ) -> Result<Arc<Claim>> {
+        let header = Header {
+            key: DELETION_HEADER.into(),
+            value: None,
+        };
+        self.claim_with(name, Some(&Mailbox::new(0)), vec![header])
+            .await
+    }
+
+    async fn claim_with(
+        self: &Arc<Self>,
+        name: &Arc<str>,
+        mailbox: Option<&Arc<Mailbox>>,
+        headers: Vec<Header>,
+    ) -> Result<Arc<Claim>> {
         let takes_over = mailbox.is_some();
         let serial = self.next_serial.fetch_add(1, Ordering::Relaxed);
         self.table().is_granted(name, serial, takes_over)?;
@@ -268,7 +295,8 @@ impl Store {
             name: Arc::clone(name),
             serial,
         };
-        self.append(claim.key().with(&takes_over)).await?;
+        let record = claim.key().with(&takes_over);
+        self.append(Record { headers, ..record }).await?;
         let decided = self.wait_for(|table| {
             Some(table.is_granted(name, serial, takes_over)).filter(|it| *it != Ok(false))
         });

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -15,6 +15,8 @@ use crate::message::Message;
 use crate::session::{Location, Offsets, Session};
 
 const VERSION: u8 = 2;
+/// The header of a claim by which an administrator deletes a session. Earlier versions ignore it.
+pub(super) const DELETION_HEADER: &str = "deletion";
 
 /// The random ID of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -71,6 +73,9 @@ pub(crate) struct Share {
     /// Where it begins, by topic ID.
     pub(crate) starts: BTreeMap<u128, Offsets>,
     pub(crate) principal: Arc<str>,
+    /// The last gap that this instance has reported to the members, by topic.
+    #[serde(skip)]
+    pub(crate) reported_gaps: Mutex<BTreeMap<Arc<str>, Arc<str>>>,
 }
 
 /// Returns the name under which a session is stored and claimed. Each user has its own client IDs, which have no NUL.

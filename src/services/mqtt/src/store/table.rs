@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tailwater_client::Record;
 
-use super::record::{InstanceId, Retained, Share, StateKey, decode, share_name};
+use super::record::{DELETION_HEADER, InstanceId, Retained, Share, StateKey, decode, share_name};
 use crate::error::{MqttError, Result};
 use crate::session::Session;
 
@@ -34,6 +34,7 @@ pub(crate) type TopicKey = (Arc<str>, u128);
 struct QueuedClaim {
     id: (InstanceId, u64),
     takes_over: bool,
+    is_deletion: bool,
 }
 
 struct StoredSession {
@@ -91,8 +92,8 @@ pub(crate) struct StateTable {
     bytes_max: usize,
     /// The offset up to which the topic is applied.
     pub(crate) next_offset: i64,
-    /// The serial numbers of own claims whose user has connected again.
-    pub(super) taken_over: Vec<u64>,
+    /// The serial numbers of own claims whose connections must end, with the reason.
+    pub(super) taken_over: Vec<(u64, MqttError)>,
     entries: HashMap<Arc<str>, Entry>,
     /// The unclaimed entries, by the time at which they need work.
     due: BTreeSet<(u64, Arc<str>)>,
@@ -137,6 +138,7 @@ impl StateTable {
                     QueuedClaim {
                         id: (instance, serial),
                         takes_over,
+                        is_deletion: record.headers.iter().any(|it| it.key == DELETION_HEADER),
                     },
                     now_ms,
                 ),
@@ -201,7 +203,11 @@ impl StateTable {
             .take(WAITING_MAX)
         {
             if earlier.id.0 == self.own_id && claim.takes_over {
-                self.taken_over.push(earlier.id.1);
+                let reason = match claim.is_deletion {
+                    true => MqttError::SessionDeleted,
+                    false => MqttError::TakenOver,
+                };
+                self.taken_over.push((earlier.id.1, reason));
             }
         }
         self.update(name, now_ms, |it| it.claims.push(claim));
@@ -475,7 +481,7 @@ mod tests {
         assert_eq!(table.is_granted("c", 1, true), Ok(true));
         assert!(table.taken_over.is_empty());
         table.apply(claim(OTHER, 3).with(&true), 0).unwrap();
-        assert_eq!(table.taken_over, [1]);
+        assert_eq!(table.taken_over, [(1, MqttError::TakenOver)]);
         for serial in 4..=WAITING_MAX as u64 {
             assert_eq!(table.is_granted("c", 2, true), Ok(false));
             table.apply(claim(OTHER, serial).with(&true), 0).unwrap();

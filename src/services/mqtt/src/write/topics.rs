@@ -68,7 +68,7 @@ impl Topics {
     }
 
     /// Returns metadata that is at most `age_max` old, and creates the topic if it is missing. Callers share requests.
-    pub(super) async fn get(&self, name: &Arc<str>, age_max: Duration) -> Result<Arc<Topic>> {
+    pub(crate) async fn get(&self, name: &Arc<str>, age_max: Duration) -> Result<Arc<Topic>> {
         let called = Instant::now();
         let lookup = Arc::clone(lock(&self.lookups).entry(Arc::clone(name)).or_default());
         if let Some(cached) = lookup.cached(called, age_max) {
