@@ -1,4 +1,4 @@
-"""MQTT writes while partitions are unavailable or deleted, fencing, and the deletion of retained messages."""
+"""MQTT while partitions are unavailable or deleted, fencing, and the deletion of retained messages."""
 import contextlib
 import select
 from collections import Counter
@@ -6,8 +6,9 @@ from collections import Counter
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from system.gateways.mqtt_client import will
+from system.gateways.mqtt_client import PUBLISH, will
 from system.gateways.mqtt_gateway import PERSISTENT, QUOTA, UNSPECIFIED, Gateway, closing_reason, payloads_before
+from system.gateways.redis_support import RedisGateway
 from system.harness.deployment import unique
 
 STATE = "_tailwater_mqtt"
@@ -194,6 +195,47 @@ def test_unavailable_partition_affects_only_its_publishers(cluster, outage):
     counts = written()
     # The unacknowledged QoS 1 message is not checked: a paused node finds it in its socket.
     assert [counts[it] for it in [b"before", b"once", b"stuck 2", b"late"]] == [1, 1, 0, 520]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_reading", [False, True], ids=["idle", "reading"])
+def test_session_resumes_while_a_partition_has_no_leader(cluster, is_reading):
+    cluster.start().create_topic("messages", 3, 1)
+    cluster.create_topic("other", 1, 3)
+    routes = "--services-routes=other=other,#=messages"
+    first, second = (Gateway(cluster, routes).start() for _ in range(2))
+    names = name_in_each_partition(cluster, publisher := first.connect())
+    victim = cluster.others(cluster.leader(STATE, 0))[0]
+    index = [cluster.leader("messages", it) for it in range(3)].index(victim)
+    unavailable, healthy = names[index], names[index - 1]
+    client = first.subscriber("name/#", **PERSISTENT)
+    publisher.publish(unavailable, b"unacknowledged", 1)
+    client.expect(PUBLISH)
+    client.disconnect()
+    publisher.publish(unavailable, b"postponed", 1)
+    publisher.publish(healthy, b"queued", 1)
+    if is_reading:
+        second.subscriber("name/none")
+    with killed(victim):
+        cluster.wait("there is no leader", lambda: all(it.partitions("messages")["messages", index]["leader_id"] == -1 for it in cluster.running()))
+        client, new = second.resume(client), second.connect()
+        assert client.message().payload == b"queued"
+        granted = 1 if is_reading else UNSPECIFIED
+        assert client.subscribe("name/#", "name/new", qos=1) == [1, granted]
+        assert new.subscribe(unavailable, "other", qos=1) == [granted, 1]
+        # These are enough matches to suspend the listener.
+        for number in range(40):
+            new.publish(healthy, b"%d" % number, 1)
+            assert client.message().payload == b"%d" % number
+        if not is_reading:
+            assert new.subscribe("$share/group/name/#", qos=1) == [UNSPECIFIED]
+            with RedisGateway(cluster, routes).start().raw() as redis:
+                assert f"messages-{index} has no leader" in redis.call("SUBSCRIBE name")
+                assert redis.call("SUBSCRIBE other") == "*3 subscribe other :1"
+    assert [client.message().payload for _ in range(2)] == [b"unacknowledged", b"postponed"]
+    assert new.subscribe(unavailable, qos=1) == [1]
+    second.connect().publish(unavailable, b"after", 1)
+    assert [it.message().payload for it in (client, new)] == [b"after"] * 2
 
 
 @pytest.mark.slow
