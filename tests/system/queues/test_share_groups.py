@@ -226,6 +226,7 @@ def test_compacted_and_deleted_records_are_skipped(broker):
     broker.wait("the topic is compacted", is_compacted)
     broker.delete_records(topic, 1)
     assert take(broker, topic, 2) == ["b", "4999"]
+    broker.nodes[1].wait_for_log("deleted before the share group")
     assert status(broker, topic)["start_offset"] >= 5002
 
 

@@ -94,10 +94,8 @@ pub(super) async fn acquire(
     if mutant::is(Mutant::ShareLockIgnored) {
         share.change(broker, |window, rules| window.release(rules, |_, _| true));
     }
-    let (settings, log_start) = (share.settings(broker), share.log.log_start());
-    if share.window.borrow().start() < log_start {
-        share.change(broker, |window, _| window.skip(0..log_start));
-    }
+    let settings = share.settings(broker);
+    share.skip_deleted(broker, &settings.rules);
     let Some(from) = share.window.borrow().next_available(&settings.rules) else {
         return Ok(result);
     };

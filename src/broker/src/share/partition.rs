@@ -38,6 +38,8 @@ use crate::{Broker, BrokerError};
 pub(super) const COMMIT_WAIT_MAX: Duration = Duration::from_secs(15);
 /// The time from the start of a successful write during which no later leader accepts a record.
 const LEASE: Duration = Duration::from_secs(1);
+/// The least time between two warnings about deleted records.
+const GAP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// What a new leader adds to [`LEASE`], because the nodes' clocks may run at different rates.
 const LEASE_MARGIN: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -62,6 +64,7 @@ pub(super) struct SharePartition {
     failure: RefCell<Option<ShareError>>,
     stored_version: Cell<u64>,
     lease_end: Cell<Instant>,
+    next_gap_warning: Cell<Instant>,
     holders: RefCell<BTreeMap<HolderId, Holder>>,
     is_closed: Cell<bool>,
     pub(super) is_writing_dead_letters: Cell<bool>,
@@ -106,6 +109,7 @@ impl SharePartition {
             failure: RefCell::default(),
             stored_version: Cell::new(0),
             lease_end: Cell::new(now()),
+            next_gap_warning: Cell::new(now()),
             holders: RefCell::default(),
             is_closed: Cell::new(false),
             is_writing_dead_letters: Cell::new(false),
@@ -123,6 +127,32 @@ impl SharePartition {
             .inspect(|old| old.close());
         spawn("share partition", share.clone().run(broker.clone())).detach();
         Ok(share)
+    }
+
+    /// Finishes the offsets below the log start, and warns if one of them awaited delivery.
+    pub(super) fn skip_deleted(&self, broker: &BrokerShard, rules: &DeliveryRules) {
+        let log_start = self.log.log_start();
+        if self.window.borrow().start() >= log_start {
+            return;
+        }
+        let unlimited = DeliveryRules {
+            locks_max: i64::MAX,
+            ..*rules
+        };
+        let next = self.window.borrow().next_available(&unlimited);
+        if let Some(first_offset) = next.filter(|it| *it < log_start)
+            && now() >= self.next_gap_warning.get()
+        {
+            self.next_gap_warning.set(now() + GAP_WARNING_INTERVAL);
+            tracing::warn!(
+                group = &*self.key.0,
+                partition = self.log.name(),
+                first_offset,
+                log_start,
+                "records were deleted before the share group had consumed them"
+            );
+        }
+        self.change(broker, |window, _| window.skip(0..log_start));
     }
 
     pub(super) fn is_closed(&self) -> bool {
