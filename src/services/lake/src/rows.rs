@@ -7,7 +7,7 @@ use arrow::array::{Array as _, RecordBatch};
 use arrow::datatypes::{Schema, SchemaRef};
 use tailwater_analytics_api::{SchemaMode, SinkMode, SinkSpec};
 use tailwater_jobs::{JobError, Rejection};
-use tailwater_source::{Record, RecordChunk, RegistryClient};
+use tailwater_source::{Offsets, Record, RecordChunk, RegistryClient};
 use tailwater_table::{
     AppendError, BatchBuilder, KEY, OVERFLOW, SinkRules, TOMBSTONE, TableSchema, TopicTypes,
 };
@@ -25,6 +25,8 @@ pub(crate) struct RowOptions {
     pub registry: Option<RegistryClient>,
     pub rules: Arc<SinkRules>,
     pub stops_at_rejection: bool,
+    /// The topic's end when the sink started. Before it, the table may have columns that only later records have.
+    pub sampled_ends: Offsets,
     pub partitioning: Vec<PartitionField>,
     /// Whether files leave out the columns that they are partitioned by, as in Hive-style layouts.
     omits_partition_columns: bool,
@@ -292,6 +294,7 @@ impl RowOptions {
             registry: None,
             rules: Arc::new(rules),
             stops_at_rejection: false,
+            sampled_ends: Offsets::new(),
             partitioning,
             omits_partition_columns: spec.iceberg.is_none(),
         })

@@ -190,6 +190,7 @@ impl JobType for Sinks {
             }
         };
         rows.registry.clone_from(&context.registry);
+        rows.sampled_ends = context.topic.end_offsets();
         rows.stops_at_rejection = context.stops_at_rejection();
         Arc::make_mut(&mut rows.rules).has_topic = context.is_one_of_several;
         let mut decoder = RowDecoder::new(rows, sample);

@@ -172,6 +172,17 @@ impl JobWriter for SinkWriter {
             if let Some(warning) = Box::pin(merge::commit(merger, output, offsets)).await? {
                 lock(&self.decoder).warning = Some(warning);
             }
+            if let Some(table) = output.committer.schema() {
+                let offsets = offsets.clone();
+                let dropped =
+                    with_locked(merger, move |it| it.check_columns(&table, &offsets)).await?;
+                let warning = &mut lock(&self.decoder).warning;
+                *warning = warning
+                    .take()
+                    .into_iter()
+                    .chain(dropped)
+                    .reduce(|first, second| format!("{first}; {second}"));
+            }
         } else if has_table && output.committer.must_overwrite() {
             output.flush().await?;
             let (_, files) = output.committer.files().await?;

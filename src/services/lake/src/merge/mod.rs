@@ -1,5 +1,6 @@
 //! Merging by key, with copy-on-write: a commit replaces each file that has a changed key.
 
+mod dropped;
 mod pending;
 mod rewrite;
 
@@ -40,6 +41,8 @@ pub(crate) struct Merger {
     changes: Vec<Result<(Origin, Change), String>>,
     /// The rows of the chunk's upserts, by their index among the upserts.
     rows: BTreeMap<usize, RowPosition>,
+    /// The newest upsert that has not been compared with the table's columns.
+    newest: Option<(Origin, Record)>,
 }
 
 impl Merger {
@@ -55,6 +58,7 @@ impl Merger {
             partitions: 1,
             changes: Vec::new(),
             rows: BTreeMap::new(),
+            newest: None,
         }
     }
 
@@ -82,6 +86,10 @@ impl Merger {
 
     /// Returns the records that need a row, each with the text of its key.
     pub(crate) fn classify(&mut self, chunk: &RecordChunk) -> Result<RecordChunk> {
+        let origin_of = |record: &Record| Origin {
+            partition: chunk.partition.into(),
+            timestamp_ms: record.timestamp,
+        };
         let mut records = Vec::new();
         for (index, record) in chunk.records.iter().enumerate() {
             let mut change = match self.decoder.decode(record) {
@@ -104,17 +112,38 @@ impl Merger {
                     ..record.clone()
                 });
             }
-            let origin = Origin {
-                partition: chunk.partition.into(),
-                timestamp_ms: record.timestamp,
-            };
+            let origin = origin_of(record);
             let stops = change.is_err() && self.options.stops_at_rejection;
             self.changes.push(change.map(|change| (origin, change)));
             if stops {
                 break;
             }
         }
+        if let Some(last) = records.last() {
+            let origin = origin_of(last);
+            if self
+                .newest
+                .as_ref()
+                .is_none_or(|it| !it.0.supersedes(origin))
+            {
+                self.newest = Some((origin, last.clone()));
+            }
+        }
         Ok(RecordChunk { records, ..*chunk })
+    }
+
+    /// Returns a warning if the source has dropped columns of `table`, which has the records before `offsets`. Blocks.
+    pub(crate) fn check_columns(
+        &mut self,
+        table: &Schema,
+        offsets: &Offsets,
+    ) -> Result<Option<String>> {
+        let mut ends = self.options.sampled_ends.iter();
+        let is_past_sample = ends.all(|(partition, end)| offsets.get(partition) >= Some(end));
+        match self.newest.take_if(|_| is_past_sample) {
+            Some((_, upsert)) => dropped::warning(&self.options, table, upsert),
+            None => Ok(None),
+        }
     }
 
     /// Keeps rows. `indices` has each one's position in the result of [`Self::classify`].
