@@ -80,10 +80,10 @@ class Database:
     def warnings(self):
         return "\n".join(self.wait(bool)["source"]["warnings"])
 
-    def follow_advice(self, says):
-        """Runs the command that the failed job's status names."""
+    def follow_advice(self, says, choice=0):
+        """Runs a command that the failed job's status names."""
         self.wait_for_failure(says)
-        self.cli.run(*re.search("`tailwater (.*?)`", self.wait(bool)["error"])[1].split())
+        self.cli.run(*re.findall("`tailwater (.*?)`", self.wait(bool)["error"])[choice].split())
 
     def check_ddl_repeats_rows_only_on_request(self):
         """Alters the captured table `t`, which has one row and the column `v`."""
@@ -95,12 +95,12 @@ class Database:
         self.sql("ALTER TABLE t RENAME COLUMN w TO x")
         self.wait_for_failure("--auto-snapshot")
         self.command("resume")
-        self.follow_advice("--auto-snapshot")
+        self.follow_advice("cdc snapshot", choice=1)
         assert operations() == "rctrr" and "may differ" not in self.warnings()
         self.sql("ALTER TABLE t RENAME COLUMN x TO y; DELETE FROM t WHERE id = 2")
-        self.wait_for_failure("--auto-snapshot")
-        self.command("alter", "--auto-snapshot")
+        self.follow_advice("--auto-snapshot")
         assert operations() == "rctrrdr" and self.changes("t")[-1][1] == {"id": 1, "y": 7}
+        assert "read again" not in self.command("status")
 
     def check_added_columns_reach_the_lake(self, lake, *definitions):
         """Adds columns with these definitions and common ones, and changes no row."""

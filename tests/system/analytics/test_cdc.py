@@ -25,7 +25,7 @@ def test_follows_rows_columns_and_new_tables(broker, service, database):
     assert database.changes("t") == [("r", {"id": 1, "a": "x"}), ("u", {"id": 1, "a": "y", "b": None}), ("d", {"id": 1, "b": 0}), ("c", {"id": 2, "b": 5}), ("t", None)]
     database.sql('CREATE TABLE high PARTITION OF "P q" DEFAULT; UPDATE "P q" SET id = 10; TRUNCATE low')
     assert database.changes("P_q") == [("r", {"id": 1}), ("d", {"id": 1}), ("c", {"id": 10}), ("t", None), ("r", {"id": 10})]
-    assert "a partition was truncated" in database.wait(bool)["warning"]
+    assert "read again" not in database.command("status")
     assert b"Retained log" in request("GET", f"{service.console}/cdc?name={database.name}").body
     database.command("delete")
     assert database.sql("SELECT slot_name FROM pg_replication_slots WHERE database = current_database()") == []

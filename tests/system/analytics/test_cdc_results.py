@@ -95,8 +95,51 @@ def test_ddl_repeats_rows_only_on_request(database):
 def test_added_columns_reach_the_lake(database, lake):
     database.check_added_columns_reach_the_lake(lake, "int GENERATED ALWAYS AS IDENTITY", "text DEFAULT md5(random()::text)")
     database.sql("ALTER TABLE t ADD late serial")
-    database.follow_advice("may have been rewritten")
     assert database.changes("t")[-1][1]["late"] == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("encoding", ["json", "avro"])
+def test_rewrites_and_wider_types_reach_the_lake(database, lake, encoding):
+    database.sql(PLAIN.format("t") + "; ALTER TABLE t ADD price numeric(10,2) DEFAULT 1.5")
+    database.capture("public.t", "--encoding", encoding)
+    tables, total = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge"), 1
+    for statement, records in [
+        ("VACUUM FULL t", 1), ("VACUUM FULL t", 0),
+        ("ALTER TABLE t ADD a int DEFAULT 1", 1), ("CLUSTER t USING t_pkey", 1),
+        ("ALTER TABLE t ALTER price TYPE numeric(12,2); UPDATE t SET price = 1234567890.12", 1),
+        ("ALTER TABLE t ALTER price TYPE numeric(14,2) USING price * 100, ALTER v TYPE bigint", 1),
+        ("ALTER TABLE t ALTER id TYPE bigint USING id + 5e12", 2),
+    ]:
+        database.sql(statement)
+        assert len(database.messages("t")) == (total := total + records), statement
+        for table in lake.caught_up(tables):
+            assert table.select("id", "v", "price") == database.sql("SELECT id, v, price FROM t")
+    database.sql("ALTER TABLE t ALTER price TYPE numeric(16,1)")
+    database.wait_for_failure("has a new type")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("encoding", ["json", "avro"])
+def test_sink_names_a_dropped_column(service, database, lake, encoding):
+    def warnings():
+        database.command("status", "--wait")
+        return [service.wait_until_caught_up("sinks", it.name)["status"]["warning"] for it in tables]
+
+    database.sql(PLAIN.format("t") + ', (2, 2); ALTER TABLE t ADD "Note" text, ADD _offset int')
+    database.capture("public.t", "--encoding", encoding)
+    tables = lake.create(database.topic("t"), lake.mutable_formats(), mode="merge", partition_by="day")
+    assert warnings() == [None, None]
+    database.sql("ALTER TABLE t DROP v; UPDATE t SET _offset = 1 WHERE id = 2")
+    assert all("no longer maintained: v." in it for it in warnings())
+    service.restart()
+    assert all("no longer maintained: v." in it for it in warnings())
+    assert all(it.select("id", "v") == [(1, 1), (2, None)] for it in tables)
+    database.command("snapshot", "--all")
+    database.command("status", "--wait")
+    assert all(it.select("id", "v") == [(1, None), (2, None)] for it in lake.caught_up(tables))
+    tables = lake.create(database.topic("t"), [Delta(lake)], mode="merge", exclude=["v"])
+    assert warnings() == [None] and "v" not in tables[0].read().column_names
 
 
 @pytest.mark.slow
@@ -113,6 +156,7 @@ def test_stream_continues_while_a_refill_waits_for_another_transaction(database)
         other.execute("SELECT pg_current_xact_id()")
         database.sql("ALTER TABLE t ADD w int DEFAULT 7")
         database.wait(lambda status: status["source"]["snapshot"])
+        assert "read again" in database.warnings()
         for count in (2, 3):
             database.sql(f"INSERT INTO t VALUES ({count})")
             database.wait(lambda status: status["records_written"] == count)
@@ -180,7 +224,7 @@ def test_lake_columns_follow_wider_types_or_the_sink_fails(service, database, la
 
     database.sql("CREATE TABLE t (id int PRIMARY KEY, n int, price numeric(4,1))")
     # With this policy, the old rows are not read again.
-    database.capture("public.t", "--on-error", "skip")
+    database.capture("public.t", "--on-error", "skip", "--auto-snapshot=false")
     iceberg, delta, narrow = tables = [Iceberg(lake), Delta(lake), Delta(lake)]
     DeltaTable.create(narrow.location, pyarrow.schema({"id": pyarrow.int32(), "n": pyarrow.int32()}))
     lake.create(database.topic("t"), tables, mode="merge")

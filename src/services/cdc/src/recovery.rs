@@ -72,6 +72,11 @@ impl Divergence {
         }
     }
 
+    /// Returns the explanation of the snapshot that it causes.
+    pub(crate) fn snapshot_notice(&self, table: &str) -> String {
+        format!("in {table}, {}, so the table is read again", self.cause)
+    }
+
     /// Returns whether the response to this one is also enough for `other`.
     pub(crate) fn covers(&self, other: &Self) -> bool {
         (self.removes_keys || !other.removes_keys) && (!self.is_routine || other.is_routine)
@@ -112,9 +117,10 @@ pub(crate) fn check_divergences<'a>(
     };
     let names = Vec::from_iter(found.iter().map(|it| it.0)).join(" ");
     Err(JobError::Fatal(format!(
-        "in {table}, {}, and the log does not have the resulting rows; to start again from the current rows, run `tailwater cdc snapshot {} {names}`. \
-         Or set --auto-snapshot to repeat the rows after all logged changes, or --on-error skip to accept the difference",
-        first.cause, spec.name
+        "in {table}, {}, and the log does not have the resulting rows; to repeat the rows after all logged changes, run `tailwater cdc alter {job} --auto-snapshot`. \
+         Or start again from the current rows with `tailwater cdc snapshot {job} {names}`, or set --on-error skip to accept the difference",
+        first.cause,
+        job = spec.name
     )))
 }
 

@@ -212,16 +212,7 @@ impl Capture {
             CdcSpec::topic(&self.spec.name, &known.name),
             known.needs_truncate(),
         );
-        let cause = known
-            .unlogged_change
-            .as_ref()
-            .filter(|_| known.stage != Stage::Pending);
-        let cause = cause.map(|it| {
-            format!(
-                "in {}, {}, so the table is read again",
-                known.name, it.cause
-            )
-        });
+        let cause = known.snapshot_notice(&self.spec);
         // Otherwise all changes are still written, also if the snapshot is interrupted.
         let is_partial =
             truncates || known.stage == Stage::Pending || self.tables[&oid].key.is_empty();
@@ -237,7 +228,6 @@ impl Capture {
                 }
             }
         }
-        self.writers.warning = self.writers.warning.take().or(cause);
         if is_partial {
             self.known(oid).stage = Stage::Partial;
         }

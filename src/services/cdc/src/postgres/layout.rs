@@ -9,6 +9,9 @@ use crate::recovery::Divergence;
 
 const TEXT_OID: u32 = 25;
 const VARCHAR_OID: u32 = 1043;
+const NUMERIC_OID: u32 = 1700;
+/// `smallint`, `integer` and `bigint`.
+const INTEGER_OIDS: [u32; 3] = [21, 23, 20];
 
 /// A possible change of rows. If it has a transaction ID, it is none provided that the log has a TRUNCATE in that transaction.
 pub(super) type Finding = (Divergence, Option<u32>);
@@ -45,6 +48,20 @@ struct ColumnVersion {
     labels: BTreeSet<i32>,
     /// The sum of the hashes of the composite types' attributes there. `None` in the state of an earlier version.
     attributes: Option<i64>,
+}
+
+impl ColumnVersion {
+    /// Returns whether `new` is a larger integer, or a `numeric` with more digits and the same scale.
+    fn widens_to(&self, new: &Self) -> bool {
+        if (self.type_oid, new.type_oid) == (NUMERIC_OID, NUMERIC_OID) {
+            // The upper half has the precision, and the lower half the scale.
+            let modifiers = self.type_modifier.zip(new.type_modifier);
+            return modifiers
+                .is_some_and(|(old, new)| (0..new).contains(&old) && old & 0xffff == new & 0xffff);
+        }
+        let rank = |column: &Self| INTEGER_OIDS.iter().position(|it| *it == column.type_oid);
+        rank(self).is_some() && rank(self) < rank(new)
+    }
 }
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -145,9 +162,13 @@ impl Layout {
             (old.type_oid, old.type_modifier) != (column.type_oid, column.type_modifier)
                 && (old.type_oid, column.type_oid) != (VARCHAR_OID, TEXT_OID)
         };
+        let (is_key, is_rewritten) = (key.contains(&column.name), self.file != new.file);
         let mut transaction = None;
         let (change, is_routine) = match old {
             Some(old) if old.name != column.name => ("has a new name", false),
+            Some(old) if old.widens_to(column) && !is_rewritten && !is_key => return None,
+            // A rewrite may have had a USING clause, and a record's key includes its type.
+            Some(old) if old.widens_to(column) => ("has a wider type", true),
             Some(old) if is_retyped(old) => ("has a new type", false),
             Some(old) if !old.labels.is_subset(&column.labels) => {
                 ("has a renamed enum label", false)
@@ -158,10 +179,13 @@ impl Layout {
             None if self.generated.contains(&number) => ("is no longer generated", true),
             None if column.is_filled => ("was added with a default", true),
             None if self.has_column(&column.name) => ("was dropped and added again", true),
-            // VACUUM FULL, CLUSTER and TRUNCATE alter no column.
-            _ if self.file != new.file && old.is_none_or(|it| it.xmin != column.xmin) => {
+            // VACUUM FULL and CLUSTER alter only the filled columns, as every rewrite does. That looks the same as USING.
+            _ if is_rewritten && old.is_none_or(|it| it.xmin != column.xmin) => {
                 transaction = (old.is_some() && new.xmin != column.xmin).then_some(new.xmin);
-                ("may have been rewritten", old.is_none())
+                (
+                    "may have been rewritten",
+                    old.is_none_or(|it| it.is_filled && !is_key),
+                )
             }
             // One may have been written under the name that another has now.
             Some(old) if column.labels.len() > old.labels.len() + 1 => {
@@ -171,8 +195,8 @@ impl Layout {
         };
         let divergence = Divergence {
             cause: format!("column {} {change}", column.name),
-            removes_keys: key.contains(&column.name),
-            is_routine: is_routine && (old.is_some() || !key.contains(&column.name)),
+            removes_keys: is_key,
+            is_routine: is_routine && (old.is_some() || !is_key),
         };
         Some((divergence, transaction))
     }

@@ -130,6 +130,13 @@ impl TableState {
             .filter(|_| self.stage == Stage::Streaming)
     }
 
+    /// Returns why it is read again, until that snapshot is complete.
+    pub(super) fn snapshot_notice(&self, spec: &JobSpec) -> Option<String> {
+        let change = self.unlogged_change.as_ref()?;
+        (self.stage != Stage::Pending && change.response(spec) == Response::ReadAgain)
+            .then(|| change.snapshot_notice(&self.name))
+    }
+
     /// Returns whether the response to an earlier change is also enough for this one.
     pub(super) fn covers(&self, change: &Divergence) -> bool {
         self.unlogged_change
@@ -191,14 +198,16 @@ impl State {
         )
     }
 
-    /// Returns a warning for each table that differs from its topic until a snapshot is requested.
+    /// Returns a warning for each table that differs from its topic.
     pub(super) fn warnings(&self, spec: &JobSpec) -> impl Iterator<Item = String> {
         self.tables.values().filter_map(move |table| {
             let open = table
                 .open_divergence()
                 .filter(|it| it.response(spec) != Response::ReadAgain);
-            let cause = table.divergence.as_ref().or(open.map(|it| &it.cause))?;
-            Some(divergence_warning(spec, &table.name, cause))
+            let cause = table.divergence.as_ref().or(open.map(|it| &it.cause));
+            cause
+                .map(|it| divergence_warning(spec, &table.name, it))
+                .or_else(|| table.snapshot_notice(spec))
         })
     }
 }
