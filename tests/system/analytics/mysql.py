@@ -52,7 +52,7 @@ class MySql(contextlib.AbstractContextManager):
     @classmethod
     def ready(cls, flavor, **settings):
         server = cls(flavor, binlog_format="ROW", binlog_row_metadata="FULL", **settings)
-        server.sql("SET sql_log_bin = 0; GRANT SELECT, RELOAD, PROCESS, REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
+        server.sql("SET sql_log_bin = 0; GRANT SELECT, LOCK TABLES, RELOAD, PROCESS, REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
         return server
 
     def __exit__(self, *_):

@@ -153,6 +153,8 @@ def test_creation_prints_the_statements_that_fix_the_server(service, cli, cleanu
         cli.run(*create, "--ignore-cascades")
         database.sql("INSERT INTO u VALUES (1); INSERT INTO t VALUES (1)")
         assert summary(database) == "c1"
+        database.sql("ALTER TABLE t ADD n int DEFAULT 7")
+        assert summary(database) == "c1 r1"
         database.command("pause")
         wait_until("the log is not being read", lambda: "Binlog Dump" not in str(database.sql("SHOW PROCESSLIST")))
         database.sql(f"RESET {'BINARY LOGS AND GTIDS' if flavor == 'mysql' else 'MASTER'}; CREATE TABLE padding SELECT REPEAT('x', 100000) s")
@@ -278,17 +280,93 @@ def test_interrupted_refill_starts_again(database):
 
 
 @pytest.mark.slow
-def test_notices_unlogged_columns_and_writes(database):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE TABLE logged LIKE t")
-    database.capture("t,logged")
-    database.sql("SET sql_log_bin = 0; ALTER TABLE t ADD n int DEFAULT 7; SET sql_log_bin = 1; INSERT INTO t VALUES (2, 2)")
+def test_notices_unlogged_columns_among_logged_statements(database):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)")
+    database.capture("t")
+    database.sql("SET sql_log_bin = 0; ALTER TABLE t ADD n int DEFAULT 7; SET sql_log_bin = 1; ANALYZE TABLE t; ALTER TABLE t ADD INDEX (n), ADD m int AFTER n; INSERT INTO t (id) VALUES (2)")
     assert summary(database) == "r1 c2 r1 r2"
-    wait_until("the job warns", lambda: database.sql("SET sql_log_bin = 0; UPDATE t SET n = n + 1") or "sql_log_bin" in database.warnings(), 120)
+    database.sql("ALTER TABLE t ADD (a int, B int), DROP m; INSERT INTO t (id) VALUES (3)")
+    assert summary(database) == "r1 c2 r1 r2 c3"
+
+
+@pytest.mark.slow
+def test_warns_of_unlogged_writes_but_not_of_ignored_duplicates(service, cli, cleanup):
+    def has_warned():
+        for it in both:
+            it.sql("INSERT IGNORE INTO quiet VALUES (2, 1); INSERT INTO quiet VALUES (2, 1) ON DUPLICATE KEY UPDATE n = n")
+        mariadb.sql("SET sql_log_bin = 0; UPDATE t SET n = n + 1")
+        return "sql_log_bin" in mariadb.warnings()
+
+    mysql, mariadb = both = [MySqlDatabase(cleanup.enter_context(MySql.ready(it)), service, cli, cleanup) for it in ("mysql", "mariadb")]
+    for it in both:
+        it.sql("CREATE TABLE t (id int PRIMARY KEY, n int UNIQUE); CREATE TABLE quiet LIKE t; INSERT INTO t VALUES (1, 1); INSERT INTO quiet VALUES (1, 1)")
+        it.capture("t,quiet")
+    wait_until("the job warns", has_warned, 120)
+    assert "quiet" not in mysql.warnings() + mariadb.warnings()
+    mariadb.command("pause")
+    mariadb.sql("INSERT INTO quiet VALUES (3, 3)")
+    mariadb.command("snapshot", mariadb.names("t"))
+    mariadb.command("resume")
+    assert summary(mariadb) == "r1 t r1" and "sql_log_bin" not in mariadb.warnings()
+
+
+@pytest.mark.slow
+def test_snapshots_stall_nothing_behind_a_long_query(database):
+    def session(query):
+        return wait_until("the query runs", lambda: database.sql(f"SELECT id FROM information_schema.PROCESSLIST WHERE info = \"{query}\" AND state LIKE 'User %'"))[0][0]
+
+    database.sql("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE other SELECT 1 n")
+    # After this, MariaDB needs a lock too.
+    database.sql("XA START 'x'; INSERT INTO t VALUES (1); XA END 'x'; XA PREPARE 'x'; XA COMMIT 'x'")
+    with ThreadPoolExecutor() as pool:
+        pool.submit(database.sql, query := "SELECT SLEEP(600) FROM other")
+        reader = session(query)
+        try:
+            database.capture("t")
+            database.sql("ALTER TABLE t ADD n int DEFAULT 7")
+            assert summary(database) == "r1 r1"
+            database.sql("SET lock_wait_timeout = 1; INSERT INTO other VALUES (2)")
+        finally:
+            database.sql(f"KILL {reader}")
+
+
+@pytest.mark.slow
+def test_automatic_snapshot_waits_for_uncommitted_writes(server, database):
+    if server.flavor == "mariadb":
+        pytest.skip("it takes no table locks")
+    database.sql("CREATE TABLE t (id int PRIMARY KEY)")
+    database.capture("t")
     database.command("pause")
-    database.sql("INSERT INTO logged VALUES (1)")
-    database.command("snapshot", database.names("t"))
+    database.sql("ALTER TABLE t ADD n int DEFAULT 7")
+    prepare(database, "open", "INSERT INTO t VALUES (1, 1)")
     database.command("resume")
-    assert summary(database).endswith("t r1 r2") and "sql_log_bin" not in database.warnings()
+    wait_until("the job warns", lambda: "uncommitted writes" in database.warnings())
+    database.sql("INSERT INTO t VALUES (2, 2); XA COMMIT 'open'")
+    assert summary(database) == "c2 c1 r1 r2"
+
+
+@pytest.mark.slow
+def test_only_lossless_migrations_continue(database, lake):
+    database.sql("CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY, price decimal(10,2), at datetime(3)); INSERT INTO t VALUES (1, 1.25, NOW()); UPDATE t SET id = 0")
+    database.capture("t")
+    tables = lake.caught_up(lake.create(database.topic("t"), lake.mutable_formats(), mode="merge"))
+    for clause in "id bigint AUTO_INCREMENT", "price decimal(12,2)", "at datetime(3) DEFAULT NOW(3) COMMENT 'x'":
+        database.sql(f"ALTER TABLE t MODIFY {clause}")
+    database.sql("INSERT INTO t (id, price) VALUES (5000000000, 1234567890.12)")
+    assert summary(database) == "r0 c5000000000"
+    for table in lake.caught_up(tables):
+        assert table.select("id", "price") == database.sql("SELECT id, price FROM t ORDER BY id")
+    for clause in "price decimal(12,1)", "at datetime", "id bigint; ALTER TABLE t MODIFY id bigint AUTO_INCREMENT":
+        database.sql(f"ALTER TABLE t MODIFY {clause}")
+        database.wait_for_failure(f"values of column {clause.split()[0]}")
+        database.command("snapshot", "--all")
+        database.command("status", "--wait")
+
+
+@pytest.mark.slow
+def test_creation_explains_why_replicated_changes_must_be_logged(service, cli, cleanup):
+    database = MySqlDatabase(cleanup.enter_context(MySql.ready("mariadb", loose_log_slave_updates=0)), service, cli, cleanup)
+    database.post(database.names("t")).rejected(40002, "becomes a replica")
 
 
 @pytest.mark.slow

@@ -77,7 +77,7 @@ impl Capture {
 
     /// Starts a snapshot of the tables that need one, unless one is in progress.
     fn request_snapshot(&mut self) -> Result<()> {
-        let unread = self.tables.unread();
+        let mut unread = self.tables.unread();
         if self.snapshot.is_none()
             && !unread.is_empty()
             && self
@@ -86,15 +86,26 @@ impl Capture {
                 .is_none_or(|it| Instant::now() >= it.0)
         {
             self.postponed = None;
-            let snapshot =
-                match Snapshot::open(&self.endpoint, &unread, self.tables.allows_cascades) {
-                    // The stream continues meanwhile.
-                    Err(JobError::Unavailable(reason)) if !self.position.server.is_empty() => {
-                        self.postponed = Some((Instant::now() + SNAPSHOT_RETRY_DELAY, reason));
-                        return Ok(());
-                    }
-                    other => other?,
-                };
+            let is_automatic = unread
+                .iter()
+                .all(|it| self.tables.states[it].stage == Stage::Streaming);
+            if is_automatic {
+                // No writer then waits for the lock of another table.
+                unread.truncate(1);
+            }
+            let snapshot = match Snapshot::open(
+                &self.endpoint,
+                &unread,
+                self.tables.allows_cascades,
+                is_automatic,
+            ) {
+                // The stream continues meanwhile.
+                Err(JobError::Unavailable(reason)) if !self.position.server.is_empty() => {
+                    self.postponed = Some((Instant::now() + SNAPSHOT_RETRY_DELAY, reason));
+                    return Ok(());
+                }
+                other => other?,
+            };
             if self.position.server.is_empty() {
                 self.position = snapshot.point.clone();
             }
@@ -138,9 +149,9 @@ impl Capture {
             && let Some((name, event)) = snapshot.next(deadline)?
         {
             match event {
-                Event::Start(definition) => {
+                Event::Start(table) => {
                     self.tables
-                        .begin_snapshot(&name, &definition, &origin("true"), outputs)?
+                        .begin_snapshot(&table, &origin("true"), outputs)?
                 }
                 Event::Row(row, marker) => self.tables.write(
                     &name,

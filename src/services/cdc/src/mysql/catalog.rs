@@ -45,11 +45,14 @@ fn rows_of(view: &str, name: &str) -> String {
     )
 }
 
+#[derive(Clone)]
 pub(super) struct TableInfo {
     pub(super) name: String,
     pub(super) engine: String,
     pub(super) estimated_rows: u64,
     pub(super) definition: Definition,
+    /// The name of its `AUTO_INCREMENT` column, in lower case.
+    pub(super) auto_increment: Option<String>,
 }
 
 pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo> {
@@ -67,13 +70,16 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
             "{name} cannot be captured, because its type is {kind}"
         )));
     }
-    let (mut columns, mut key_names) = (Vec::new(), Vec::new());
+    let (mut columns, mut key_names, mut auto_increment) = (Vec::new(), Vec::new(), None);
     let described = format!(
-        "SELECT column_name, column_type, character_set_name, is_nullable, column_key {} ORDER BY ordinal_position",
+        "SELECT column_name, column_type, character_set_name, is_nullable, column_key, extra {} ORDER BY ordinal_position",
         rows_of("COLUMNS", name)
     );
-    for [column, declared, charset, nullable, key] in connection.query(&described)? {
+    for [column, declared, charset, nullable, key, extra] in connection.query(&described)? {
         let kind = Kind::declared(&declared, &charset).ok_or_else(|| JobError::Invalid(format!("column {name}.{column} has a type or character set that cannot be captured: {declared} {charset}")))?;
+        if extra.contains("auto_increment") {
+            auto_increment = Some(column.to_lowercase());
+        }
         key_names.extend((key == "PRI").then(|| column.clone()));
         columns.push(Column {
             name: column,
@@ -93,6 +99,7 @@ pub(super) fn table(connection: &mut Connection, name: &str) -> Result<TableInfo
         engine,
         estimated_rows: rows.parse().unwrap_or(0),
         definition: Definition { columns, key },
+        auto_increment,
     })
 }
 

@@ -46,18 +46,23 @@ impl Variables {
     /// Returns the statements that make the server log all changes in full.
     pub(super) fn fixes(&self, is_mariadb: bool) -> Vec<String> {
         let mut fixes = Vec::new();
-        // Any server can become a replica while the job runs.
         let replicated = if self.get("log_replica_updates").is_empty() {
             "log_slave_updates"
         } else {
             "log_replica_updates"
         };
-        for option in ["log_bin", replicated]
-            .into_iter()
-            .filter(|it| self.get(it) == "OFF")
+        for (option, reason) in [
+            ("log_bin", "changes are read from the binary log"),
+            (
+                replicated,
+                "if it is or becomes a replica, its log would lack the replicated changes",
+            ),
+        ]
+        .into_iter()
+        .filter(|it| self.get(it.0) == "OFF")
         {
             fixes.push(format!(
-                "-- add {option} to the server's option file, and restart it"
+                "-- add {option} to the server's option file, and restart it: {reason}"
             ));
         }
         for (name, value) in [

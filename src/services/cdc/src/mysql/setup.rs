@@ -8,7 +8,7 @@ use mysql_common::packets::{BinlogDumpFlags, ComBinlogDump};
 use tailwater_analytics_api::CdcSpec;
 use tailwater_jobs::JobError;
 
-use super::connection::{Connection, error_code, failed, literal, serialized};
+use super::connection::{Connection, error_code, failed, identifier, literal, serialized};
 use super::server::{self, Variables};
 use super::{catalog, statements};
 use crate::Result;
@@ -16,7 +16,8 @@ use crate::endpoint::Endpoint;
 use crate::transport::QUERY_TIMEOUT;
 
 /// The errors for a missing privilege: on a database, for a command, on a table, on a column, and a global one.
-const ACCESS_DENIED: [u16; 5] = [1044, 1045, 1142, 1143, 1227];
+const ACCESS_DENIED: [u16; 5] = [DATABASE_ACCESS_DENIED, 1045, 1142, 1143, 1227];
+const DATABASE_ACCESS_DENIED: u16 = 1044;
 
 /// Interprets an attempt, which shows the privileges including those of roles. Other errors of the server do not matter.
 fn is_denied<T>(attempt: io::Result<T>) -> Result<bool> {
@@ -58,6 +59,19 @@ fn missing_grants(
                     .then(|| format!("SELECT ON {table}")),
             );
         }
+    }
+    if !connection.is_mariadb {
+        for database in
+            BTreeSet::from_iter(cdc.tables.iter().map(|it| identifier(catalog::split(it).0)))
+        {
+            // The server checks this privilege first, so the table need not exist.
+            let attempt =
+                connection.try_query::<0>(&format!("LOCK TABLES {database}.tailwater_probe READ"));
+            if attempt.is_err_and(|it| error_code(&it) == Some(DATABASE_ACCESS_DENIED)) {
+                grants.insert(format!("LOCK TABLES ON {database}.*"));
+            }
+        }
+        connection.execute("UNLOCK TABLES")?;
     }
     if server::needs_lock(connection)? && !may_lock(connection)? {
         grants.insert("RELOAD, PROCESS ON *.*".to_owned());

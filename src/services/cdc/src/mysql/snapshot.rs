@@ -3,13 +3,11 @@
 use std::time::Instant;
 
 use tailwater_analytics_api::SnapshotProgress;
-use tailwater_jobs::JobError;
 
 use super::catalog::{TableInfo, quoted};
 use super::connection::{Connection, error_code, failed, identifier, is_eof};
 use super::position::Position;
-use super::types::Definition;
-use super::{server, setup};
+use super::{locks, server, setup};
 use crate::Result;
 use crate::endpoint::Endpoint;
 use crate::recovery::snapshot_blocks_others;
@@ -18,7 +16,7 @@ const LOCK_WAIT_TIMEOUT: u16 = 1205;
 
 /// What happens to the table that is being read.
 pub(super) enum Event {
-    Start(Definition),
+    Start(TableInfo),
     /// A row with its value of `source.snapshot`.
     Row(Vec<u8>, &'static str),
     End,
@@ -40,32 +38,12 @@ pub(super) struct Snapshot {
     rows: u64,
 }
 
-/// Keeps transactions from committing until the connection is dropped, or has been idle for ten seconds.
-///
-/// Unlike table locks, the global one neither waits for open transactions nor deadlocks with them. But all users of a table then
-/// wait for its running queries, even after a timeout.
-fn lock(endpoint: &Endpoint) -> Result<Connection> {
-    let mut connection = Connection::open(endpoint)?;
-    let slow = "SELECT id FROM information_schema.PROCESSLIST WHERE command IN ('Query', 'Execute') AND info IS NOT NULL AND state <> 'User lock' AND time >= 2 LIMIT 1";
-    if let Some([id]) = connection.query(slow)?.pop() {
-        return Err(JobError::Unavailable(format!(
-            "the snapshot waits for the end of a long statement in MySQL's connection {id}"
-        )));
-    }
-    connection.execute("SET wait_timeout = 10")?;
-    connection
-        .execute("FLUSH TABLES WITH READ LOCK")
-        .map_err(|error| {
-            JobError::Unavailable(format!("the snapshot cannot take its lock: {error}"))
-        })?;
-    Ok(connection)
-}
-
 impl Snapshot {
     pub(super) fn open(
         endpoint: &Endpoint,
         names: &[String],
         allows_cascades: bool,
+        is_automatic: bool,
     ) -> Result<Self> {
         let mut connection = Connection::open(endpoint)?;
         names.iter().try_for_each(|it| {
@@ -73,7 +51,7 @@ impl Snapshot {
         })?;
         connection.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")?;
         let locked = server::needs_lock(&mut connection)?
-            .then(|| lock(endpoint))
+            .then(|| locks::acquire(endpoint, names, connection.is_mariadb, is_automatic))
             .transpose()?;
         connection.execute("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")?;
         if locked.is_none() && server::needs_lock(&mut connection)? {
@@ -92,9 +70,9 @@ impl Snapshot {
             ));
         }
         // It fails if the lock has not lasted.
-        locked
-            .map(|mut it| it.execute("UNLOCK TABLES"))
-            .transpose()?;
+        for mut holder in locked.into_iter().flatten() {
+            holder.execute("UNLOCK TABLES")?;
+        }
         order.sort_by_key(|it| it.0);
         let tables = order
             .iter()
@@ -148,9 +126,11 @@ impl Snapshot {
 
     /// Returns the next event with its table's name, or `None` at the deadline or the end.
     pub(super) fn next(&mut self, deadline: Instant) -> Result<Option<(String, Event)>> {
-        let Some(TableInfo {
-            name, definition, ..
-        }) = self.tables.last()
+        let Some(
+            table @ TableInfo {
+                name, definition, ..
+            },
+        ) = self.tables.last()
         else {
             return Ok(None);
         };
@@ -169,7 +149,7 @@ impl Snapshot {
                 ))
                 .map_err(failed)?;
             (self.table_rows, self.is_table_read) = (Some(0), false);
-            return Ok(Some((name.clone(), Event::Start(definition.clone()))));
+            return Ok(Some((name.clone(), Event::Start(table.clone()))));
         };
         while !self.is_table_read {
             let Some(packet) = self.connection.receive(deadline).map_err(failed)? else {

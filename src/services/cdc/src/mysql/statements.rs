@@ -88,8 +88,57 @@ fn strings_in(tokens: &[String]) -> Vec<String> {
         .collect()
 }
 
+/// Returns a clause of ALTER TABLE from the name of its first column on.
+fn operands(clause: &[String]) -> &[String] {
+    skip(
+        clause.get(1..).unwrap_or_default(),
+        &["COLUMN", "IF EXISTS", "IF NOT EXISTS", "("],
+    )
+}
+
+/// Returns whether a column's declaration, which starts with its type, is in this family.
+fn is_in_family(declaration: &[String], family: Family) -> bool {
+    let starts = |names| after(declaration, names).is_some();
+    let has = |phrase| count(declaration, phrase) > 0;
+    // An omitted argument of the type is zero.
+    let argument = |index: usize| {
+        let list = declaration
+            .get(1..)
+            .and_then(|it| after(it, "("))
+            .unwrap_or_default();
+        list.iter()
+            .take_while(|it| *it != ")")
+            .nth(2 * index)
+            .map_or(Some(0), |it| it.parse::<u8>().ok())
+    };
+    match family {
+        Family::Integer => starts("TINYINT|SMALLINT|MEDIUMINT|INT|INTEGER|BIGINT"),
+        Family::Text => starts("VARCHAR|TINYTEXT|TEXT|MEDIUMTEXT|LONGTEXT") && !has("BINARY"),
+        Family::Enum { labels, .. } => {
+            starts("ENUM")
+                && strings_in(declaration).get(..labels).map(Family::of_labels) == Some(family)
+        }
+        Family::Decimal(scale) => starts("DECIMAL|NUMERIC|DEC") && argument(1) == Some(scale),
+        Family::Time(digits) => starts("TIME") && argument(0) == Some(digits),
+        Family::DateTime(digits) => starts("DATETIME") && argument(0) == Some(digits),
+        // NOT NULL, which can be implied, replaces nulls with the current time.
+        Family::Timestamp(digits) => {
+            starts("TIMESTAMP") && argument(0) == Some(digits) && has("NULL") && !has("NOT NULL")
+        }
+        Family::Uuid | Family::Inet | Family::Other => false,
+    }
+}
+
+/// A column that a statement adds, drops, renames or redefines.
+pub(super) struct AlteredColumn {
+    /// In lower case.
+    pub(super) name: String,
+    pub(super) effect: Effect,
+    pub(super) has_auto_increment: bool,
+}
+
 /// The effect of a statement is the greatest of those of its clauses.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Effect {
     None,
     /// It has added a column, whose values in the existing rows the topic lacks.
@@ -110,6 +159,8 @@ pub(super) struct Target<'a> {
     /// Its present and dropped columns, by their names in lower case.
     pub(super) columns: &'a BTreeMap<String, Family>,
     pub(super) key: &'a [String],
+    /// The column that is known to have `AUTO_INCREMENT`.
+    pub(super) auto_increment: Option<&'a str>,
     pub(super) ignores_case: bool,
     pub(super) allows_cascades: bool,
 }
@@ -204,17 +255,12 @@ impl Statement {
             ("DROP" | "RENAME", Some(list)) if names(list) || follows(list, ",") => Effect::Remove,
             ("CREATE", Some(rest)) if is_removal && names(rest) => Effect::Remove,
             ("ALTER", Some(rest)) if names(rest) => {
-                let mut depth = 0;
-                let clauses = self.name(rest).1.split(|it| {
-                    depth += i32::from(it == "(") - i32::from(it == ")");
-                    it == "," && depth == 0
-                });
                 if count(rest, "RENAME") > count(rest, "RENAME COLUMN|INDEX|KEY") {
                     Effect::Remove
                 } else if count(all, "IGNORE TABLE") > 0 {
                     Effect::Rewrite
                 } else {
-                    clauses
+                    self.clauses(target)
                         .map(|it| self.clause_effect(it, target))
                         .fold(Effect::None, Ord::max)
                 }
@@ -236,16 +282,53 @@ impl Statement {
         }
     }
 
+    /// Returns its clauses, if it is an ALTER TABLE of the target.
+    fn clauses(&self, target: &Target<'_>) -> impl Iterator<Item = &[String]> {
+        let list = after(&self.tokens, "ALTER")
+            .and_then(|it| after(skip(it, &["ONLINE", "IGNORE"]), "TABLE|TABLES"))
+            .map(|it| self.name(skip(it, &["IF EXISTS"])))
+            .filter(|it| target.same(&it.0, target.name));
+        let mut depth = 0;
+        list.unwrap_or_default().1.split(move |it| {
+            depth += i32::from(it == "(") - i32::from(it == ")");
+            it == "," && depth == 0
+        })
+    }
+
+    /// Returns the target's columns that it alters. A renamed one appears under both names.
+    pub(super) fn altered_columns(&self, target: &Target<'_>) -> Vec<AlteredColumn> {
+        let mut columns = Vec::new();
+        for clause in self.clauses(target) {
+            let starts = |phrase| after(clause, phrase).is_some();
+            if !starts("ADD|DROP|MODIFY|CHANGE|RENAME")
+                || starts("ADD|DROP PRIMARY|PARTITION|SYSTEM")
+                || HARMLESS_CLAUSES.into_iter().any(starts)
+            {
+                continue;
+            }
+            let (rest, effect) = (operands(clause), self.clause_effect(clause, target));
+            let has_auto_increment = count(clause, "AUTO_INCREMENT") > 0;
+            let is_name = |at: &usize| match *at {
+                0 => true,
+                1 => starts("CHANGE"),
+                _ => starts("ADD|RENAME") && is(&rest[at - 1], ",|TO"),
+            };
+            columns.extend((0..rest.len()).filter(is_name).map(|at| AlteredColumn {
+                name: unquoted(&rest[at]).to_lowercase(),
+                effect,
+                has_auto_increment,
+            }));
+        }
+        columns
+    }
+
     /// Returns the effect of a clause of ALTER TABLE.
     fn clause_effect(&self, clause: &[String], target: &Target<'_>) -> Effect {
         let (has, starts) = (
             |phrase| count(clause, phrase) > 0,
             |phrase| after(clause, phrase).is_some(),
         );
-        let rest = skip(
-            clause.get(1..).unwrap_or_default(),
-            &["COLUMN", "IF EXISTS", "IF NOT EXISTS", "("],
-        );
+        let rest = operands(clause);
         let word = |index: usize| {
             rest.get(index)
                 .map(|it| unquoted(it).to_lowercase())
@@ -253,7 +336,8 @@ impl Statement {
         };
         let (is_key, is_computed) = (
             target.key.contains(&word(0)),
-            has("AS|SERIAL|AUTO_INCREMENT"),
+            // Zeros and nulls get new numbers, unless the column already had the attribute.
+            has("AS|SERIAL") || has("AUTO_INCREMENT") && target.auto_increment != Some(&*word(0)),
         );
         // Table options need no commas between them.
         let leaves_innodb =
@@ -287,21 +371,13 @@ impl Statement {
                 false
             }
             verb @ ("MODIFY" | "CHANGE") => {
-                let known = target.columns.get(&word(0)).copied();
-                let is_same = match (known, &*word(1 + usize::from(verb == "CHANGE"))) {
-                    (
-                        Some(Family::Integer),
-                        "tinyint" | "smallint" | "mediumint" | "int" | "integer" | "bigint",
-                    ) => true,
-                    (
-                        Some(Family::Text),
-                        "varchar" | "tinytext" | "text" | "mediumtext" | "longtext",
-                    ) => !has("BINARY"),
-                    (Some(Family::Enum { labels, .. }), "enum") => {
-                        strings_in(rest).get(..labels).map(Family::of_labels) == known
-                    }
-                    _ => false,
-                };
+                let declaration = rest
+                    .get(1 + usize::from(verb == "CHANGE")..)
+                    .unwrap_or_default();
+                let is_same = target
+                    .columns
+                    .get(&word(0))
+                    .is_some_and(|it| is_in_family(declaration, *it));
                 self.is_strict && !is_computed && is_same
             }
             _ => return Effect::Rewrite,
@@ -330,6 +406,7 @@ mod tests {
             name: "d.t",
             columns: &columns,
             key: &["id".to_owned()],
+            auto_increment: None,
             ignores_case: false,
             allows_cascades: false,
         };

@@ -127,10 +127,11 @@ impl TableWriter {
             );
             (
                 name.clone(),
-                if let Family::Enum { .. } = family {
-                    Family::Text
-                } else {
-                    family
+                match family {
+                    Family::Enum { .. } => Family::Text,
+                    Family::Integer | Family::Text | Family::Uuid | Family::Inet => family,
+                    // The schema tells the others apart.
+                    _ => Family::Other,
                 },
                 schema
                     .name

@@ -1,6 +1,6 @@
 //! A job's tables: what it remembers of them, and how snapshots, logged rows and statements reach their topics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use tailwater_analytics_api::{ErrorPolicy, JobSpec};
 use tailwater_jobs::{JobError, Outputs, ProcessorContext};
 
-use super::catalog::{self, Collations};
+use super::catalog::{self, Collations, TableInfo};
 use super::connection::{Connection, failed};
 use super::server::Variables;
-use super::statements::{Effect, Statement, Target};
+use super::statements::{AlteredColumn, Effect, Statement, Target};
 use super::table::{KeyColumn, Origin, TableWriter};
 use super::table_map::TableMap;
 use super::types::{Cell, Definition, Family, Kind};
@@ -25,6 +25,9 @@ use crate::recovery::{
     Divergence, Response, Stage, check_divergences, divergence_warning, gap, rejected,
 };
 
+/// With more altered columns between two changes of a table, unlogged ones are not noticed.
+const ALTERED_COLUMNS_MAX: usize = 1000;
+
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct TableState {
     pub(super) stage: Stage,
@@ -35,8 +38,13 @@ pub(super) struct TableState {
     key: Option<Vec<KeyColumn>>,
     /// See [`Target::columns`].
     columns: BTreeMap<String, Family>,
-    /// The checksum of its columns' names, unless a logged statement may have changed them.
-    expected_columns: Option<u32>,
+    /// The names of the columns of its last row, if they are known.
+    last_columns: Option<BTreeSet<String>>,
+    /// The columns that logged statements have altered since, in lower case.
+    #[serde(default)]
+    altered_columns: BTreeSet<String>,
+    /// See [`Target::auto_increment`]. Only a snapshot finds it, because table maps lack it.
+    auto_increment: Option<String>,
     #[serde(default)]
     pub(super) last_write: LastWrite,
 }
@@ -49,20 +57,34 @@ impl TableState {
             divergence: None,
             key: None,
             columns: BTreeMap::new(),
-            expected_columns: None,
+            last_columns: None,
+            altered_columns: BTreeSet::new(),
+            auto_increment: None,
             last_write: LastWrite::Recent,
         }
     }
 
     /// Notes the current columns, and returns whether others were expected.
     fn replace_columns(&mut self, definition: &Definition) -> bool {
-        let mut names = flate2::Crc::new();
-        for column in &definition.columns {
-            names.update(column.name.as_bytes());
-            names.update(&[0]);
+        let names = BTreeSet::from_iter(definition.columns.iter().map(|it| it.name.clone()));
+        let altered = std::mem::take(&mut self.altered_columns);
+        self.last_columns.replace(names.clone()).is_some_and(|old| {
+            old.symmetric_difference(&names)
+                .any(|it| !altered.contains(&it.to_lowercase()))
+        })
+    }
+
+    /// Notes what a logged statement does to the columns.
+    fn alter_columns(&mut self, effect: Effect, columns: &[AlteredColumn]) {
+        for column in columns {
+            self.auto_increment
+                .take_if(|it| *it == column.name && !column.has_auto_increment);
+            self.altered_columns.insert(column.name.clone());
         }
-        let old = self.expected_columns.replace(names.sum());
-        old.is_some() && old != self.expected_columns
+        if effect == Effect::Rewrite || self.altered_columns.len() > ALTERED_COLUMNS_MAX {
+            (self.last_columns, self.auto_increment) = (None, None);
+            self.altered_columns.clear();
+        }
     }
 }
 
@@ -84,15 +106,13 @@ pub(super) struct Tables {
     /// The skipped changes and the last warning since the status was updated.
     pub(super) rejected: u64,
     pub(super) warning: Option<String>,
+    /// Why the snapshot's current table is read again.
+    snapshot_notice: Option<String>,
 }
 
 impl Tables {
     pub(super) fn new(context: &ProcessorContext, mut control: Connection) -> Result<Self> {
         let (spec, variables) = (context.setup.spec.clone(), Variables::load(&mut control)?);
-        if !control.is_mariadb {
-            // Otherwise update times are cached for a day.
-            control.execute("SET information_schema_stats_expiry = 0")?;
-        }
         let connector = if control.is_mariadb {
             "mariadb"
         } else {
@@ -114,6 +134,7 @@ impl Tables {
             maps: BTreeMap::new(),
             rejected: 0,
             warning: None,
+            snapshot_notice: None,
             spec,
             control,
         })
@@ -163,11 +184,12 @@ impl Tables {
         let written = self
             .states
             .iter()
-            .filter(|it| it.1.last_write == LastWrite::Unlogged);
+            .filter(|it| self.control.is_mariadb && it.1.last_write == LastWrite::Unlogged);
         self.divergences()
             .map(|(name, it)| (name, it.cause.as_str()))
             .chain(written.map(|it| (it.0.as_str(), unlogged::CAUSE)))
             .map(|(name, cause)| divergence_warning(&self.spec, name, cause))
+            .chain(self.snapshot_notice.clone())
     }
 
     /// Fails if a divergence stops the job.
@@ -256,7 +278,6 @@ impl Tables {
     /// Notes what a statement does to the tables, and returns the one that it truncates.
     pub(super) fn apply(&mut self, statement: &Statement) -> Result<Option<String>> {
         for (name, state) in self.states.iter_mut().filter(|it| statement.mentions(it.0)) {
-            state.expected_columns = None;
             self.unlogged.note_logged(name, state);
             self.maps.remove(name);
         }
@@ -268,26 +289,34 @@ impl Tables {
                 .map(|(name, state)| {
                     let key =
                         Vec::from_iter(state.key.iter().flatten().map(|it| it.0.to_lowercase()));
+                    let target = Target {
+                        name,
+                        columns: &state.columns,
+                        key: &key,
+                        auto_increment: state.auto_increment.as_deref(),
+                        ignores_case: self.ignores_case,
+                        allows_cascades: self.allows_cascades,
+                    };
                     (
                         name.clone(),
-                        statement.effect(&Target {
-                            name,
-                            columns: &state.columns,
-                            key: &key,
-                            ignores_case: self.ignores_case,
-                            allows_cascades: self.allows_cascades,
-                        }),
+                        statement.effect(&target),
+                        statement.altered_columns(&target),
                     )
                 }),
         );
-        let cause = match is_unlogged {
-            true => format!(
-                "a session whose binlog_format is not ROW has run {}, which may have changed any table",
-                statement.verb()
-            ),
-            false => format!("{} TABLE may have changed rows", statement.verb()),
-        };
-        for (name, effect) in effects {
+        let verb = statement.verb();
+        for (name, effect, columns) in effects {
+            self.state(&name).alter_columns(effect, &columns);
+            let cause = match columns.iter().find(|it| it.effect == effect) {
+                _ if is_unlogged => format!(
+                    "a session whose binlog_format is not ROW has run {verb}, which may have changed any table"
+                ),
+                Some(column) => format!(
+                    "ALTER TABLE may have changed the values of column {:.64}",
+                    column.name
+                ),
+                None => format!("{verb} TABLE may have changed rows"),
+            };
             match effect {
                 // Reading all tables after each such statement would never end.
                 _ if is_unlogged
@@ -340,12 +369,15 @@ impl Tables {
     /// Prepares a topic for the rows of a snapshot.
     pub(super) fn begin_snapshot(
         &mut self,
-        name: &str,
-        definition: &Definition,
+        table: &TableInfo,
         origin: &Origin<'_>,
         outputs: &mut Outputs,
     ) -> Result<()> {
+        let (name, definition) = (table.name.as_str(), &table.definition);
         self.define(name, definition)?;
+        self.state(name)
+            .auto_increment
+            .clone_from(&table.auto_increment);
         self.state(name).replace_columns(definition);
         let (
             TableState {
@@ -361,8 +393,7 @@ impl Tables {
             // Repeated rows without a key would count twice.
             _ => definition.key.is_empty() || divergence.as_ref().is_some_and(|it| it.removes_keys),
         };
-        let cause =
-            divergence.map(|it| format!("in {name}, {}, so the table is read again", it.cause));
+        let cause = divergence.map(|it| it.snapshot_notice(name));
         match outputs.check_truncate(topic, !definition.key.is_empty()) {
             Ok(()) if truncates => self.write(name, &Change::Truncate, origin, outputs)?,
             Err(reason) if truncates && !outputs.is_unused(topic) => {
@@ -373,7 +404,7 @@ impl Tables {
             }
             _ => {}
         }
-        self.warning = cause.or(self.warning.take());
+        self.snapshot_notice = cause;
         // Otherwise all changes are still written, also if the snapshot is interrupted.
         if truncates || stage == Stage::Pending {
             self.set_stage(name, Stage::Partial);
@@ -382,6 +413,7 @@ impl Tables {
     }
 
     pub(super) fn set_stage(&mut self, name: &str, stage: Stage) {
+        self.snapshot_notice.take_if(|_| stage == Stage::Streaming);
         let state = self.state(name);
         (state.stage, state.divergence) = (stage, None);
     }

@@ -42,6 +42,11 @@ pub(super) enum Family {
     },
     Uuid,
     Inet,
+    /// These have the number of fractional digits.
+    Decimal(u8),
+    Time(u8),
+    DateTime(u8),
+    Timestamp(u8),
     Other,
 }
 
@@ -166,6 +171,10 @@ impl Kind {
             Self::Enum(labels) => Family::of_labels(labels),
             Self::Uuid => Family::Uuid,
             Self::Inet => Family::Inet,
+            Self::Decimal { scale, .. } => Family::Decimal(*scale),
+            Self::Time(digits) => Family::Time(*digits),
+            Self::DateTime(digits) => Family::DateTime(*digits),
+            Self::Timestamp(digits) => Family::Timestamp(*digits),
             _ => Family::Other,
         }
     }

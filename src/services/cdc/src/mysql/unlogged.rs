@@ -1,7 +1,7 @@
 //! Writes with `sql_log_bin=0`, whose only trace is a table's `UPDATE_TIME`.
 //!
 //! That time moves with logged writes too, so only quiet tables can be checked. In MySQL it also moves when a transaction commits
-//! after undoing a statement, so the result is a warning.
+//! after undoing a statement, such as an ignored duplicate, so only MariaDB is checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,7 +17,8 @@ use crate::recovery::Stage;
 
 /// The time between checks. A logged transaction has at least as long to finish its commit.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-pub(super) const CAUSE: &str = "the server reports a write that is not in its log (sql_log_bin=0, a cascade or an undone statement)";
+pub(super) const CAUSE: &str =
+    "the server reports a write that is not in its log (sql_log_bin=0 or a cascade)";
 
 /// What is known about the last write to a table.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -64,7 +65,7 @@ impl UnloggedWrites {
         states: &mut BTreeMap<String, TableState>,
         position: &Position,
     ) -> Result<()> {
-        if Instant::now() < self.check_due {
+        if !control.is_mariadb || Instant::now() < self.check_due {
             return Ok(());
         }
         let [now] = control.query_one("SELECT unix_timestamp()")?;

@@ -1,0 +1,86 @@
+//! The locks that keep tables from changing while a snapshot finds its point in the log.
+//!
+//! Each lasts until its connection is dropped, or has been idle for ten seconds.
+
+use std::time::{Duration, Instant};
+
+use tailwater_jobs::JobError;
+
+use super::catalog::quoted;
+use super::connection::{Connection, failed};
+use crate::Result;
+use crate::endpoint::Endpoint;
+
+/// The most tables that are locked individually, since each takes a connection.
+const TABLES_MAX: usize = 16;
+/// The time after which no further table is locked, because the writers of the first one are waiting.
+const LOCKING_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Returns the connections that hold the locks. On MySQL, an automatic snapshot never takes the global one.
+pub(super) fn acquire(
+    endpoint: &Endpoint,
+    names: &[String],
+    is_mariadb: bool,
+    is_automatic: bool,
+) -> Result<Vec<Connection>> {
+    // MariaDB's table locks do not cover prepared XA transactions, and its global lock does not wait for queries.
+    if !is_mariadb && names.len() <= TABLES_MAX {
+        let locks = lock_tables(endpoint, names);
+        if locks.is_ok() || is_automatic {
+            return locks;
+        }
+    }
+    Ok(vec![lock_server(endpoint)?])
+}
+
+/// Waits for a moment at which no open or prepared transaction has written a table. Nothing queues behind that wait.
+///
+/// A session that locks several tables could deadlock with a transaction, which the server would then abort.
+fn lock_tables(endpoint: &Endpoint, names: &[String]) -> Result<Vec<Connection>> {
+    let mut connections = names
+        .iter()
+        .map(|_| Connection::open(endpoint))
+        .collect::<Result<Vec<_>>>()?;
+    let started = Instant::now();
+    for (connection, name) in connections.iter_mut().zip(names) {
+        if started.elapsed() > LOCKING_TIME_MAX {
+            return Err(failed("the snapshot's tables are too busy to lock"));
+        }
+        connection.execute("SET wait_timeout = 10, lock_wait_timeout = 1, autocommit = 1")?;
+        connection
+            .execute(&format!("LOCK TABLES {} READ", quoted(name)))
+            .map_err(|error| {
+                JobError::Unavailable(format!(
+                    "the snapshot of {name} needs the LOCK TABLES privilege and a moment without uncommitted writes ({error}); if none comes, run `tailwater cdc snapshot`, which can use the global read lock"
+                ))
+            })?;
+    }
+    Ok(connections)
+}
+
+/// Keeps all transactions from committing.
+///
+/// Unlike table locks, the global one neither waits for open transactions nor deadlocks with them. But in MySQL all users of a table then
+/// wait for its running queries, even after a timeout.
+fn lock_server(endpoint: &Endpoint) -> Result<Connection> {
+    let mut connection = Connection::open(endpoint)?;
+    let is_awaited = match connection.is_mariadb {
+        true => "info NOT LIKE 'SELECT%'",
+        false => "info IS NOT NULL",
+    };
+    let slow = format!(
+        "SELECT id FROM information_schema.PROCESSLIST WHERE command IN ('Query', 'Execute') AND {is_awaited} AND state <> 'User lock' AND time >= 2 LIMIT 1"
+    );
+    if let Some([id]) = connection.query(&slow)?.pop() {
+        return Err(JobError::Unavailable(format!(
+            "the snapshot waits for the end of a long statement in MySQL's connection {id}"
+        )));
+    }
+    connection.execute("SET wait_timeout = 10")?;
+    connection
+        .execute("FLUSH TABLES WITH READ LOCK")
+        .map_err(|error| {
+            JobError::Unavailable(format!("the snapshot cannot take its lock: {error}"))
+        })?;
+    Ok(connection)
+}
