@@ -145,7 +145,7 @@ def test_changes_during_a_pause_are_read_or_reported(broker, pipelines, tmp_path
 def test_file_that_came_and_went_during_a_pause_is_reported(broker, pipelines, tmp_path):
     (tmp_path / "a.log").write_text("1\n")
     written(pipelines, name := pipelines.create(source={"file": {"path": f"{tmp_path}/*.log"}}, output={"topic": broker.topic()}), 1)
-    for count, commands, is_reported in (2, ":", False), (3, "echo lost >b.log; rm b.log", True):
+    for count, commands, is_reported in (2, ":", False), (3, "mkdir sub", False), (4, "mv sub other", False), (5, "echo lost >b.log; rm b.log", True):
         pipelines.request("POST", f"/{name}/pause").ok()
         subprocess.run(["sh", "-ec", f"{commands}; echo {count} >>a.log"], cwd=tmp_path, check=True)
         pipelines.request("POST", f"/{name}/resume").ok()

@@ -20,7 +20,7 @@ SELECT = 'select(.value.payload.after.status == "new")'
 
 @pytest.fixture
 def copying(database):
-    database.sql("CREATE TABLE t (id int PRIMARY KEY, status text, note text, total numeric(4,2)); CREATE TABLE copy (LIKE t INCLUDING INDEXES); INSERT INTO t VALUES (1, 'new')")
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, status text, note text, total numeric(4,2), day date DEFAULT '2026-01-02'); CREATE TABLE copy (LIKE t INCLUDING INDEXES); INSERT INTO t VALUES (1, 'new')")
     return {"source": database_source(database, "t", decimals="string"), "output": postgres_output(database, "copy", mode="upsert")}
 
 
@@ -41,7 +41,7 @@ def test_step_that_loses_a_change_fails_and_the_documented_steps_repair_it(cli, 
     cli.run("pipelines", "alter", name, "--steps", json.dumps(steps))
     database.sql("INSERT INTO t VALUES (2, 'new', 'private', 1.25), (3, 'paid', '', 0)")
     cli.run("pipelines", "status", name, "--wait")
-    assert database.sql("SELECT copy::text FROM copy") == [("(2,new,x,1.25)",)]
+    assert database.sql("SELECT copy::text FROM copy") == [("(2,new,x,1.25,2026-01-02)",)]
 
 
 @pytest.mark.parametrize("jq, records, outcome", [
@@ -53,6 +53,8 @@ def test_step_that_loses_a_change_fails_and_the_documented_steps_repair_it(cli, 
     (".key = .value.v", [("1", {"v": 5})], "only from `.key`"),
     (".key = (.value.id // 0)", [("1", {"id": 1}), ("1", None)], "only from `.key`"),
     (".key = .offset", [("1", {"v": 5})], "only from `.key`"),
+    ("select(.timestamp > 1000) | .key = (.timestamp / 86400000 | floor)", [("1", {"v": 5})], "only from `.key`"),
+    ("select(.timestamp > 1000) | .key += 10", [("1", {"v": 1})], [(11,)]),
     ("., (.value = {v: 0})", [("1", None)], "keep deleted rows"),
     ("del(.key)", [("1", {"id": 5})], "only from `.key`"),
     (".key += (10, 20)", [("1", {"v": 1}), ("2", {"v": 2}), ("1", None)], [(12,), (22,)]),
@@ -93,6 +95,14 @@ def test_added_column_repeats_rows_only_for_an_output_that_replaces_them(cli, pi
     database.sql("ALTER TABLE copy ADD n int; ALTER TABLE t ADD n int DEFAULT 7")
     cli.run("pipelines", "status", name, "--wait", says="" if value else "pipelines snapshot")
     assert database.sql("SELECT id, n FROM copy") == [(1, value)]
+
+
+@pytest.mark.parametrize("steps, count", [([], 2), ([{"jq": "del(.key) | .value |= .payload.after"}], 1)])
+def test_added_column_repeats_rows_in_a_topic_only_without_steps(broker, cli, pipelines, database, copying, steps, count):
+    written(pipelines, name := pipelines.create(source=copying["source"], steps=steps, output={"topic": (topic := broker.topic())}), 1)
+    database.sql("ALTER TABLE t ADD n int DEFAULT 7")
+    cli.run("pipelines", "status", name, "--wait", says="may differ" if steps else "")
+    assert len(broker.consume(topic)) == count
 
 
 def test_apply_knows_that_an_unreachable_database_has_changed_nothing(cli, tmp_path):

@@ -25,6 +25,10 @@ const UNORDERED: &str = "it is a TRUNCATE, which has no order among the source's
 /// The key of a state record, which says that the source has gained a partition.
 const SEVERAL_INPUTS_KEY: &[u8] = b"several-inputs";
 
+/// The times between a record and its trial tombstone. The first changes every field of a date and a time, which exposes a key
+/// that depends on any. The second is for steps that filter out so late a record.
+const TOMBSTONE_DELAYS_MS: [i64; 2] = [400 * 86_400_000 + 3_661_001, 1];
+
 /// The results of one record, or the reason to reject it.
 type Outcome = Result<Vec<Record>, String>;
 
@@ -99,12 +103,19 @@ impl CheckedSteps {
         record: &Record,
         outputs: &mut Outputs,
     ) -> Result<Vec<Record>> {
-        let tombstone = Record {
-            key: record.key.clone(),
-            offset: record.offset + 1,
-            ..Record::default()
-        };
-        Ok(self.run(input, &tombstone, outputs)?.unwrap_or_default())
+        for delay_ms in TOMBSTONE_DELAYS_MS {
+            let tombstone = Record {
+                key: record.key.clone(),
+                offset: record.offset + 1,
+                timestamp: record.timestamp.saturating_add(delay_ms),
+                ..Record::default()
+            };
+            let results = self.run(input, &tombstone, outputs)?.unwrap_or_default();
+            if !results.is_empty() {
+                return Ok(results);
+            }
+        }
+        Ok(Vec::new())
     }
 
     /// Returns the `op` of a change event, or `d` for a tombstone.

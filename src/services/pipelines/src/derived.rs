@@ -25,14 +25,23 @@ pub(crate) fn capture(spec: &JobSpec) -> Option<JobSpec> {
 }
 
 /// Returns whether a table may be read again without a request. Other outputs would insert or deliver each row twice.
-pub(crate) fn tolerates_repeated_rows(output: &PipelineOutput) -> bool {
-    output.is_keyed() || matches!(output, PipelineOutput::Topic(_) | PipelineOutput::Kafka(_))
+///
+/// In a topic, only the key and the envelope mark a row as repeated, and steps can remove both.
+pub(crate) fn tolerates_repeated_rows(pipeline: &PipelineSpec) -> bool {
+    match &pipeline.output {
+        PipelineOutput::Topic(_) | PipelineOutput::Kafka(_) => pipeline.steps.is_empty(),
+        other => other.is_keyed(),
+    }
 }
 
 /// Replaces the commands that a capture recommends with those of a pipeline.
 pub(crate) fn reword(message: &str) -> String {
     message
         .replace("--text-columns ", "`text_columns` with ")
+        .replace(
+            "--auto-snapshot`",
+            "--source ...` with `auto_snapshot: true`",
+        )
         .replace("--auto-snapshot", "the source's `auto_snapshot`")
         .replace("--ignore-cascades", "`ignore_cascades`")
         .replace("tailwater cdc ", "tailwater pipelines ")

@@ -42,7 +42,7 @@ pub fn open(context: &ProcessorContext) -> Result<Box<dyn Processor>> {
     let reader = match derived::capture(spec) {
         Some(mut capture) => {
             if let Some(cdc) = capture.capture_mut()
-                && !derived::tolerates_repeated_rows(&settings(spec).output)
+                && !derived::tolerates_repeated_rows(settings(spec))
             {
                 cdc.auto_snapshot.get_or_insert(false);
             }

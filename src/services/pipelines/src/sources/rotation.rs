@@ -123,7 +123,7 @@ impl Change<'_> {
 pub(super) struct DirectoryVersion {
     /// Unix seconds and nanoseconds.
     modified: (i64, i64),
-    /// The fingerprint of its files' names and identities.
+    /// The fingerprint of its entries' names and its files' identities.
     files: String,
 }
 
@@ -389,9 +389,15 @@ impl Directory {
     ) -> io::Result<Scan> {
         let metadata = fs::metadata(&self.path)?;
         let files = Vec::from_iter(entries.iter().map(|it| (&it.name, it.inode, it.created_us)));
+        // Subdirectories, sockets and the like also change the directory's time.
+        let mut names = fs::read_dir(&self.path)?
+            .take(ENTRIES_MAX)
+            .map(|it| Ok(it?.file_name()))
+            .collect::<io::Result<Vec<_>>>()?;
+        names.sort();
         let version = DirectoryVersion {
             modified: (metadata.mtime(), metadata.mtime_nsec()),
-            files: fingerprint(&serde_json::to_vec(&files)?),
+            files: fingerprint(&serde_json::to_vec(&(files, names))?),
         };
         let has_free_name = entries.iter().all(|it| it.name != self.pattern);
         let warning = unobserved_since
