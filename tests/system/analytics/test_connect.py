@@ -81,6 +81,11 @@ def test_every_property_of_every_class_has_an_effect(service, cli, connector):
             assert changed.status == 400 or {**changed.ok()["job"], "connector": None} != job, (name, key)
 
 
+def test_classes_show_their_defaults(cli):
+    defaults = [it["default"] for it in cli.rows("connectors", "classes", "tailwater.DeltaSink")]
+    assert {"append", "60000", "zstd", None} <= set(defaults)
+
+
 def test_file_and_url_reach_a_table_through_pipelines(broker, service, database, cleanup):
     topic, file = broker.topic(), broker.work / "lines.jsonl"
     file.write_text('{"status": "read"}\n')

@@ -18,6 +18,7 @@ SECRETS = {
     "ampersand": "jdbc:sqlserver://h;password=qz&hunter;x=1", "space": "jdbc:sqlserver://h;password=qz hunter;x=1", "digits": "postgres://u:12;hunter@h", "slash": "mongodb://u:pa/hunter@h",
     "bare": "https://hunterA@h", "query": "https://h/?key=hunterB", "session": "Cookie: a=b; c=hunter", "password.primary": "hunterC",
     "url.like.password": "hunter://D", "pem": "-----BEGIN EC PRIVATE KEY-----\nhunterE\n-----END EC PRIVATE KEY-----",
+    "pgp": "-----BEGIN PGP PRIVATE KEY BLOCK-----\nComment: a-b\n\nhunterF", "snowflake": "jdbc:snowflake://h?private_key_base64=hunterG",
 }
 PUBLIC = {"name": "mongo", "connector.class": "Mongo", "key.converter": "Json", "jdbc": "jdbc:sqlserver://db:1433;user=a", "other.password": "${file:/a:b}", "transforms.mask.replacement": MASK, "oauth.token.url": "https://id/a@b"}
 CONFIG = {**SECRETS, **PUBLIC}

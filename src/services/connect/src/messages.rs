@@ -57,11 +57,17 @@ pub(crate) fn reword(message: &str) -> String {
         ("--partition-by", "partition.by"),
         ("--schema-mode", "schema.mode"),
     ];
-    PROPERTIES
-        .iter()
-        .fold(message.to_owned(), |text, (flag, property)| {
-            text.replace(flag, property)
-        })
+    let without_command =
+        message
+            .split_once("run `tailwater cdc alter ")
+            .and_then(|(before, rest)| {
+                let (_, after) = rest.split_once("--auto-snapshot`")?;
+                Some(format!("{before}set --auto-snapshot{after}"))
+            });
+    PROPERTIES.iter().fold(
+        without_command.unwrap_or_else(|| message.to_owned()),
+        |text, (flag, property)| text.replace(flag, property),
+    )
 }
 
 impl From<JobError> for ConnectError {

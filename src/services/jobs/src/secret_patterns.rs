@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 /// The ends of names that denote a secret.
-const WORDS: &str = r"pass(?:word|wd|phrase)|pwd|secret|token|credentials?|signature|(?:api|access|account|private|secret|sas|keystore|encryption|license)[._-]?key";
+const WORDS: &str = r"pass(?:word|wd|phrase)|pwd|secret|token|credentials?|signature|(?:api|access|account|private|secret|sas|keystore|encryption|license)[._-]?key(?:[._-]?(?:base64|b64|hex|pem|data|content))?";
 
 fn regex(pattern: &str) -> Regex {
     Regex::new(pattern).expect("the pattern is a valid constant")
@@ -28,7 +28,7 @@ static EMBEDDED: LazyLock<Regex> = LazyLock::new(|| {
     let forms = [
         // Digits before a semicolon are a port, as in SQL Server's URLs.
         r"://(?:\$\{[^{}\s]*\}|[^\s/:;$]*):(\d*[^\s/;\d][^\s/]*|\d+)@",
-        r"BEGIN [A-Z ]*PRIVATE KEY-----([^-]+)",
+        r"BEGIN [A-Z ]*PRIVATE KEY(?: BLOCK)?-----((?s).+?)(?:-----END|$)",
         r"jdbc:oracle:[a-z]+:[^\s/@]+/(\S+)@",
         r#"authorization["']?\s*[:=]\s*["']?(?:bearer |basic |token )?([^\s"',|]+)"#,
         &format!(

@@ -24,6 +24,7 @@ const fn optional(
         setting,
         format,
         is_required: false,
+        default: None,
         doc,
     }
 }
@@ -37,6 +38,15 @@ const fn required(
     Property {
         is_required: true,
         ..optional(name, setting, format, doc)
+    }
+}
+
+impl Property {
+    const fn or(self, default: &'static str) -> Self {
+        Self {
+            default: Some(default),
+            ..self
+        }
     }
 }
 
@@ -62,8 +72,8 @@ pub(super) const CLASSES: &[Class] = &[
 pub(super) const COMMON: &[Property] = &[
     required("name", "name", Text, "The name of the connector."),
     required("connector.class", "", Text, "The name of this class."),
-    optional("tasks.max", "", Number, "An upper limit. There is always one task."),
-    optional("errors.tolerance", "", OneOf(&["none", "all"]), "Whether to skip invalid records. By default the task fails."),
+    optional("tasks.max", "", Number, "An upper limit. There is always one task.").or("1"),
+    optional("errors.tolerance", "", OneOf(&["none", "all"]), "Whether to skip invalid records. By default the task fails.").or("none"),
     optional("kafka.credentials", "credentials_secret", Secret, "Client properties to log in with, instead of a token of the creator."),
 ];
 
@@ -76,52 +86,52 @@ const CAPTURE: &[Property] = &[
     optional("database.sslrootcert", "cdc.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
     required("table.include.list", "cdc.tables", Names, "The tables, each with its schema or database."),
     optional("topic.prefix", "name", Text, "The start of the topics' names, and the job's name. The default is the connector's."),
-    optional("decimal.handling.mode", "cdc.decimals", OneOf(&["precise", "string", "double"]), "The form of decimals. The default is precise."),
+    optional("decimal.handling.mode", "cdc.decimals", OneOf(&["precise", "string", "double"]), "The form of decimals.").or("precise"),
     optional("column.text.list", "cdc.text_columns", Names, "The columns to capture as text, each as SCHEMA.TABLE.COLUMN."),
     optional("key.converter", "", OneOf(&[JSON, AVRO]), "The same as value.converter."),
-    optional("value.converter", "", OneOf(&[JSON, AVRO]), "The encoding, by default JSON. Avro uses the service's registry."),
+    optional("value.converter", "", OneOf(&[JSON, AVRO]), "The encoding. Avro uses the service's registry.").or(JSON),
     optional("key.converter.schemas.enable", "", Boolean, "The same as value.converter.schemas.enable."),
-    optional("value.converter.schemas.enable", "", Boolean, "Whether JSON includes the schema, as it does by default."),
-    optional("snapshot.mode", "", OneOf(&["initial"]), "Each table starts with a snapshot."),
+    optional("value.converter.schemas.enable", "", Boolean, "Whether JSON includes the schema.").or("true"),
+    optional("snapshot.mode", "", OneOf(&["initial"]), "Each table starts with a snapshot.").or("initial"),
     optional("auto.snapshot", "cdc.auto_snapshot", Boolean, "Whether to read a table again when DDL changes its rows. By default, only to fill an added column."),
-    optional("skipped.operations", "", OneOf(&["none"]), "TRUNCATE is captured too."),
-    optional("tombstones.on.delete", "", OneOf(&["true"]), "A tombstone follows each delete."),
-    optional("include.schema.changes", "", OneOf(&["false"]), "There is no topic with DDL."),
-    optional("exactly.once.support", "", OneOf(&["requested", "required"]), "Changes are always captured exactly once."),
+    optional("skipped.operations", "", OneOf(&["none"]), "TRUNCATE is captured too.").or("none"),
+    optional("tombstones.on.delete", "", OneOf(&["true"]), "A tombstone follows each delete.").or("true"),
+    optional("include.schema.changes", "", OneOf(&["false"]), "There is no topic with DDL.").or("false"),
+    optional("exactly.once.support", "", OneOf(&["requested", "required"]), "Changes are always captured exactly once.").or("requested"),
 ];
 
 #[rustfmt::skip]
 const POSTGRES_SOURCE: &[Property] = &[
     required("database.dbname", "", Text, "The database."),
     optional("database.sslmode", "", OneOf(&["disable", "require", "verify-ca", "verify-full"]), "TLS, which by default is verified unless the server is local."),
-    optional("plugin.name", "", OneOf(&["pgoutput"]), "The logical decoding plugin."),
-    optional("slot.keep.on.delete", "cdc.keep_slot", Boolean, "Whether the replication slot outlives the connector. By default it is dropped."),
+    optional("plugin.name", "", OneOf(&["pgoutput"]), "The logical decoding plugin.").or("pgoutput"),
+    optional("slot.keep.on.delete", "cdc.keep_slot", Boolean, "Whether the replication slot outlives the connector. By default it is dropped.").or("false"),
 ];
 
 #[rustfmt::skip]
 const MYSQL_SOURCE: &[Property] = &[
     optional("database.ssl.mode", "", OneOf(&["disabled", "required", "verify_ca", "verify_identity", "disable", "trust", "verify-ca", "verify-full"]), "TLS, which by default is verified unless the server is local."),
-    optional("ignore.cascades", "cdc.ignore_cascades", Boolean, "Whether to accept that changes by cascading foreign keys are missing."),
+    optional("ignore.cascades", "cdc.ignore_cascades", Boolean, "Whether to accept that changes by cascading foreign keys are missing.").or("false"),
 ];
 
 #[rustfmt::skip]
 const SINK: &[Property] = &[
     required("topics", "topic", List, "The topics to read. For lake tables, * matches any characters."),
-    optional("consumer.override.auto.offset.reset", "start", OneOf(&["earliest", "latest"]), "Where a new connector starts. The default is earliest."),
+    optional("consumer.override.auto.offset.reset", "start", OneOf(&["earliest", "latest"]), "Where a new connector starts.").or("earliest"),
     optional(DEAD_LETTER_TOPIC, "dead_letter_topic", Text, "The topic for the records that errors.tolerance=all skips."),
 ];
 
 #[rustfmt::skip]
 const LAKE: &[Property] = &[
-    optional("mode", "sink.mode", OneOf(&["append", "merge", "overwrite"]), "How records change the table. The default is append."),
-    optional("commit.interval.ms", "sink.commit_interval_ms", Number, "The time between commits. The default is a minute."),
+    optional("mode", "sink.mode", OneOf(&["append", "merge", "overwrite"]), "How records change the table.").or("append"),
+    optional("commit.interval.ms", "sink.commit_interval_ms", Number, "The time between commits.").or("60000"),
     optional("partition.by", "sink.partition_by", Text, "Up to three of hour, day, month, day(FIELD) or a column."),
-    optional("schema.mode", "sink.schema_mode", OneOf(&["add-columns", "strict"]), "What a new field does. By default it adds a column."),
+    optional("schema.mode", "sink.schema_mode", OneOf(&["add-columns", "strict"]), "What a new field does. By default it adds a column.").or("add-columns"),
     optional("types", "sink.types", Code, "The types of new columns, each as FIELD=TYPE, separated by semicolons."),
     optional("exclude", "sink.exclude", List, "The fields to leave out."),
-    optional("decode.keys", "sink.decode_keys", Boolean, "Whether _key is text instead of bytes."),
+    optional("decode.keys", "sink.decode_keys", Boolean, "Whether _key is text instead of bytes.").or("false"),
     optional("compact", "sink.compact", Boolean, "Whether to combine small files."),
-    optional("compression", "sink.compression", OneOf(&["zstd", "snappy", "gzip", "lz4", "none"]), "The codec. The default is zstd."),
+    optional("compression", "sink.compression", OneOf(&["zstd", "snappy", "gzip", "lz4", "none"]), "The codec.").or("zstd"),
     optional("storage.credentials", "sink.storage_secret", Secret, "The bucket's settings, instead of the service's environment."),
 ];
 
@@ -172,18 +182,18 @@ const FILE: &[Property] = &[required(
 const HTTP: &[Property] = &[
     optional("http.url", "pipeline.source.http.url", Text, "The URL to poll, in whose query {cursor} stands for the last cursor."),
     optional("http.url.secret", "pipeline.source.http.url_secret", Secret, "Instead, a URL that contains a credential."),
-    optional("poll.interval.ms", "pipeline.source.http.interval_ms", Number, "The time between requests. The default is a minute."),
+    optional("poll.interval.ms", "pipeline.source.http.interval_ms", Number, "The time between requests.").or("60000"),
     optional("http.cursor", "pipeline.source.http.cursor", Text, "The JSON pointer to the next cursor in a response."),
     optional("http.headers", "pipeline.source.http.headers_secret", Secret, "Request headers, one on each line."),
     optional("http.ca", "pipeline.source.http.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
-    optional("http.timeout.ms", "pipeline.source.http.timeout_ms", Number, "The time limit of a request. The default is 30 seconds, and the maximum 60."),
+    optional("http.timeout.ms", "pipeline.source.http.timeout_ms", Number, "The time limit of a request. The maximum is 60000.").or("30000"),
 ];
 
 #[rustfmt::skip]
 const MQTT_SOURCE: &[Property] = &[
     required("mqtt.server.uri", "pipeline.source.mqtt.url", Text, "mqtt://[USER@]HOST[:PORT], or the same with mqtts for TLS."),
     required("mqtt.topics", "pipeline.source.mqtt.filters", List, "The topic filters."),
-    optional("mqtt.session.expiry.seconds", "pipeline.source.mqtt.session_expiry_s", Number, "How long the server keeps the session. The default is 7 days."),
+    optional("mqtt.session.expiry.seconds", "pipeline.source.mqtt.session_expiry_s", Number, "How long the server keeps the session.").or("604800"),
     optional("mqtt.client.id", "pipeline.source.mqtt.client_id", Text, "The client identifier. The default contains the job's ID."),
     optional("mqtt.password", "pipeline.source.mqtt.password_secret", Secret, "The user's password."),
     optional("mqtt.ca", "pipeline.source.mqtt.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
@@ -194,7 +204,7 @@ const MQTT_SOURCE: &[Property] = &[
 const GENERATOR: &[Property] = &[
     required("value.template", "pipeline.source.generator.value", Code, "The values, as for `tailwater produce`."),
     optional("key.template", "pipeline.source.generator.key", Code, "The keys."),
-    optional("rate", "pipeline.source.generator.rate", Number, "Records per second. The default is 1."),
+    optional("rate", "pipeline.source.generator.rate", Number, "Records per second.").or("1"),
     optional("count", "pipeline.source.generator.count", Number, "The records in all. By default there is no end."),
 ];
 
@@ -204,8 +214,8 @@ const POSTGRES_SINK: &[Property] = &[
     optional("connection.password", "pipeline.output.postgres.password_secret", Secret, "The user's password."),
     optional("connection.ca", "pipeline.output.postgres.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
     required("table", "pipeline.output.postgres.table", Text, "An existing table, as SCHEMA.TABLE."),
-    optional("mode", "pipeline.output.postgres.mode", OneOf(&["insert", "upsert"]), "How records change the table. The default is insert."),
-    optional("allow.stale.rows", "pipeline.allow_stale_rows", Boolean, "Whether jq may drop changes and replace keys in the mode upsert."),
+    optional("mode", "pipeline.output.postgres.mode", OneOf(&["insert", "upsert"]), "How records change the table.").or("insert"),
+    optional("allow.stale.rows", "pipeline.allow_stale_rows", Boolean, "Whether jq may drop changes and replace keys in the mode upsert.").or("false"),
 ];
 
 #[rustfmt::skip]
@@ -214,14 +224,14 @@ const WEBHOOK: &[Property] = &[
     optional("http.url.secret", "pipeline.output.webhook.url_secret", Secret, "Instead, a URL that contains a credential."),
     optional("http.headers", "pipeline.output.webhook.headers_secret", Secret, "Request headers, one on each line."),
     optional("http.ca", "pipeline.output.webhook.ca_secret", Secret, "The CAs in PEM, instead of the system's."),
-    optional("http.timeout.ms", "pipeline.output.webhook.timeout_ms", Number, "The time limit of a request. The default is 30 seconds, and the maximum 60."),
+    optional("http.timeout.ms", "pipeline.output.webhook.timeout_ms", Number, "The time limit of a request. The maximum is 60000.").or("30000"),
 ];
 
 #[rustfmt::skip]
 const MQTT_SINK: &[Property] = &[
     required("mqtt.server.uri", "pipeline.output.mqtt.url", Text, "mqtt://[USER@]HOST[:PORT], or the same with mqtts for TLS."),
-    optional("mqtt.topic", "pipeline.output.mqtt.topic", Text, "The topic name, in which {key} stands for the record's key. The default is {key}."),
-    optional("mqtt.retained.enabled", "pipeline.output.mqtt.retain", Boolean, "Whether the server retains the last message of each topic."),
+    optional("mqtt.topic", "pipeline.output.mqtt.topic", Text, "The topic name, in which {key} stands for the record's key.").or("{key}"),
+    optional("mqtt.retained.enabled", "pipeline.output.mqtt.retain", Boolean, "Whether the server retains the last message of each topic.").or("false"),
     optional("mqtt.client.id", "pipeline.output.mqtt.client_id", Text, "The client identifier. The default contains the job's ID."),
     optional("mqtt.password", "pipeline.output.mqtt.password_secret", Secret, "The user's password."),
     optional("mqtt.ca", "pipeline.output.mqtt.ca_secret", Secret, "The CAs in PEM, instead of the system's."),

@@ -35,6 +35,8 @@ struct Property {
     setting: &'static str,
     format: Format,
     is_required: bool,
+    /// The value that has the same effect as leaving it out, if there is one.
+    default: Option<&'static str>,
     doc: &'static str,
 }
 
@@ -130,7 +132,7 @@ fn definition(name: &str, property: Option<&Property>) -> Value {
     });
     let is_required = property.is_some_and(|it| it.is_required);
     json!({
-        "name": name, "type": value_type, "required": is_required, "default_value": null,
+        "name": name, "type": value_type, "required": is_required, "default_value": property.and_then(|it| it.default),
         "importance": if is_required { "HIGH" } else { "LOW" }, "documentation": doc,
         "group": "Common", "order_in_group": -1, "width": "NONE", "display_name": name, "dependents": [],
     })
