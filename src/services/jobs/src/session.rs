@@ -361,12 +361,9 @@ impl<'a> Session<'a> {
         {
             let mut status = lock(&self.runner.status);
             status.bytes_rewritten += self.writer.take_rewritten_bytes();
-            // A warning about lost records matters more.
-            status.warning = status.warning.take().or(self
-                .writer
-                .take_warning()
-                .as_deref()
-                .map(shorten));
+            if let Some(latest) = self.writer.take_warning() {
+                status.warning = Some(add_warning(status.warning.as_deref(), shorten(&latest)));
+            }
         }
         self.report_committed();
         self.runner.runtime.changed.notify_one();
@@ -383,6 +380,15 @@ impl<'a> Session<'a> {
                 .unwrap_or(0);
             progress.end_offset = progress.end_offset.max(progress.committed_offset);
         }
+    }
+}
+
+/// Returns the first of the `current` warnings, which may be about lost records, followed by the `latest`.
+fn add_warning(current: Option<&str>, latest: String) -> String {
+    const SEPARATOR: &str = ". Also: ";
+    match current.and_then(|it| it.split(SEPARATOR).next()) {
+        Some(first) if first != latest => format!("{first}{SEPARATOR}{latest}"),
+        _ => latest,
     }
 }
 
@@ -450,4 +456,23 @@ fn remedy(spec: &JobSpec) -> String {
         "buffered records keep their form when the source or the steps change, so make the destination accept it and resume the job, or correct the job and {SKIP} until those records have passed{}",
         snapshot.unwrap_or_default()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::add_warning;
+
+    #[test]
+    fn first_and_latest_warnings_are_kept() {
+        let mut current = None;
+        for (latest, all) in [
+            ("a", "a"),
+            ("a", "a"),
+            ("b", "a. Also: b"),
+            ("c", "a. Also: c"),
+        ] {
+            current = Some(add_warning(current.as_deref(), latest.to_owned()));
+            assert_eq!(current.as_deref(), Some(all));
+        }
+    }
 }
