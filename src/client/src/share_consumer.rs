@@ -87,7 +87,8 @@ pub struct ShareConsumer<R: Runtime> {
     /// The approximate memory for the records of one poll, 256 MiB by default. Further acquired records are released.
     pub poll_bytes_max: usize,
     /// Asks that this consumer's records are not archived at the delivery limit, unless the group has a dead-letter
-    /// topic. Apache Kafka ignores this, as [`SharePollReport::is_limit_waived`] shows.
+    /// topic. It then gets only committed records, whatever the group's isolation level.
+    /// Apache Kafka ignores this, as [`SharePollReport::is_limit_waived`] shows.
     pub waives_delivery_limit: bool,
     decoder: ShareDecoder,
     client: Client<R>,

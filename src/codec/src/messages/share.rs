@@ -91,7 +91,7 @@ crate::flexible_structs! {
     }
 
     /// The request of ShareFetch. With Tailwater's `waive_delivery_limit`, the acquired records are not archived at the
-    /// delivery limit unless the group has a dead-letter topic.
+    /// delivery limit unless the group has a dead-letter topic, and only committed records are acquired.
     pub struct ShareFetchRequest {
         group_id: Option<Text>,
         member_id: Option<Text>,
