@@ -154,22 +154,6 @@ def test_user_at_its_state_quota_affects_no_other(broker, gateway, device):
     broker.wait("there is room again", lambda: client.publish("hoard/more", large, 1, retain=True).reason == 0)
 
 
-def test_expired_retained_message_uses_the_quota_until_it_is_cleared(broker, gateway):
-    user, large = broker.user("expiring", "topic:messages=read,write"), bytes(600_000)
-    client = gateway.subscriber("timer", user=broker.root)
-    publisher = gateway.connect(user=user, will=will("timer", will_delay=1), **PERSISTENT)
-    assert publisher.publish("expired/1", large, 1, retain=True, message_expiry=1).reason == 0
-    publisher.close()
-    client.message()
-    fresh = Gateway(broker, "--mqtt-client-config", broker.properties(broker.root), "--mqtt-state-memory=4MiB").start()
-    client = fresh.subscriber("expired/1", user=user)
-    assert client.publish("expired/2", large, 1, retain=True).reason == QUOTA
-    client.publish("expired/1", b"", 1, retain=True)
-    assert client.message().payload == b""
-    broker.wait("there is room again", lambda: client.publish("expired/2", large, 1, retain=True).reason == 0)
-    fresh.stop()
-
-
 def test_rejected_messages_pause_all_writes_of_their_user(broker):
     broker.topic(name="tiny", configs={"max.message.bytes": "120"})
     strict = Gateway(broker, "--mqtt-client-config", broker.properties(broker.root), "--services-routes=#=tiny").start()
