@@ -42,6 +42,8 @@ def test_avro_is_read_by_a_stock_client_and_evolves(service, database):
     key, value = records[4]
     expected = {"numeric_10_2_": Decimal("-1.28"), "int__": [1, None, -3], "date": 20512, "bytea": b"\0\xff\x80", "text": UNCHANGED, "gr_u00f6_u00dfe": 3}
     assert (key, value["op"], {name: value["after"][name] for name in expected}) == ({"id": 1}, "u", expected)
+    # Otherwise the check of the catalog can stop the job before the registry does.
+    database.command("alter", "--auto-snapshot")
     database.sql("ALTER TABLE types ALTER integer TYPE text; DELETE FROM types")
     database.wait_for_failure("changed incompatibly")
 
