@@ -64,8 +64,8 @@ public final class Load {
         try {
             while (true) {
                 text.append(OUT.take()).append('\n');
-                for (String more = OUT.poll(); more != null && text.length() < 60_000; more = OUT.poll()) {
-                    text.append(more).append('\n');
+                while (text.length() < 60_000 && !OUT.isEmpty()) {
+                    text.append(OUT.take()).append('\n');
                 }
                 System.out.print(text);
                 System.out.flush();
