@@ -116,6 +116,14 @@ def check_commits(world, lane):
 
 
 def finish(world, steps):
+    # A cooperative member keeps reading during a rebalance, but cannot commit. Only a later record makes it commit again.
+    before = {lane: world.end_offsets(lane.topic) for lane in steps.lanes}
+
+    def commits_again(lane, _):
+        has = world.committed(lane.group, lane.topic)
+        return all(has.get(partition, 0) > end for partition, end in before[lane].items())
+
+    steps.all("commits resume after the last rebalance", lambda lane: None, commits_again)
     world.stop_producing()
     steps.all(
         "every acknowledged record was read",
@@ -125,12 +133,11 @@ def finish(world, steps):
 
     def leave(lane):
         lane.leave(*list(lane.members))
-        ends = {}
-        for partition, offset in world.acknowledged[lane.topic]:
-            ends[partition] = max(offset + 1, ends.get(partition, 0))
+        check_commits(world, lane)
+        ends = world.end_offsets(lane.topic)
         has = world.committed(lane.group, lane.topic)
         if has != ends:
-            raise CheckFailed(f"committed offsets are {has}, but the log end offsets are {ends}")
+            raise CheckFailed(f"committed offsets are {has}, but the log end offsets are {ends}: {lane.state()}")
 
     steps.all("all leave, with everything committed", leave)
 

@@ -83,6 +83,10 @@ class TestBroker:
         if producer.flush(60):
             self.errors.append("some records were never acknowledged")
 
+    def end_offsets(self, topic):
+        """Returns the offset after the last acknowledged record, by partition."""
+        return {partition: offset + 1 for partition, offset in sorted(self.acknowledged[topic].copy())}
+
     def committed(self, group, topic):
         """Returns the group's committed offsets on the broker, by partition."""
         wanted = [TopicPartition(topic, each) for each in range(PARTITIONS)]
