@@ -107,8 +107,13 @@ class Http2:
         self.socket.sendall(self.state.data_to_send())
         return next(filter(matches, self.events))
 
-    def header(self, name=b"grpc-status"):
-        return int(dict(self.wait(lambda event: name in dict(getattr(event, "headers", ()))).headers)[name])
+    def fill(self, stream):
+        """Sends as much as a stream's window allows."""
+        while size := min(self.state.local_flow_control_window(stream), 16 << 10):
+            self.state.send_data(stream, bytes(size))
+
+    def header(self, name=b"grpc-status", stream=None):
+        return int(dict(self.wait(lambda event: name in dict(getattr(event, "headers", ())) and stream in (None, event.stream_id)).headers)[name])
 
 
 class Graphql:

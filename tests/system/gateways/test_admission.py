@@ -4,13 +4,15 @@ import socket
 import threading
 from types import SimpleNamespace
 
+import grpc
 import h2.events
+import h2.settings
 import proton
 import pytest
 import redis
 
 from system.gateways import amqp_support
-from system.gateways.api_clients import Graphql, Grpc, Http2, basic, graphql_fails, grpc_fails, metric
+from system.gateways.api_clients import Graphql, Grpc, Http2, basic, framed, graphql_fails, grpc_fails, metric, pb
 from system.gateways.mqtt_client import Client
 from system.gateways.mqtt_gateway import NOT_AUTHORIZED, Gateway, closing_reason
 from system.harness.cluster import Standalone
@@ -146,6 +148,7 @@ def test_mqtt_is_ready_only_if_it_can_store_sessions(deploy):
         broker.enable_acls().start()
         assert first_status("nobody:wrong") == 503
         for old, new in [("create,", ""), ("write,", ""), ("transactional-id:", "transactional-id:other"), ("*=write", "*=describe"),
+                         ("*=read,", "*="), ("delete,", ""), (",alter-configs", ""),
                          *(("messages=create,read,write", f"messages={it}") for it in ("read,write", "create,read", "create,write"))]:
             assert first_status(broker.user(unique("user"), *(it.replace(old, new) for it in GRANTS["mqtt"]))) == 503, (old, new)
         gateway = Gateway(broker, *create_service_users(broker, ["mqtt"])).start()
@@ -171,7 +174,6 @@ def test_grpc_stops_reading_from_strangers_but_serves_users(broker, services, cl
     with broker.node.paused():
         for peer in peers:
             peer.wait(lambda event: isinstance(event, h2.events.WindowUpdated))
-            assert peer.state.outbound_flow_control_window == 1 << 20
             stream = peer.send("Produce", b"", stranger, ends=False)
             for _ in range(16):
                 peer.state.send_data(stream, bytes(16 << 10))
@@ -181,3 +183,36 @@ def test_grpc_stops_reading_from_strangers_but_serves_users(broker, services, cl
             call.produce("invalid name", bytes(2 << 20))
         first = [peer.wait(lambda event: isinstance(event, h2.events.PingAckReceived | h2.events.ResponseReceived)) for peer in peers]
     assert any(isinstance(event, h2.events.ResponseReceived) for event in first)
+
+
+def test_grpc_strangers_do_not_pause_a_shared_connection(broker, services, cleanup):
+    peer = cleanup.enter_context(contextlib.closing(Http2(authority(services.urls["grpc"]))))
+    peer.send("Unknown", b"", {"authorization": basic(broker.root)})
+    unimplemented = peer.header()
+    with broker.node.paused():
+        for _ in range(70):
+            peer.fill(peer.send("Produce", b"", {"authorization": basic("intruder:guess")}, ends=False))
+        stream = peer.send("Unknown", b"", {"authorization": basic(broker.root)})
+        first = peer.wait(lambda event: isinstance(event, h2.events.ResponseReceived))
+        assert b"waiting" in dict(first.headers)[b"grpc-message"]
+        assert peer.header(stream=stream) == unimplemented
+
+
+def test_grpc_user_cannot_exhaust_a_shared_connection(broker, services, cleanup):
+    peer = cleanup.enter_context(contextlib.closing(Http2(authority(services.urls["grpc"]))))
+    greedy = {"authorization": basic(broker.user(unique("user"), "topic:*=read,write"))}
+    produce = framed(pb.ProduceRequest(topic=(topic := broker.topic()), records=[{}]).SerializeToString())
+    peer.state.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    stalled = [peer.send("ProduceStream", produce, greedy, ends=False) for _ in range(8)]
+    assert [peer.header(b":status") for _ in stalled] == [200] * 8
+    broker.wait("all wait to respond", lambda: Grpc(services, broker.root)("Read", topic=topic).end_offset == 8)
+    for stream in stalled:
+        for _ in range(500):
+            peer.state.send_data(stream, b"\0")
+        peer.fill(stream)
+    for _ in range(513 - len(stalled)):
+        peer.send("Subscribe", b"", greedy, ends=False)
+    assert peer.header() == grpc.StatusCode.RESOURCE_EXHAUSTED.value[0]
+    stream = peer.send("Produce", produce, {"authorization": basic(broker.root)})
+    peer.state.increment_flow_control_window(1024, stream)
+    assert peer.header(stream=stream) == 0

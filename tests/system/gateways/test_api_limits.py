@@ -126,3 +126,37 @@ def test_blocked_websocket_is_closed(broker, services):
         broker.produce(topic, ["x" * 500_000] * 60)
         broker.wait("the subscriber is gone", lambda: metric(services, "graphql", "subscribers") == 0)
         assert socket.close_code() is None
+
+
+@pytest.mark.slow
+def test_graphql_subscriptions_of_one_user(broker, cleanup):
+    services = ServicesProcess(broker, ["graphql"], "--services-memory=8GiB").start()
+    cleanup.callback(services.kill)
+    topic, api = broker.topic(), Graphql(services)
+    for _ in range(80):
+        socket = cleanup.enter_context(api.socket(source_address=(GREEDY, 0)))
+        for index in range(100):
+            socket.subscribe(str(index), topic=topic)
+        for _ in range(100):
+            socket.event()
+    with api.socket(source_address=(GREEDY, 0)) as socket, api.socket() as other:
+        socket.subscribe(topic=topic)
+        other.subscribe(topic=topic)
+        assert socket.error_code() == "LIMIT_REACHED" and other.event()["position"]
+
+
+def test_graphql_memory_of_one_user(broker, cleanup):
+    services = ServicesProcess(broker, ["grpc", "graphql"], "--services-memory=512MiB").start()
+    cleanup.callback(services.kill)
+    topic, api = broker.topic(), Graphql(services)
+    peer = cleanup.enter_context(contextlib.closing(Http2(authority(services.urls["grpc"]), GREEDY)))
+    broker.produce(topic, ["x" * 900_000])
+    # Unfinished gRPC requests hold the user's memory, which all services share.
+    for _ in range(250):
+        peer.send("Produce", b"\0" + (256 << 10).to_bytes(4), ends=False)
+    assert peer.header() == EXHAUSTED
+    query = '{ records(topic: "%s") { records { value { text } } } }' % topic
+    with api.socket(source_address=(GREEDY, 0)) as socket:
+        socket.send("subscribe", id="1", payload={"query": query})
+        assert "an eighth of --services-memory" in json.dumps(socket.receive())
+    assert len(api(query)["records"]["records"]) == 1

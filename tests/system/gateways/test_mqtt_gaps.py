@@ -5,6 +5,11 @@ from system.gateways.mqtt_client import DISCONNECT, PUBLISH
 from system.gateways.mqtt_gateway import PERSISTENT, REJECTED, UNSPECIFIED, Gateway, payloads_before
 
 
+@pytest.fixture(scope="module")
+def broker(unstarted_broker):
+    return unstarted_broker.configure({"log.cleaner.backoff.ms": 100}).start()
+
+
 @pytest.fixture
 def topic(broker):
     return broker.topic()
@@ -94,3 +99,44 @@ def test_shared_subscription_reports_a_deleted_topic(broker, topic, gateway, rec
         assert (notice(client.connack), client.message().payload) == (None, b"new")
         client.disconnect()
     assert gateway.metric("gaps_total") == 2
+
+
+@pytest.mark.slow
+def test_compacted_route_is_rejected(broker, topic, gateway):
+    filters = ["#", "$share/compacted/#"]
+    clients = [gateway.subscriber(it, **PERSISTENT) for it in filters]
+    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=compact")
+    for topic_filter, client in zip(filters, clients):
+        assert gateway.connect().subscribe(topic_filter, qos=1) == [REJECTED]
+        assert f"{topic} is compacted" in notice(client.until_closed()[-1])
+        assert f"{topic} is compacted" in notice(gateway.open().connect(client.client_id, **PERSISTENT))
+    assert [gateway.connect(**PERSISTENT).publish("a", qos=qos).reason for qos in (1, 2)] == [REJECTED] * 2
+    assert gateway.get("/ready").status == 503
+    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=delete")
+    broker.produce(topic, [b"next"])
+    assert [gateway.resume(it).message().payload for it in clients] == [b"next"] * 2
+
+
+@pytest.mark.slow
+def test_connected_member_is_told_of_deleted_records(broker, topic, gateway):
+    member = gateway.subscriber("$share/slow/#", receive_maximum=1)
+    broker.produce(topic, [b"deleted"] * 100)
+    member.expect(PUBLISH)
+    broker.delete_records(topic, 100)
+    assert f"to 99 of {topic}-0 were deleted" in notice(member.until_closed()[-1])
+
+
+@pytest.mark.slow
+def test_compaction_during_an_absence_is_reported(broker, topic, gateway):
+    leave(broker, client := gateway.subscriber("#", **PERSISTENT))
+    gateway.stop()
+    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=compact", "segment.ms=100", "min.cleanable.dirty.ratio=0")
+    broker.produce(topic, [("kept", "a"), ("name", "compacted")])
+
+    def is_compacted():
+        broker.produce(topic, [("name", "later")])
+        return b"compacted" not in [it.value() for it in broker.consume(topic)]
+
+    broker.wait("the topic is compacted", is_compacted)
+    broker.cli.run("configs", "set", "--topic", topic, "cleanup.policy=delete")
+    assert "messages may be lost" in notice(gateway.start().resume(client).until_closed()[-1])

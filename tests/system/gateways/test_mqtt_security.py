@@ -19,7 +19,7 @@ def broker(unstarted_broker):
 
 @pytest.fixture(scope="module")
 def gateway(broker):
-    own = broker.properties(broker.user("mqtt", *GRANTS["mqtt"], "topic:secrets=create,read,write"))
+    own = broker.properties(broker.user("mqtt", *GRANTS["mqtt"], "topic:secrets=create,read,write,describe-configs"))
     flags = ["--mqtt-client-config", own, "--services-routes=secret/#=secrets,#=messages", "--mqtt-prefixes=lamp=devices/%u/"]
     return Gateway(broker, *flags, "--mqtt-state-memory=4MiB", "--mqtt-rate-limit=1000", "--services-audit-log", broker.work / "audit").start()
 

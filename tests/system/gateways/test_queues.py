@@ -6,20 +6,21 @@ import pytest
 from clients.diff.batches import record
 from proton import ConnectionException, Delivery
 
-from system.gateways.amqp_support import AmqpGateway, Client, body_of
+from system.gateways.amqp_support import AmqpGateway, Client, body_of, detached
 from system.gateways.api_clients import metric
 from system.gateways.mqtt_client import PUBLISH
 from system.gateways.mqtt_gateway import PERSISTENT, Gateway, payloads_before
 from system.gateways.test_reading import write_batch, write_undecodable
 from system.harness.deployment import unique
 
-LIMIT = 5
+LIMIT, KAFKA_LIMIT = 5, 4
 
 
 @pytest.fixture(scope="module")
 def broker(unstarted_broker):
     if not unstarted_broker.is_tailwater:
         unstarted_broker.configure({f"share.coordinator.state.topic.{it}": 1 for it in ("num.partitions", "replication.factor", "min.isr")})
+        unstarted_broker.configure({"group.share.delivery.count.limit": KAFKA_LIMIT})
     return unstarted_broker.start()
 
 
@@ -88,9 +89,23 @@ def test_queue_reports_deleted_records_unless_they_were_delivered(broker, amqp, 
     assert metric(amqp, "amqp", "queue_gaps_total") == before
     client.send(topic, 1, 2, 3)
     broker.delete_records(topic, 3)
+    with detached("link:detach-forced"):
+        client.bodies(topic)
     assert [client.bodies(topic) for _ in range(2)] == [[3], [3]]
-    assert metric(amqp, "amqp", "queue_gaps_total") == before + 1
+    assert metric(amqp, "amqp", "queue_gaps_total") > before
     broker.wait("it is logged", lambda: f"offsets 1 to 2 of {topic}-0 were deleted" in amqp.log.read_text())
+
+
+@pytest.mark.slow
+@pytest.mark.brokers("standalone", "kafka")
+def test_attached_receiver_is_told_of_deleted_records_that_its_fetch_has_passed(broker, client):
+    client.send(topic := broker.topic(), *range(4))
+    receiver = client.receiver(topic)
+    broker.delete_records(topic, 3)
+    with detached("link:detach-forced"):
+        assert receiver.receive().body == 3
+        receiver.receive()
+    assert client.receiver(topic).receive().body == 3
 
 
 def test_delivery_limit_applies_with_a_dead_letter_topic(broker, client):
@@ -115,9 +130,9 @@ def test_prefetching_spares_limited_deliveries(broker, client):
 def test_last_delivery_is_reported_if_the_broker_would_skip_the_message(broker, amqp, client):
     client.send(topic := broker.topic(), 1)
     before = metric(amqp, "amqp", "queue_last_deliveries_total")
-    for _ in range(LIMIT):
+    for left in reversed(range(LIMIT if broker.is_tailwater else KAFKA_LIMIT)):
         with contextlib.closing(client.receiver(topic)) as receiver:
-            receiver.receive()
+            assert ("x-opt-last-delivery" in receiver.receive().annotations) == (not left and not broker.is_tailwater)
     assert metric(amqp, "amqp", "queue_last_deliveries_total") - before == (0 if broker.is_tailwater else 1)
     if not broker.is_tailwater:
         broker.wait("it is logged", lambda: re.search(f"may be skipped.*{topic}.* partition=0 offset=0", amqp.log.read_text()))

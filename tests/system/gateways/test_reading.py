@@ -22,7 +22,7 @@ from system.harness.services import ServicesProcess
 from system.harness.web import authority, events, open_request, request
 
 GZIP = 1
-ROUTES = "--services-routes=" + ",".join(f"{it}/#={it}" for it in ("live", "tiny", "open", "retained"))
+ROUTES = "--services-routes=" + ",".join(f"{it}/#={it}" for it in ("live", "tiny", "open", "retained", "committed", "stuck"))
 NAMED = "offset 1 of partition 0"
 
 
@@ -234,3 +234,18 @@ def test_retained_message_behind_an_open_transaction_arrives_once(broker, servic
     producer.commit_transaction()
     publisher.publish("retained", b"end", 1)
     assert payloads_before(subscriber, b"end") == [b"kept"]
+
+
+@pytest.mark.parametrize("commits", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_unsubscribe_waits_for_messages_behind_an_open_transaction(broker, services, commits):
+    producer = open_transaction(broker, name := "committed" if commits else "stuck")
+    with services.redis.raw() as channel:
+        channel.call(f"SUBSCRIBE {name}")
+        broker.produce(name, ["earlier"])
+        channel.send("PING", "UNSUBSCRIBE")
+        assert channel.reply() == "*2 pong "
+        if not commits:
+            assert channel.reply().startswith("-TRYAGAIN")
+            channel.send("UNSUBSCRIBE")
+        producer.commit_transaction()
+        assert list(iter(channel.reply, f"*3 unsubscribe {name} :0")) == [f"*3 message {name} earlier"]

@@ -13,7 +13,7 @@ from system.harness.web import authority, local_url, request
 GRANTS = {
     "registry": ["topic:_schemas=create,read,write,describe-configs", "transactional-id:tailwater-registry-_schemas=write"],
     "analytics": ["topic:_tailwater_jobs=create,read,write,describe-configs", "user:*=create-tokens"],
-    "mqtt": ["topic:_tailwater_mqtt=create,read,write,describe-configs", "topic:messages=create,read,write", "transactional-id:tailwater-mqtt.*=write",
+    "mqtt": ["topic:_tailwater_mqtt=create,read,write,describe-configs", "topic:messages=create,read,write,describe-configs", "transactional-id:tailwater-mqtt.*=write",
              "group:tailwater-mqtt.*=read,delete,alter-configs"],
 }
 

@@ -49,6 +49,13 @@ impl Failure {
         )
     }
 
+    pub(crate) fn gap(records: &str) -> Self {
+        Self::new(
+            LinkError::DetachForced,
+            format!("messages may be lost: {records}; attach again to continue"),
+        )
+    }
+
     pub(crate) fn is(&self, condition: AmqpError) -> bool {
         self.condition == ErrorCondition::from(condition)
     }

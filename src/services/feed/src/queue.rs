@@ -8,17 +8,17 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tailwater_client::{Client, Error, ShareConsumer, ShareRecord, Tokio, Topic};
-use tailwater_service::ServiceContext;
+use tailwater_client::{Client, ConfigResource, Error, ShareConsumer, ShareRecord, Tokio, Topic};
+use tailwater_service::{Caller, ServiceContext};
 use tokio::time::{Instant, timeout};
 
-use crate::decode_queue;
+use crate::{GapDetector, decode_queue};
 
-/// The default of `share.delivery.count.limit`. A consumer's ACLs do not allow it to read the real one.
-const DELIVERY_LIMIT: i16 = 5;
+/// The lowest valid `share.delivery.count.limit`, which is assumed if the real one cannot be read.
+const DELIVERY_LIMIT_MIN: i16 = 2;
+const LIMIT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const LIMIT_AGE_MAX: Duration = Duration::from_secs(5);
 const POLL_BYTES: usize = 4 << 20;
-/// The time after which delivery starts without the check for deleted records.
-const GAP_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A gateway's counters of the records that its share groups may not deliver.
 #[derive(Clone)]
@@ -44,7 +44,7 @@ impl QueueMetrics {
             ),
             gaps: counter(
                 "queue_gaps",
-                "Times that a starting consumer found records deleted that its share group had not acknowledged",
+                "Times that a consumer found records deleted that its share group may not have received",
             ),
             last_deliveries: counter(
                 "queue_last_deliveries",
@@ -54,64 +54,33 @@ impl QueueMetrics {
     }
 }
 
-/// Logs and counts that records were deleted before a share group had acknowledged them, and returns a description.
-///
-/// This must precede the first fetch, at which the broker skips them without a trace. A failed check is only logged.
-pub async fn report_queue_gap(
-    client: &mut Client<Tokio>,
-    group: &str,
-    topic: &Topic,
-    metrics: &QueueMetrics,
-) -> Option<String> {
-    let found = timeout(GAP_CHECK_TIMEOUT, Box::pin(find_gaps(client, group, topic))).await;
-    let error = match found {
-        Ok(Ok(gaps)) if gaps.is_empty() => return None,
-        Ok(Ok(gaps)) => {
-            let records = format!("{} were deleted", gaps.join(", "));
-            metrics.gaps.inc();
-            tracing::warn!(
-                group,
-                records,
-                "records were deleted before a share group had acknowledged them"
-            );
-            return Some(records);
-        }
-        Ok(Err(error)) => error.to_string(),
-        Err(elapsed) => elapsed.to_string(),
-    };
-    tracing::warn!(
-        group,
-        error,
-        "cannot check a share group for deleted records"
-    );
-    None
-}
-
-async fn find_gaps(
-    client: &mut Client<Tokio>,
-    group: &str,
-    topic: &Topic,
-) -> Result<Vec<String>, Error> {
-    // In this order, records that are acknowledged and deleted meanwhile do not count.
-    let bounds = client.bounds(topic).await?;
-    let offsets = client.share_offsets(group).await?;
-    let gaps = bounds
-        .into_iter()
-        .filter_map(|(partition, (log_start, _))| {
-            let progress = offsets.get(&(Arc::clone(&topic.name), partition))?;
-            let (first, last) = (progress.start_offset, log_start - 1);
-            let delivered = (progress.status.as_ref())
-                .map_or(0, |it| it.finished + it.in_flight + it.pending_dead_letters);
-            (first >= 0 && first + delivered <= last)
-                .then(|| format!("offsets {first} to {last} of {}-{partition}", topic.name))
-        });
-    Ok(gaps.collect())
+/// Returns the group's delivery limit, or else the lowest of the brokers', if the caller may read them.
+async fn read_delivery_limit(caller: &Caller, group: &str) -> Option<i16> {
+    let mut client = caller.client().await.ok()?;
+    let resource = ConfigResource::Group(group.to_owned());
+    let configs = client.resource_configs(&resource).await.ok()?;
+    if let Some(limit) = configs.get("share.delivery.count.limit") {
+        return limit.value.as_deref()?.parse().ok();
+    }
+    let mut limits = Vec::new();
+    for broker in client.describe(Some(&[])).await.ok()?.brokers.into_keys() {
+        let resource = ConfigResource::Broker(broker);
+        let configs = client.resource_configs(&resource).await.ok()?;
+        let limit = configs.get("group.share.delivery.count.limit")?;
+        limits.push(limit.value.as_deref()?.parse().ok()?);
+    }
+    limits.into_iter().min()
 }
 
 /// A member of a share group that reads all partitions of one topic.
 pub struct QueueMember {
     /// The consumer, for acknowledgements. Fetch with [`Self::poll`].
     pub consumer: ShareConsumer<Tokio>,
+    /// The check for deleted records, which the gateway must run.
+    pub gaps: Arc<GapDetector>,
+    caller: Caller,
+    /// The delivery limit, and the time of its lookup.
+    limit: Option<(i16, Instant)>,
     group: Arc<str>,
     topic: Arc<str>,
     metrics: QueueMetrics,
@@ -123,9 +92,11 @@ pub struct QueueMember {
 
 impl QueueMember {
     /// Creates a member, which joins at its first poll. Expensive batches wait in the [`decode_queue`] of `principal`.
+    /// `client` must be one of `caller`.
     #[must_use]
     pub fn new(
         client: Client<Tokio>,
+        caller: &Caller,
         group: &str,
         topic: &Topic,
         principal: &str,
@@ -138,6 +109,9 @@ impl QueueMember {
         consumer.waives_delivery_limit = true;
         Self {
             consumer,
+            gaps: Arc::new(GapDetector::new(caller, group, &topic.name, &metrics.gaps)),
+            caller: caller.clone(),
+            limit: None,
             group: group.into(),
             topic: Arc::clone(&topic.name),
             metrics: metrics.clone(),
@@ -175,6 +149,11 @@ impl QueueMember {
     ) -> Result<Vec<ShareRecord>, Error> {
         let result = self.consumer.poll_once(records_max, wait).await;
         self.log_undecodable();
+        for (partition, range) in &self.consumer.report().acquired {
+            self.gaps
+                .record_delivery(*partition, range.first_offset..=range.last_offset);
+        }
+        self.refresh_limit().await;
         self.log_last_deliveries();
         let records = result.as_deref().unwrap_or_default();
         let is_waived = self.consumer.report().is_limit_waived == Some(true);
@@ -187,6 +166,28 @@ impl QueueMember {
         }
         self.returned += records.len();
         result
+    }
+
+    /// Returns the delivery count at which the broker may skip an unacknowledged record of the last poll, if there is one.
+    #[must_use]
+    pub fn delivery_limit(&self) -> Option<i16> {
+        let may_skip = self.consumer.report().is_limit_waived.is_none();
+        may_skip.then(|| self.limit.map_or(DELIVERY_LIMIT_MIN, |(limit, _)| limit))
+    }
+
+    /// Looks up the delivery limit if the last poll may have reached it.
+    async fn refresh_limit(&mut self) {
+        let mut acquired = self.consumer.report().acquired.iter();
+        if self.delivery_limit().is_some()
+            && acquired.any(|(_, range)| range.delivery_count >= DELIVERY_LIMIT_MIN)
+            && self
+                .limit
+                .is_none_or(|(_, at)| at.elapsed() > LIMIT_AGE_MAX)
+        {
+            let lookup = Box::pin(read_delivery_limit(&self.caller, &self.group));
+            let limit = timeout(LIMIT_LOOKUP_TIMEOUT, lookup).await.ok().flatten();
+            self.limit = Some((limit.unwrap_or(DELIVERY_LIMIT_MIN), Instant::now()));
+        }
     }
 
     fn log_undecodable(&self) {
@@ -211,15 +212,18 @@ impl QueueMember {
     fn log_last_deliveries(&self) {
         static UNSUPPORTED: Once = Once::new();
         let report = self.consumer.report();
-        if report.is_limit_waived.is_some() || report.acquired.is_empty() {
+        let Some(limit) = self
+            .delivery_limit()
+            .filter(|_| !report.acquired.is_empty())
+        else {
             return;
-        }
+        };
         UNSUPPORTED.call_once(|| {
             tracing::warn!("the broker skips messages at share.delivery.count.limit, even if clients have only prefetched them");
             tracing::warn!("the broker delivers records of aborted transactions to AMQP queues; set share.isolation.level=read_committed on their groups");
         });
         for (partition, range) in &report.acquired {
-            if range.delivery_count >= DELIVERY_LIMIT {
+            if range.delivery_count >= limit {
                 let count = range
                     .last_offset
                     .abs_diff(range.first_offset)
@@ -231,7 +235,8 @@ impl QueueMember {
                     partition,
                     offset = range.first_offset,
                     count,
-                    "records are at the default delivery limit, and may be skipped unless they are acknowledged now"
+                    limit,
+                    "records may be skipped at the delivery limit unless they are acknowledged now"
                 );
             }
         }

@@ -1,9 +1,8 @@
 //! One HTTP/2 connection: its limits, and the authentication and routing of its calls.
 
-use std::convert::Infallible;
+use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock};
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -11,35 +10,21 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
-use hyper::server::conn::http2;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tailwater_service::{
-    Caller, ConnectedClient, ConnectionAuth, ConnectionPermit, MemoryReservation, Socket,
-    header_text, is_memory_short, limit_key, lock,
+    Caller, ConnectedClient, ConnectionAuth, ConnectionPermit, MemoryReservation, Quota,
+    QuotaPermit, Socket, header_text, is_memory_short, limit_key, lock,
 };
 use tonic::{Code, Status};
 
 use crate::framing::{MessageReader, respond, unary};
 use crate::gateway::{Gateway, Method};
+use crate::http2::{self, STREAM_WINDOW_BYTES, STREAMS_MAX};
 use crate::input_gate::{InputGate, WaitingCall};
 use crate::status::{reserve, to_status, too_many};
 use crate::{consume, health, produce, reflection, topics};
 
-/// Clients queue further calls.
-const STREAMS_MAX: u32 = 1024;
-/// The streams that a client may reset before they are accepted, or make the server reset (CVE-2023-44487 and
-/// CVE-2025-8671). The next one closes the connection.
-const RESETS_MAX: usize = STREAMS_MAX as usize;
-/// The unread bytes of a call, and of a connection.
-const STREAM_WINDOW_BYTES: u32 = 256 << 10;
-const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
-/// The unsent bytes at which a call produces no more messages.
-const SEND_BUFFER_BYTES: usize = 32 << 10;
-/// Enough for the largest bearer token.
-const METADATA_BYTES_MAX: u32 = 24 << 10;
-const PING_INTERVAL: Duration = Duration::from_secs(60);
+/// The streaming calls of one user on a connection, or all its calls on a shared one. Further ones fail.
+const USER_CALLS_MAX: usize = STREAMS_MAX / 2;
 /// The approximate memory of a call without its messages.
 const CALL_BYTES: usize = 16 << 10;
 
@@ -52,40 +37,21 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, socket: Socket) {
         auth: ConnectionAuth::default(),
         calls: Mutex::default(),
         client: Mutex::default(),
+        user_calls: Quota::new(usize::MAX, USER_CALLS_MAX),
+        first_sender: OnceLock::new(),
+        hasher: RandomState::new(),
+        gate: Arc::default(),
     });
-    let gate = Arc::new(InputGate::default());
-    let (stream, calls) = (Arc::clone(&gate).wrap(socket.stream), Arc::clone(&gate));
-    let service = service_fn(move |request: Request<Incoming>| {
+    let gate = &connection.gate;
+    let stream = Arc::clone(gate).wrap(socket.stream);
+    let handle = |request| {
         Arc::clone(&connection)
-            .handle(request.map(Body::new), calls.add_call())
-            .map(Ok::<_, Infallible>)
+            .handle(request, gate.add_call())
             .boxed()
-    });
-    let mut served = Box::pin(
-        http2::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(STREAMS_MAX)
-            .max_pending_accept_reset_streams(RESETS_MAX)
-            .max_local_error_reset_streams(RESETS_MAX)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .max_send_buf_size(SEND_BUFFER_BYTES)
-            .max_header_list_size(METADATA_BYTES_MAX)
-            .keep_alive_interval(PING_INTERVAL)
-            .auto_date_header(false)
-            .serve_connection(TokioIo::new(stream), service),
-    );
-    let until_shutdown = async {
-        tokio::select! {
-            ended = &mut served => ended,
-            () = gateway.streams.stopped() => {
-                served.as_mut().graceful_shutdown();
-                served.await
-            }
-        }
     };
     let ended = tokio::select! {
-        ended = until_shutdown => ended,
+        biased;
+        ended = Box::pin(http2::serve(stream, handle, gateway.streams.stopped())) => ended,
         never = gate.run() => match never {},
     };
     if let Err(error) = ended {
@@ -102,6 +68,11 @@ struct Connection {
     calls: Mutex<usize>,
     /// The user of the latest call, and its entry in the list of clients.
     client: Mutex<Option<(String, Arc<ConnectedClient>)>>,
+    user_calls: Quota<String>,
+    /// A hash of the first call's credentials and client address. A call with others makes the connection shared.
+    first_sender: OnceLock<u64>,
+    hasher: RandomState,
+    gate: Arc<InputGate>,
 }
 
 impl Connection {
@@ -144,7 +115,7 @@ impl Connection {
         self: Arc<Self>,
         method: Method,
         mut request: Request,
-        waiting: WaitingCall,
+        mut waiting: WaitingCall,
     ) -> Result<Response, Status> {
         let (gateway, context) = (&self.gateway, &self.gateway.context);
         let address = context
@@ -162,8 +133,20 @@ impl Connection {
                 _ => health::watch(Arc::clone(gateway), address, request).await,
             };
         }
+        let sender = self
+            .hasher
+            .hash_one((request.headers().get(header::AUTHORIZATION), address));
+        if *self.first_sender.get_or_init(|| sender) != sender {
+            self.gate.set_shared();
+        }
         let caller = context.authenticate_headers(request.headers(), address, &self.auth);
-        let caller = Box::pin(caller).await.map_err(to_status)?;
+        let caller = tokio::select! {
+            biased;
+            caller = Box::pin(caller) => caller.map_err(to_status)?,
+            _ = waiting.wait_for(|must_fail| *must_fail) => {
+                return Err(Status::unavailable("too much input is waiting for authentication; retry"));
+            }
+        };
         let call = Arc::new(self.start_call(method, caller, request.headers())?);
         drop((permit, waiting));
         let response = Box::pin(route(&call, method, request)).await?;
@@ -183,10 +166,18 @@ impl Connection {
     ) -> Result<Call, Status> {
         // These stop reading while their client does not read.
         let unread_bytes = match method {
-            Method::ProduceStream | Method::Reflection => STREAM_WINDOW_BYTES as usize,
+            Method::ProduceStream | Method::Reflection => STREAM_WINDOW_BYTES,
             _ => 0,
         };
         let principal = caller.principal();
+        let is_streaming = matches!(
+            method,
+            Method::ProduceStream | Method::Reflection | Method::Subscribe
+        );
+        let permit = self.user_calls.try_acquire(principal.clone());
+        if permit.is_none() && (is_streaming || self.gate.is_shared()) {
+            return Err(too_many("calls of one user on a connection"));
+        }
         let memory = reserve(&principal, CALL_BYTES + unread_bytes)?;
         let mut calls = lock(&self.calls);
         if *calls == 0 {
@@ -200,6 +191,7 @@ impl Connection {
             principal,
             connection: Arc::clone(self),
             _memory: memory,
+            _permit: permit,
         })
     }
 
@@ -250,6 +242,7 @@ pub(crate) struct Call {
     pub(crate) client: Arc<ConnectedClient>,
     connection: Arc<Connection>,
     _memory: MemoryReservation,
+    _permit: Option<QuotaPermit<String>>,
 }
 
 impl Call {

@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::Status;
 
+use crate::http2::STREAM_WINDOW_BYTES;
 use crate::status::{reserve, shutting_down, to_status};
 
 /// The compression flag and the length.
@@ -170,6 +171,7 @@ async fn inflate(
         }
     }
     let principal = principal.unwrap_or_default().to_owned();
+    let _unread_input = reserve(&principal, STREAM_WINDOW_BYTES)?;
     // A task, so that a stalled stream keeps no place in the pool. Until it is taken, the result has a reservation.
     let mut task = JoinSet::from_iter([async move {
         let inflated = WorkerPool::Compute

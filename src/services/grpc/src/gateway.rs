@@ -14,7 +14,8 @@ use crate::reflection::{V1_PATH, V1ALPHA_PATH};
 
 const ADDRESS_UNAUTHENTICATED_CALLS_MAX: usize = 2048;
 const WATCHERS_MAX: usize = 4096;
-const ADDRESS_WATCHERS_MAX: usize = 1024;
+/// Leaves most streams of a connection to other calls.
+const ADDRESS_WATCHERS_MAX: usize = 256;
 
 /// One instance of the gateway.
 pub(crate) struct Gateway {

@@ -1,7 +1,7 @@
 //! The gRPC gateway: [`tailwater_feed::api`] in the form of `proto/tailwater/v1/tailwater.proto`.
 //!
-//! `connection` serves HTTP/2 and authenticates each call, `framing` reads and writes its messages within the caller's
-//! memory, and `produce`, `consume`, `topics`, `health` and `reflection` implement the methods.
+//! `http2` is the transport, `connection` authenticates each call, `framing` reads and writes its messages within the
+//! caller's memory, and `produce`, `consume`, `topics`, `health` and `reflection` implement the methods.
 //!
 //! ```
 //! use tailwater_service_host::Service;
@@ -14,6 +14,7 @@ mod consume;
 mod framing;
 mod gateway;
 mod health;
+mod http2;
 mod input_gate;
 mod keys;
 mod messages;

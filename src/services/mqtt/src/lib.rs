@@ -13,6 +13,7 @@
 mod access;
 mod admin;
 mod codec;
+mod compaction;
 mod config;
 mod connection;
 mod delivery;

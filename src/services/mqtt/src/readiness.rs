@@ -2,11 +2,14 @@
 
 use std::sync::Arc;
 
-use tailwater_client::kafka_protocol::messages::{EndTxnRequest, ProducerId, TransactionalId};
-use tailwater_client::{Client, ErrorCode, NewTopic, Tokio};
+use tailwater_client::kafka_protocol::messages::{
+    DeleteGroupsRequest, EndTxnRequest, GroupId, HeartbeatRequest, ProducerId, TransactionalId,
+};
+use tailwater_client::{Client, ConfigResource, ErrorCode, NewTopic, Tokio};
 use tailwater_feed::describe;
 use tailwater_security::Operation::{self, Create, DescribeConfigs, Read, Write};
 
+use crate::compaction::check_not_compacted;
 use crate::error::{MqttError, Result};
 use crate::gateway::Gateway;
 use crate::store::{RESOURCE_PREFIX, STATE_TOPIC};
@@ -32,9 +35,13 @@ async fn check(gateway: Arc<Gateway>) -> Result<()> {
     if environment.context.requires_credentials() {
         check_topic_acls(&mut client, STATE_TOPIC, &[Read, Write, DescribeConfigs]).await?;
         for topic in environment.routes.topics() {
-            check_topic_acls(&mut client, &topic, &[Read, Write]).await?;
+            check_topic_acls(&mut client, &topic, &[Read, Write, DescribeConfigs]).await?;
         }
         check_transaction_acl(&mut client).await?;
+        check_group_acls(&mut client).await?;
+    }
+    for topic in environment.routes.topics() {
+        check_not_compacted(&mut client, &topic).await?;
     }
     let state_id = topic_id(&mut client, STATE_TOPIC).await?;
     if state_id.is_none() && !was_started {
@@ -99,5 +106,33 @@ async fn check_transaction_acl(client: &mut Client<Tokio>) -> Result<()> {
             "Write on the transactional IDs {RESOURCE_PREFIX}*"
         ))),
         false => Ok(()),
+    }
+}
+
+/// Sends requests that change nothing, for a group that does not exist. Any broker checks the permission first.
+async fn check_group_acls(client: &mut Client<Tokio>) -> Result<()> {
+    let name = format!("{RESOURCE_PREFIX}ready");
+    let group = GroupId(name.clone().into());
+    let denied = ErrorCode::GroupAuthorizationFailed.code();
+    let missing = |operation| {
+        Err(lacks(&format!(
+            "{operation} on the groups {RESOURCE_PREFIX}*"
+        )))
+    };
+    let request = HeartbeatRequest::default().with_group_id(group.clone());
+    let response = Box::pin(client.custom_request(None, 4, &request)).await?;
+    if response.error_code == denied {
+        return missing("Read");
+    }
+    let request = DeleteGroupsRequest::default().with_groups_names(vec![group]);
+    let response = Box::pin(client.custom_request(None, 2, &request)).await?;
+    if response.results.iter().any(|it| it.error_code == denied) {
+        return missing("Delete");
+    }
+    let (resource, only_validate) = (ConfigResource::Group(name), true);
+    match Box::pin(client.alter_resource_configs(&resource, &[], only_validate)).await {
+        Err(error) if error.is_unauthorized() => missing("AlterConfigs"),
+        // A broker without share groups rejects the resource, but can serve all other sessions.
+        _ => Ok(()),
     }
 }

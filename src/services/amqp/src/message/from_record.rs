@@ -9,8 +9,8 @@ use tailwater_client::Record;
 
 use super::property::put_typed;
 use super::{
-    ANNOTATIONS, BODY_TYPE, ENQUEUED_TIME, FOOTER, Field, HEADERS, KEY, OFFSET, PARTITION,
-    POSITION, PRIORITY, PROPERTIES, PROPERTY_PREFIX, SUBJECT, Section, TTL, TYPE_PREFIX,
+    ANNOTATIONS, BODY_TYPE, ENQUEUED_TIME, FOOTER, Field, HEADERS, KEY, LAST_DELIVERY, OFFSET,
+    PARTITION, POSITION, PRIORITY, PROPERTIES, PROPERTY_PREFIX, SUBJECT, Section, TTL, TYPE_PREFIX,
     check_annotations, put_client_annotations,
 };
 use crate::codec::value::{
@@ -24,6 +24,8 @@ pub(crate) struct Origin<'a> {
     pub(crate) partition: i32,
     /// How often a queue has delivered the record before.
     pub(crate) earlier_deliveries: u32,
+    /// Whether the broker may skip the record unless it is accepted now.
+    pub(crate) is_last_delivery: bool,
     /// The position in a stream after the record.
     pub(crate) position: Option<&'a str>,
 }
@@ -183,6 +185,10 @@ fn put_own_annotations(
     put_fixed(out, INT, &origin.partition.to_be_bytes());
     put_name(out, ENQUEUED_TIME);
     put_fixed(out, TIMESTAMP, &record.timestamp.to_be_bytes());
+    if origin.is_last_delivery {
+        put_name(out, LAST_DELIVERY);
+        out.push(TRUE);
+    }
     if let Some(position) = origin.position {
         put_name(out, POSITION);
         put_variable(out, STRING, position.as_bytes());

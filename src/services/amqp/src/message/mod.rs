@@ -115,11 +115,21 @@ const OFFSET: &str = "x-stream-offset";
 const PARTITION: &str = "x-opt-partition";
 const ENQUEUED_TIME: &str = "x-opt-enqueued-time";
 const POSITION: &str = "x-opt-position";
+const LAST_DELIVERY: &str = "x-opt-last-delivery";
 const HEADERS: &str = "x-opt-headers";
 
 /// Appends the entries of a valid map of annotations, except those that the gateway sets. Returns the number of elements.
 fn put_client_annotations(out: &mut Vec<u8>, map: Value<'_>) -> usize {
-    let own = [KEY, OFFSET, PARTITION, ENQUEUED_TIME, POSITION, HEADERS].map(str::as_bytes);
+    let own = [
+        KEY,
+        OFFSET,
+        PARTITION,
+        ENQUEUED_TIME,
+        POSITION,
+        LAST_DELIVERY,
+        HEADERS,
+    ]
+    .map(str::as_bytes);
     let mut count = 0;
     for (name, value) in map.entries().into_iter().flatten().flatten() {
         if !own.contains(&name.data) {

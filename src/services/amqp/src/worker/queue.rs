@@ -11,7 +11,7 @@ use tailwater_client::{
     AcknowledgeType, Client, Committed, ConfigResource, Error, ErrorCode, OffsetQuery, Record,
     ShareRecord, Tokio, Topic,
 };
-use tailwater_feed::{QueueMember, report_queue_gap};
+use tailwater_feed::QueueMember;
 use tailwater_security::Operation;
 use tailwater_service::{MemoryReservation, WorkerPool};
 use tokio::sync::{mpsc, watch};
@@ -83,14 +83,21 @@ pub(crate) async fn run(
     let mut client = peer.caller.connect().await?;
     let initialized = Box::pin(initialize_group(&mut client, &group, &topic)).await;
     initialized.map_err(|it| worker.audited(it, "Read", "Group", &group))?;
-    report_queue_gap(&mut client, &group, &topic, &peer.gateway.queues).await;
     let member = QueueMember::new(
         client,
+        &peer.caller,
         &group,
         &topic,
         &peer.principal,
         &peer.gateway.queues,
     );
+    let gaps = Arc::clone(&member.gaps);
+    // Only a fetch moves the group past a gap, so the next attempt must succeed.
+    if let Some(gap) = gaps.check().await
+        && peer.gateway.remember_gap(&group, &gap)
+    {
+        return Err(Failure::gap(&gap));
+    }
     let mut reader = QueueReader {
         worker: worker.clone(),
         topic: address.topic,
@@ -110,10 +117,17 @@ pub(crate) async fn run(
     let result = tokio::select! {
         result = Box::pin(reader.consume(settlements)) => result,
         failure = worker.until_unreadable(&topic) => Err(failure),
+        gap = gaps.next_gap() => {
+            peer.gateway.remember_gap(&reader.group, &gap);
+            Err(Failure::gap(&gap))
+        }
     };
     // If this fails, the end of the share session releases the records.
     reader.acknowledge_unsettled(AcknowledgeType::Release);
     _ = Box::pin(reader.member.consumer.close()).await;
+    if result.is_ok() {
+        gaps.check().await;
+    }
     result
 }
 
@@ -168,11 +182,12 @@ async fn has_started(client: &mut Client<Tokio>, group: &str, topic: &str) -> Re
 }
 
 /// Returns the records without their content, and their messages.
-fn encode(records: Vec<ShareRecord>) -> (Vec<ShareRecord>, Vec<Vec<u8>>) {
+fn encode(records: Vec<ShareRecord>, limit: Option<i16>) -> (Vec<ShareRecord>, Vec<Vec<u8>>) {
     let pairs = records.into_iter().map(|mut held| {
         let origin = Origin {
             partition: held.partition,
             earlier_deliveries: held.delivery_count.max(1) as u32 - 1,
+            is_last_delivery: limit.is_some_and(|it| held.delivery_count >= it),
             position: None,
         };
         let message = from_record(&held.record, &origin);
@@ -271,14 +286,15 @@ impl QueueReader {
     async fn deliver(&mut self, records: Vec<ShareRecord>) -> Result<()> {
         let peer = &self.worker.peer;
         let memory = Arc::new(peer.reserve(records.len() * UNSETTLED_BYTES)?);
+        let limit = self.member.delivery_limit();
         let headers: usize = records.iter().map(|it| it.record.headers.len()).sum();
         let (records, messages) = match headers > INLINE_HEADERS_MAX {
             true => {
                 WorkerPool::Compute
-                    .run(&peer.principal, move |_| encode(records))
+                    .run(&peer.principal, move |_| encode(records, limit))
                     .await?
             }
-            false => encode(records),
+            false => encode(records, limit),
         };
         for held in records {
             *self

@@ -144,6 +144,7 @@ impl StreamReader {
                     let origin = Origin {
                         partition,
                         earlier_deliveries: 0,
+                        is_last_delivery: false,
                         position: Some(&position),
                     };
                     messages.push(from_record(&record, &origin));

@@ -141,6 +141,8 @@ impl Sender<'_> {
         }
         if page.is_deleted && !unread.is_empty() {
             self.report_deleted(topic, partition, unread);
+        } else if let Some(compacted) = page.first_compacted(&unread) {
+            self.report_deleted(topic, partition, compacted);
         }
     }
 

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::filter_tree::path_of;
 use super::matcher::{Matcher, Suspended};
 use super::pages::{Page, PageCache};
+use crate::compaction::{check_not_compacted, find_compacted};
 use crate::error::{MqttError, Result};
 use crate::gateway::{Environment, KAFKA_TIMEOUT};
 use crate::mailbox::Mailbox;
@@ -161,7 +162,7 @@ impl Hub {
         };
         let Err(error) = tokio::select! {
             followed = self.follow(subscription, subscriber) => followed,
-            never = Box::pin(self.watch_partitions()) => match never {},
+            error = Box::pin(self.watch_partitions()) => Err(error),
             () = until_unused => return,
         };
         tracing::warn!(topic = &*self.topic, %error, "cannot read a topic; closing its MQTT subscribers");
@@ -217,7 +218,8 @@ impl Hub {
     }
 
     /// Probes for deleted records, and more often while partitions have no leader, so that listeners learn of their return.
-    async fn watch_partitions(&self) -> Infallible {
+    /// Ends if the topic becomes compacted or forbidden.
+    async fn watch_partitions(&self) -> MqttError {
         let mut probed = Instant::now();
         loop {
             sleep(LEADER_CHECK_INTERVAL).await;
@@ -225,7 +227,9 @@ impl Hub {
                 || probed.elapsed() >= DELETION_CHECK_INTERVAL
             {
                 probed = Instant::now();
-                _ = self.probe().await;
+                if let Err(error @ MqttError::Rejected(_)) = self.probe().await {
+                    return error;
+                }
             }
         }
     }
@@ -300,6 +304,7 @@ impl Hub {
             offsets,
             messages,
             undecodable,
+            compacted: Vec::new(),
             is_deleted: false,
         };
         state.newest.insert(Arc::new(page), self.cache_bytes);
@@ -344,6 +349,7 @@ impl Hub {
                 self.topic
             )));
         }
+        check_not_compacted(client, &self.topic).await?;
         let mut known = lock(&self.state).ends.clone();
         let Ok(bounds) = timeout(PROBE_TIMEOUT, client.bounds(&topic)).await else {
             return Ok(None);
@@ -410,11 +416,20 @@ impl Hub {
             None => Consumer::new(self.environment.connect().await?),
         };
         consumer.limit_decoding(decode_queue(&principal));
-        let page = Box::pin(self.fetch(&mut consumer, location))
-            .await?
-            .map(Arc::new);
+        let mut page = Box::pin(self.fetch(&mut consumer, location)).await?;
         consumer.release_buffers();
         lock(&self.idle_consumers).push(consumer);
+        if let Some(sparse) = page.take_if(|it| it.is_sparse()) {
+            let mut client = self.environment.identity.client().await?;
+            let (partition, offsets) = (sparse.partition as i32, sparse.offsets.clone());
+            let found =
+                Box::pin(find_compacted(&mut client, &self.topic, partition, offsets)).await;
+            page = found.map(|compacted| Page {
+                compacted,
+                ..sparse
+            });
+        }
+        let page = page.map(Arc::new);
         match &page {
             Some(page) => lock(&self.state)
                 .older
@@ -451,6 +466,7 @@ impl Hub {
                 offsets: offset..it.next_offset,
                 messages: it.records.iter().map(|it| self.convert(it)).collect(),
                 undecodable: it.undecodable.iter().map(|it| it.offset).collect(),
+                compacted: Vec::new(),
                 is_deleted: false,
             })),
         }

@@ -17,6 +17,8 @@ pub(crate) struct Page {
     pub(super) messages: Vec<(i64, Message)>,
     /// The offsets of the records that cannot be decoded, in ascending order.
     pub(super) undecodable: Vec<i64>,
+    /// The ranges from which compaction has removed records.
+    pub(super) compacted: Vec<Range<i64>>,
     /// Whether the range is before the start of the log.
     pub(crate) is_deleted: bool,
 }
@@ -29,6 +31,7 @@ impl Page {
             offsets,
             messages: Vec::new(),
             undecodable: Vec::new(),
+            compacted: Vec::new(),
             is_deleted: true,
         }
     }
@@ -40,6 +43,20 @@ impl Page {
             .get(index)
             .copied()
             .filter(|it| *it < offsets.end)
+    }
+
+    /// Returns whether offsets may lack records, because of transactions or compaction.
+    pub(super) fn is_sparse(&self) -> bool {
+        let count = (self.messages.len() + self.undecodable.len()) as i64;
+        !self.is_deleted && count < self.offsets.end - self.offsets.start
+    }
+
+    /// Returns the first part of a range from which compaction has removed records.
+    pub(crate) fn first_compacted(&self, offsets: &Range<i64>) -> Option<Range<i64>> {
+        let range = self
+            .compacted
+            .get(self.compacted.partition_point(|it| it.end <= offsets.start))?;
+        Some(range.start.max(offsets.start)..range.end.min(offsets.end)).filter(|it| !it.is_empty())
     }
 
     pub(crate) fn contains(&self, location: Location) -> bool {
@@ -76,6 +93,7 @@ impl PageCache {
     pub(super) fn insert(&mut self, page: Arc<Page>, bytes_max: usize) {
         let bytes = PAGE_BYTES
             + size_of_val(&*page.undecodable)
+            + size_of_val(&*page.compacted)
             + page.messages.iter().map(|it| it.1.bytes()).sum::<usize>();
         self.bytes += bytes;
         while self.bytes > bytes_max

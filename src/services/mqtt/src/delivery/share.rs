@@ -11,11 +11,12 @@ use tailwater_client::{
     AcknowledgeType, Committed, ConfigChange, ConfigResource, ErrorCode, Record, ShareConsumer,
     ShareRecord, Tokio, Topic,
 };
-use tailwater_feed::{QueueMember, describe, matches, report_queue_gap};
+use tailwater_feed::{QueueMember, describe, matches};
 use tailwater_service::{MemoryReservation, lock, reserve_memory};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::compaction::check_not_compacted;
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
 use crate::instance::Instance;
@@ -45,6 +46,10 @@ pub(crate) async fn open_share(
     principal: &Arc<str>,
 ) -> Result<Arc<Claim>> {
     let (store, group) = (&instance.store, filter.group_id());
+    // Fails for a compacted topic, also if the share exists.
+    for topic in instance.environment.routes.topics_of(filter.pattern()) {
+        instance.topics.get(&topic, Duration::ZERO).await?;
+    }
     let claim = store.claim(&share_name(&group), None).await?;
     let existing = store.table().share(claim.name());
     match existing {
@@ -148,6 +153,19 @@ struct Members {
     mailboxes: Mutex<VecDeque<Arc<Mailbox>>>,
 }
 
+impl Members {
+    /// Reports a gap only once: that disconnects the members, so the group may not get past it until they return.
+    fn report_gap(&self, topic: &Arc<str>, gap: &Arc<str>) {
+        let previous = lock(&self.share.reported_gaps).insert(Arc::clone(topic), Arc::clone(gap));
+        if previous.as_ref() != Some(gap) {
+            for mailbox in &*lock(&self.mailboxes) {
+                *lock(&mailbox.gap) = Some(Arc::clone(gap));
+                mailbox.changed.notify_one();
+            }
+        }
+    }
+}
+
 /// A connection's place among the members, until it is dropped.
 pub(crate) struct Membership {
     members: Arc<Members>,
@@ -205,17 +223,23 @@ impl ShareWorkers {
     }
 }
 
-/// Waits until a topic is deleted or recreated. A poll cannot tell that from a leader with outdated metadata.
-async fn until_deleted(environment: &Environment, topic: &Topic) {
+/// Waits until a topic is compacted, deleted or recreated. A poll cannot tell deletion from outdated metadata.
+async fn until_unusable(environment: &Environment, topic: &Topic) -> MqttError {
+    let deleted = || MqttError::unavailable(format!("{} has been deleted", topic.name));
     loop {
         sleep(TOPIC_CHECK_INTERVAL).await;
         let Ok(mut client) = environment.identity.client().await else {
             continue;
         };
         match describe(&mut client, &topic.name).await {
-            Ok(current) if current.id != topic.id => return,
-            Err(error) if error.is_unknown_topic() => return,
+            Ok(current) if current.id != topic.id => return deleted(),
+            Err(error) if error.is_unknown_topic() => return deleted(),
             _ => {}
+        }
+        if let Err(error @ MqttError::Rejected(_)) =
+            check_not_compacted(&mut client, &topic.name).await
+        {
+            return error;
         }
     }
 }
@@ -276,31 +300,33 @@ impl Worker {
         let mut client = self.environment.connect().await?;
         let topic = describe(&mut client, &self.topic).await?;
         let (share, metrics) = (&self.share, &self.environment.metrics.queues);
-        if let Some(gap) = report_queue_gap(&mut client, &share.group, &topic, metrics).await {
-            self.tell_members(&gap.into());
-        }
-        let member = QueueMember::new(client, &share.group, &topic, &share.principal, metrics);
         let environment = Arc::clone(&self.environment);
+        let member = QueueMember::new(
+            client,
+            &environment.identity,
+            &share.group,
+            &topic,
+            &share.principal,
+            metrics,
+        );
+        let (gaps, members) = (Arc::clone(&member.gaps), Weak::clone(&self.members));
+        let report = |gap: String| {
+            if let Some(members) = members.upgrade() {
+                members.report_gap(&topic.name, &gap.into());
+            }
+        };
+        if let Some(gap) = gaps.check().await {
+            report(gap);
+        }
+        let report_gaps = async {
+            loop {
+                report(gaps.next_gap().await);
+            }
+        };
         tokio::select! {
             delivered = self.deliver(member, &topic) => delivered,
-            () = Box::pin(until_deleted(&environment, &topic)) => {
-                Err(MqttError::unavailable(format!("{} has been deleted", topic.name)))
-            }
-        }
-    }
-
-    /// Reports a gap only once: that disconnects the members, so the group may not get past it until they return.
-    fn tell_members(&self, gap: &Arc<str>) {
-        let Some(members) = self.members.upgrade() else {
-            return;
-        };
-        let previous =
-            lock(&self.share.reported_gaps).insert(Arc::clone(&self.topic), Arc::clone(gap));
-        if previous.as_ref() != Some(gap) {
-            for mailbox in &*lock(&members.mailboxes) {
-                *lock(&mailbox.gap) = Some(Arc::clone(gap));
-                mailbox.changed.notify_one();
-            }
+            error = Box::pin(until_unusable(&environment, &topic)) => Err(error),
+            never = report_gaps => never,
         }
     }
 
@@ -339,6 +365,7 @@ impl Worker {
         }
         // The broker releases the records in any case.
         _ = member.consumer.close().await;
+        member.gaps.check().await;
         Ok(())
     }
 

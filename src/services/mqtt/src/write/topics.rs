@@ -10,10 +10,11 @@ use tailwater_service::lock;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 
+use crate::compaction::check_not_compacted;
 use crate::error::{MqttError, Result};
 use crate::gateway::Environment;
 use crate::message::Message;
-use crate::store::{InstanceId, RESOURCE_PREFIX};
+use crate::store::{InstanceId, RESOURCE_PREFIX, STATE_TOPIC};
 
 /// The time for which writes rely on a topic's metadata.
 pub(super) const METADATA_AGE_MAX: Duration = Duration::from_secs(1);
@@ -99,7 +100,11 @@ impl Topics {
                 client.insert(connect.await?)
             }
         };
-        Ok(ensure_topic(client, name).await?)
+        let topic = ensure_topic(client, name).await?;
+        if name != STATE_TOPIC {
+            check_not_compacted(client, name).await?;
+        }
+        Ok(topic)
     }
 
     /// Returns the partition of each topic and key. Each topic is looked up once, so equal keys stay together.

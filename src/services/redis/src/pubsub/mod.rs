@@ -14,7 +14,7 @@ use tailwater_client::OffsetQuery;
 use tailwater_feed::{Event, FeedError, Position, RawFormat};
 use tailwater_service::{GaugeGuard, MemoryReservation, reserve_memory};
 use tokio::task::coop::consume_budget;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 pub(crate) use self::glob::Glob;
 use self::receivers::Receiver;
@@ -80,9 +80,13 @@ impl FollowedTopic {
         Poll::Ready(TopicEvents { topic, events })
     }
 
-    fn is_behind(&self, end: &Position) -> bool {
+    /// Returns the number of offsets that remain before `end`.
+    fn lag(&self, end: &Position) -> i64 {
         let reached = self.position.offsets().iter().chain(std::iter::repeat(&0));
-        reached.zip(end.offsets()).any(|(at, end)| at < end)
+        reached
+            .zip(end.offsets())
+            .map(|(at, end)| (end - at).max(0))
+            .sum()
     }
 }
 
@@ -258,21 +262,28 @@ impl Subscriptions {
         .await
     }
 
-    /// Delivers the messages that were readable before the call, as Redis does before it confirms an `UNSUBSCRIBE`.
+    /// Delivers the messages that were published before the call, as Redis does before it confirms an `UNSUBSCRIBE`.
+    /// That waits for the open transactions before them.
     pub(crate) async fn catch_up(
         &mut self,
         user: &User,
         connection: &mut Connection,
     ) -> Result<()> {
         for index in 0..self.topics.len() {
-            let subscription = user.subscription(&self.topics[index].name, OffsetQuery::Latest);
+            let subscription =
+                user.subscription(&self.topics[index].name, OffsetQuery::HighWatermark);
             let end = subscription.locate().await;
             let end = user.audited("Read", &subscription.topic, end)?;
-            while self.topics[index].is_behind(&end) {
+            let mut deadline = Instant::now() + CATCH_UP_TIMEOUT;
+            while let lag @ 1.. = self.topics[index].lag(&end) {
+                connection.flush().await?;
                 let next = poll_fn(|cx| self.topics[index].poll_events(cx));
-                let next = timeout(CATCH_UP_TIMEOUT, next).await;
+                let next = timeout_at(deadline, next).await;
                 let next = next.map_err(|_| RedisError::CatchUpTimedOut)?;
                 self.deliver(user, next, connection).await?;
+                if self.topics[index].lag(&end) < lag {
+                    deadline = Instant::now() + CATCH_UP_TIMEOUT;
+                }
             }
         }
         Ok(())
