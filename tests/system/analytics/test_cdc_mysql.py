@@ -149,6 +149,9 @@ def test_creation_prints_the_statements_that_fix_the_server(service, cli, cleanu
         create = ["cdc", "create", database.name, "--mysql", database.url, "--password-secret", "database", "--tables", database.names("t"), "--wait"]
         for statement in cli.text(*create, status=1, says="is not ready").splitlines():
             server.sql(statement.split(";")[0])
+        if flavor == "mysql":
+            assert "LOCK TABLES" in str(server.sql("SHOW GRANTS FOR cdc"))
+            assert "GRANT RELOAD" in cli.text(*create, "--global-lock", status=1, says="is not ready")
         cli.run(*create, status=1, says="--ignore-cascades")
         cli.run(*create, "--ignore-cascades")
         database.sql("INSERT INTO u VALUES (1); INSERT INTO t VALUES (1)")
@@ -253,7 +256,7 @@ def test_snapshot_is_consistent_among_overlapping_transactions_and_aborts_none(d
         done = threading.Event()
         writers = [pool.submit(write) for _ in range(8)]
         try:
-            database.capture("t,u")
+            database.capture("t,u", "--global-lock")
         finally:
             done.set()
     assert [it.exception() for it in writers] == [None] * 8
@@ -346,6 +349,23 @@ def test_automatic_snapshot_waits_for_uncommitted_writes(server, database):
 
 
 @pytest.mark.slow
+def test_first_snapshot_takes_no_global_lock(server, database):
+    if server.flavor == "mariadb":
+        pytest.skip("it takes no table locks")
+    tables, flushes = [f"t{it}" for it in range(17)], database.sql(count := "SHOW GLOBAL STATUS LIKE 'Com_flush'")
+    database.sql("; ".join(f"CREATE TABLE {it} (id int PRIMARY KEY) SELECT 1 id" for it in tables))
+    prepare(database, "open", "INSERT INTO t0 VALUES (2)")
+    try:
+        database.post(*map(database.names, tables)).ok(201)
+        assert "--global-lock" in database.wait(lambda status: status["error"] or status["records_written"])["error"]
+    finally:
+        database.sql("XA ROLLBACK 'open'")
+    database.wait(lambda status: status["records_written"] == 17)
+    database.sql("INSERT INTO t0 VALUES (3); INSERT INTO t9 VALUES (3)")
+    assert (summary(database, "t0"), summary(database, "t9"), database.sql(count)) == ("r1 c3", "r1 c3", flushes)
+
+
+@pytest.mark.slow
 def test_only_lossless_migrations_continue(database, lake):
     database.sql("CREATE TABLE t (id int AUTO_INCREMENT PRIMARY KEY, price decimal(10,2), at datetime(3)); INSERT INTO t VALUES (1, 1.25, NOW()); UPDATE t SET id = 0")
     database.capture("t")
@@ -377,7 +397,7 @@ def test_xa_changes_appear_at_their_commit_across_snapshots_and_restarts(server,
     prepare(database, "early", "INSERT INTO t VALUES (2)")
     prepare(database, "undone", "DELETE FROM t WHERE id = 1")
     database.sql("FLUSH LOGS; FLUSH LOGS")
-    database.capture("t")
+    database.capture("t", "--global-lock")
     prepare(database, "late", "INSERT INTO t VALUES (3); INSERT INTO u VALUES (3)")
     prepare(database, "held", "INSERT INTO t VALUES (4)")
     prepare(database, "aborted", "INSERT INTO t VALUES (5)")
@@ -412,7 +432,7 @@ def test_xa_commit_of_purged_changes_stops_it(database):
     prepare(database, "purged", "INSERT INTO t VALUES (1)")
     database.sql("FLUSH LOGS")
     wait_until("one file is left", lambda: len(database.sql("PURGE BINARY LOGS BEFORE '2037-01-01'; SHOW BINARY LOGS")) == 1)
-    database.capture("t")
+    database.capture("t", "--global-lock")
     database.sql("XA COMMIT 'purged'")
     database.follow_advice("purged file")
     assert summary(database) == "t r1"
@@ -430,7 +450,7 @@ def test_snapshot_among_xa_transactions_has_each_committed_row_once(database):
         done = threading.Event()
         writers = [pool.submit(write, it) for it in range(6)]
         try:
-            database.capture("t", "--encoding", "schemaless-json")
+            database.capture("t", "--encoding", "schemaless-json", "--global-lock")
         finally:
             done.set()
     assert [it.exception() for it in writers] == [None] * 6

@@ -2,9 +2,12 @@
 
 import pytest
 from confluent_kafka import KafkaException
+from waiting import wait_until
 
 from system.analytics.jobs import UNDECODABLE, orders
+from system.harness import web
 from system.harness.deployment import unique
+from system.harness.services import GRANTS, ServicesProcess
 
 pytestmark = pytest.mark.brokers("standalone", "kafka")
 
@@ -90,3 +93,13 @@ def test_views_and_transforms_have_only_their_owners_permissions(broker, service
     assert [len(service.request("GET", "/v1/lineage/mine", user=it).ok()) for it in (owner, reader)] == [2, 0]
     cli.run("acls", "deny", owner.split(":")[0], "read", f"topic:{topic}")
     views.wait_for_state("mine", "retrying", "TOPIC_AUTHORIZATION_FAILED")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", ["password", "write"])
+def test_service_is_not_ready_without_working_credentials(broker, cleanup, tmp_path, lost):
+    config = broker.properties(broker.user(name := unique("analytics"), *GRANTS["analytics"]))
+    own = ServicesProcess(broker, ["analytics"], "--analytics-client-config", config, "--analytics-dir", tmp_path).start()
+    cleanup.callback(own.kill)
+    broker.cli.run(*(["users", "remove", name, "-y"] if lost == "password" else ["acls", "deny", name, lost, "topic:_tailwater_jobs"]))
+    wait_until("it is not ready", lambda: "--analytics-client-config" in str(web.request("GET", own.urls["analytics"] + "/ready").body), 30)

@@ -38,3 +38,24 @@ def test_merged_iceberg_table_equals_the_database(cli, pipelines, database, lake
         database.sql(statements)
         cli.run("pipelines", "status", name, "--wait")
         assert table.select("id", "price") == database.sql("TABLE t ORDER BY id")
+
+
+@pytest.mark.parametrize("mode, step", [("append", ".value |= .payload.after"), ("merge", "if .value.payload.after then .value.payload.after |= {id, price: .cost} end")])
+def test_decimal_without_its_schema_is_rejected(pipelines, database, lake, mode, step):
+    database.sql("CREATE TABLE t (id int PRIMARY KEY, cost numeric(6,2)); INSERT INTO t VALUES (1, 500.25)")
+    settings = {"steps": [{"jq": step}], "output": output(table := Iceberg(lake), mode=mode)}
+    name = pipelines.create(source=database_source(database, "t"), **settings)
+    assert "decimals: string" in pipelines.wait(name, lambda it: it["state"] == "failed" or it["records_written"])["error"]
+    pipelines.post(source=database_source(database, "t", encoding="schemaless-json"), **settings).rejected(40002, "decimals: string")
+    written(pipelines, pipelines.create(source=database_source(database, "t", decimals="string"), **settings), 1)
+    # The wrapper's schema does not declare the new name.
+    column, value = ("cost", "500.25") if mode == "append" else ("_overflow", '{"/price":"500.25"}')
+    assert table.column(column) == [value]
+
+
+def test_older_record_of_a_moved_key_is_rejected(broker, pipelines, lake):
+    topic = broker.topic(2, {"retention.ms": -1})
+    broker.produce(topic, [("a", {"n": 2}), ("a", None)], partition=1)
+    written(pipelines, name := pipelines.create(source={"topics": [topic]}, output=output(Iceberg(lake), mode="merge")), 2)
+    broker.produce(topic, [("a", {"n": 1})], partition=0, timestamp=1000)
+    assert "another partition" in pipelines.wait(name, lambda it: it["state"] == "failed" or it["records_written"] > 2)["error"]

@@ -170,6 +170,59 @@ def test_partitions_with_unordered_timestamps_and_transactions_are_read_complete
     assert table.select("n") == [(2,)] * 10_000
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("has_table", [True, False])
+def test_row_behind_an_open_transaction_stays_deleted(broker, lake, has_table):
+    sinks, producer = Sinks(lake, [change("c", id=0)] * has_table, partitions=2), broker.producer({"transactional.id": "open"})
+    producer.init_transactions()
+    producer.begin_transaction()
+    producer.produce(sinks.topic, "{}", "aborted", partition=0)
+    producer.flush()
+    broker.produce(sinks.topic, [change("c", id=n) for n in (0, 1, 2)], partition=0, timestamp=1000)
+    sinks.send(change("d", id=1), partition=1, timestamp=2000)
+    if has_table:
+        lake.delete(sinks.tables)
+        lake.create(sinks.topic, sinks.tables, mode="merge")
+    producer.abort_transaction()
+    broker.wait("the transaction has ended", lambda: any(json.loads(it.key()) == {"id": 2} for it in broker.consume(sinks.topic)))
+    lake.caught_up(sinks.tables)
+    assert sinks.select("id") == [(0,), (2,)]
+    sinks.send(change("c", id=1), partition=0)
+    assert sinks.select("id") == [(0,), (1,), (2,)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commits, is_known", [
+    ([[("d", 1, 2)], [("c", 0, 1)]], True),
+    ([[("c", 0, 4), ("d", 0, 1), ("c", 1, 3)]], True),
+    ([[("c", 0, 2)], [("d", 1, 1)]], False),
+    ([[("c", 0, 2), ("d", 1, 1)]], False),
+    ([[("c", 1, 1), ("d", 0, 1)]], False),
+    ([[("c", 0, 4), ("d", 0, 1)], [("c", 1, 3)]], False),
+])
+def test_moved_key_is_deleted_or_stops_the_sink(broker, service, lake, commits, is_known):
+    topic, table = broker.topic(2, {"retention.ms": -1}), Delta(lake)
+    broker.produce(topic, [change("c", id=0)], timestamp=1)
+    lake.create(topic, [table], mode="merge")
+    for changes in commits:
+        lake.delete(lake.caught_up([table]))
+        for op, partition, second in changes:
+            broker.produce(topic, [change(op, id=1)], partition=partition, timestamp=second * 1000)
+        lake.create(topic, [table], mode="merge")
+    if not is_known:
+        service.wait_for_state("sinks", table.name, "failed", "order is unknown", seconds=30)
+        lake.delete([table])
+        lake.create(topic, [table], "skip", mode="merge")
+        assert "order is unknown" in service.wait_until_caught_up("sinks", table.name)["status"]["warning"]
+        broker.produce(topic, [change("d", id=1)])
+    assert lake.caught_up([table])[0].select("id") == [(0,)]
+
+
+def test_warns_of_decimals_without_a_schema(service, lake):
+    sinks = Sinks(lake, [change("c", id=1, state="paid", price="fQ==")])
+    assert "field price has no schema" in service.wait_until_caught_up("sinks", sinks.delta.name)["status"]["warning"]
+
+
 def test_delete_in_a_new_partition_waits_for_older_records(broker, lake):
     topic, table = broker.topic(), Delta(lake)
     broker.produce(topic, [change("c", id=0, text="x")])

@@ -47,6 +47,9 @@ pub(crate) struct CdcOptions {
     /// Accept MySQL tables with cascading foreign keys, although the topics will lack the changes that those make
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     ignore_cascades: Option<bool>,
+    /// Let a snapshot of busy tables take MySQL's global read lock, which can stall queries of other tables
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    global_lock: Option<bool>,
     /// Read a table again after any DDL that changes its rows, or with false never. This repeats rows in its topic [default: only to fill an added column]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     auto_snapshot: Option<bool>,

@@ -41,6 +41,9 @@ pub struct CdcSpec {
     /// Whether MySQL tables may have foreign keys with cascading actions, whose changes the server does not log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignore_cascades: bool,
+    /// Whether a first or requested snapshot may take MySQL's global read lock if it cannot lock its tables.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub global_lock: bool,
     /// Whether a table is read again, which repeats its rows, after a change that the log does not have as rows. If it is not
     /// set, that happens only after a routine migration, such as adding a column with a default.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -266,6 +266,18 @@ pub struct KafkaOutput {
     /// The secret with the client properties for TLS and SASL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config_secret: Option<String>,
+    /// The URL of that cluster's schema registry, to which schemas are copied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registry: Option<String>,
+    /// The secret with the registry's `USER:PASSWORD`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registry_secret: Option<String>,
+    /// The secret with the CAs of the registry's certificate, in PEM. The default is the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registry_ca_secret: Option<String>,
+    /// Whether schema IDs stay as they are, because they mean the same in both clusters.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_schema_ids: bool,
 }
 
 /// An existing PostgreSQL table. The fields of a value go to the columns with their names.

@@ -45,10 +45,13 @@ impl ConnectError {
 
 /// Replaces the flags that a job's message recommends with a connector's properties.
 pub(crate) fn reword(message: &str) -> String {
-    const PROPERTIES: [(&str, &str); 10] = [
+    const PROPERTIES: [(&str, &str); 13] = [
         ("--on-error to skip or dead-letter", "errors.tolerance=all"),
         ("--on-error to skip", "errors.tolerance=all"),
         ("--on-error skip", "errors.tolerance=all"),
+        ("--global-lock", "global.lock=true"),
+        ("the output's `registry`", "target.registry.url"),
+        ("`keep_schema_ids`", "keep.schema.ids=true"),
         ("--ignore-cascades", "ignore.cascades=true"),
         ("--auto-snapshot", "auto.snapshot=true"),
         ("`allow_stale_rows`", "allow.stale.rows=true"),

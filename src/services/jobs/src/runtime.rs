@@ -68,7 +68,7 @@ pub struct JobRuntime {
 }
 
 impl JobRuntime {
-    /// Creates a runtime without connecting, and registers its metrics.
+    /// Creates a runtime without connecting, and registers its metrics and its part of `GET /ready`.
     #[must_use]
     pub fn new(config: JobsConfig, context: &ServiceContext) -> Arc<Self> {
         let (kafka, known_brokers) = (context.kafka().clone(), context.known_brokers().clone());
@@ -89,7 +89,24 @@ impl JobRuntime {
         });
         let jobs = &runtime.config.jobs;
         jobs.runtime.get_or_init(|| Arc::downgrade(&runtime));
+        if runtime.is_enabled() {
+            runtime.register_readiness(context);
+        }
         runtime
+    }
+
+    fn register_readiness(self: &Arc<Self>, context: &ServiceContext) {
+        let weak = Arc::downgrade(self);
+        context.set_readiness_check(move || {
+            let runtime = weak.upgrade();
+            Box::pin(async move {
+                let runtime = runtime.ok_or("the service has stopped")?;
+                Box::pin(runtime.log.check_access()).await.map_err(|error| {
+                    tracing::warn!(%error, "the analytics service is not ready");
+                    "cannot store jobs; see the log, and check --analytics-client-config".to_owned()
+                })
+            })
+        });
     }
 
     /// Returns the routes of each kind of job, such as `/v1/sinks`, and `/v1/lineage`.

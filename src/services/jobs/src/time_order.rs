@@ -1,7 +1,7 @@
 //! Reading several partitions in the order of their timestamps.
 //!
 //! A key moves when partitions are added. A table keeps nothing of a deleted row, so a sink that committed the delete before it
-//! read the key's older records would restore the row.
+//! read the key's older records must search the topic for that delete.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

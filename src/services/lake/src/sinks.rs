@@ -15,6 +15,7 @@ use crate::delta::DeltaCommitter;
 use crate::error::{Result, blocking};
 use crate::iceberg::{IcebergCommitter, RestCatalog};
 use crate::location::Location;
+use crate::merge::DeleteHistory;
 use crate::plain::PlainCommitter;
 use crate::rows::{RowDecoder, RowOptions};
 use crate::writer::SinkWriter;
@@ -195,6 +196,10 @@ impl JobType for Sinks {
         Arc::make_mut(&mut rows.rules).has_topic = context.is_one_of_several;
         let mut decoder = RowDecoder::new(rows, sample);
         decoder.warning = warning;
-        Ok(Box::new(SinkWriter::new(spec, committer, decoder)?))
+        let mut writer = SinkWriter::new(spec, committer, decoder)?;
+        if spec.mode == SinkMode::Merge {
+            writer.history = Some(DeleteHistory::new(context, writer.committed()));
+        }
+        Ok(Box::new(writer))
     }
 }

@@ -13,7 +13,7 @@ use tailwater_source::{Offsets, Record, RecordChunk};
 use crate::committer::{Committer, Operation};
 use crate::compaction;
 use crate::error::{Result, with_locked};
-use crate::merge::{self, Merger};
+use crate::merge::{self, DeleteHistory, Merger};
 use crate::output::TableOutput;
 use crate::rows::RowDecoder;
 
@@ -25,6 +25,7 @@ pub(crate) struct SinkWriter {
     output: TableOutput,
     decoder: Arc<Mutex<RowDecoder>>,
     merger: Option<Arc<Mutex<Merger>>>,
+    pub(crate) history: Option<DeleteHistory>,
     commit_interval: Duration,
     /// The value of [`TableOutput::added_files`] at which to look for small files, if the sink compacts.
     compaction_due: Option<usize>,
@@ -46,6 +47,7 @@ impl SinkWriter {
             decoder: Arc::new(Mutex::new(decoder)),
             commit_interval: Duration::from_millis(spec.commit_interval_ms),
             compaction_due: (merges || spec.compact).then_some(0),
+            history: None,
             overflowed: 0,
             verifications_left: 0,
         };
@@ -169,20 +171,19 @@ impl JobWriter for SinkWriter {
         // Before the first row there is no table. Reading these offsets again adds no rows either.
         let has_table = output.committer.schema().is_some();
         if let Some(merger) = &self.merger {
-            if let Some(warning) = Box::pin(merge::commit(merger, output, offsets)).await? {
-                lock(&self.decoder).warning = Some(warning);
+            let mut warnings = Vec::new();
+            if let Some(history) = &mut self.history {
+                warnings.push(Box::pin(history.mark(merger, offsets)).await?);
             }
+            warnings.push(Box::pin(merge::commit(merger, output, offsets)).await?);
+            warnings.push(lock(&self.decoder).warning.take());
             if let Some(table) = output.committer.schema() {
                 let offsets = offsets.clone();
-                let dropped =
-                    with_locked(merger, move |it| it.check_columns(&table, &offsets)).await?;
-                let warning = &mut lock(&self.decoder).warning;
-                *warning = warning
-                    .take()
-                    .into_iter()
-                    .chain(dropped)
-                    .reduce(|first, second| format!("{first}; {second}"));
+                warnings
+                    .push(with_locked(merger, move |it| it.check_columns(&table, &offsets)).await?);
             }
+            warnings.push(lock(merger).check_decimals());
+            lock(&self.decoder).warning = merge::join_warnings(warnings);
         } else if has_table && output.committer.must_overwrite() {
             output.flush().await?;
             let (_, files) = output.committer.files().await?;

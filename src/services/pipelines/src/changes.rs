@@ -1,25 +1,27 @@
-//! The check of what steps do to the changes for an output that merges or upserts.
+//! The check of what steps do to the changes for an output that merges or upserts, and to the decimals for a lake table.
 //!
 //! **Invariant:** each change of a source's key reaches the rows that earlier records with that key have written. No keys are
 //! stored: a result's key depends only on the source's if the steps also give it to a tombstone, which has nothing else.
 
 use std::collections::BTreeSet;
 
-use tailwater_analytics_api::{JobStatus, PipelineSource};
+use tailwater_analytics_api::{JobStatus, PipelineOutput, PipelineSource};
 use tailwater_client::Record;
 use tailwater_jobs::{
     InputPartition, Inputs, Outputs, Processed, Processor, ProcessorContext, RequestHandler,
 };
 use tailwater_source::SourceError;
-use tailwater_table::RowReader;
+use tailwater_table::{RowFields, RowReader};
 
 use crate::Result;
 use crate::derived::settings;
+use crate::moved_keys::RecentKeys;
 
 pub(crate) const REMEDY: &str = "correct the steps with `tailwater pipelines alter`, because skipping would lose the change. A delete and a TRUNCATE have no `after`, and a tombstone has no value";
 const DROPPED: &str = "the steps drop it, so the output would keep outdated rows (to filter, replace `select` with `if UNWANTED then .value = null else . end`; if rows never change, set `allow_stale_rows`)";
 const NOT_REMOVED: &str = "the steps drop it or turn it into a row, so the output would keep deleted rows (let deletes, tombstones and TRUNCATEs pass, or set `allow_stale_rows`)";
 const REKEYED: &str = "the steps give it a key that they do not give its tombstone, so an update or a delete could leave an outdated row (compute the key only from `.key` and let tombstones pass; if the new key never changes, set `allow_stale_rows`)";
+const MOVED: &str = "another partition has already delivered a record with its key that is not older (do not just resume: use a sink, which orders partitions, or a new pipeline that skips such records from its start)";
 const UNORDERED: &str = "it is a TRUNCATE, which has no order among the source's topics and partitions, and would delete the rows of all";
 
 /// The key of a state record, which says that the source has gained a partition.
@@ -32,7 +34,7 @@ const TOMBSTONE_DELAYS_MS: [i64; 2] = [400 * 86_400_000 + 3_661_001, 1];
 /// The results of one record, or the reason to reject it.
 type Outcome = Result<Vec<Record>, String>;
 
-/// Steps that reject a record if their results would leave an outdated row.
+/// Steps that reject a record if their results would leave an outdated row, or an unreadable decimal.
 #[allow(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct CheckedSteps {
     chain: Box<dyn Processor>,
@@ -40,6 +42,10 @@ pub(crate) struct CheckedSteps {
     /// The results that have not been checked yet.
     pending: Outputs,
     rows: RowReader,
+    /// A second reader, so that each keeps its schema cached. `None` unless decimals are checked.
+    result_rows: Option<RowReader>,
+    checks_changes: bool,
+    recent_keys: RecentKeys,
     /// Whether the source is a database, where a tombstone follows each delete in the same commit. Either one then suffices.
     is_database: bool,
     /// Whether the database's last record has reached the output, if it was a delete.
@@ -61,10 +67,10 @@ impl CheckedSteps {
             context.setup.initial_partitions(),
         );
         let is_database = matches!(pipeline.source, PipelineSource::Database(_));
-        if !pipeline.output.is_keyed()
-            || pipeline.allow_stale_rows
-            || !is_database && partitions == 0
-        {
+        let checks_changes = pipeline.output.is_keyed() && !pipeline.allow_stale_rows;
+        let checks_decimals =
+            matches!(pipeline.output, PipelineOutput::Lake(_)) && !pipeline.steps.is_empty();
+        if !(checks_changes || checks_decimals) || !is_database && partitions == 0 {
             return chain;
         }
         Box::new(Self {
@@ -72,6 +78,9 @@ impl CheckedSteps {
             topic: topic.to_owned(),
             pending: Outputs::detached(vec![topic.to_owned()]),
             rows: RowReader::new(context.registry.clone()),
+            result_rows: checks_decimals.then(|| RowReader::new(context.registry.clone())),
+            checks_changes,
+            recent_keys: RecentKeys::default(),
             is_database,
             has_passed: false,
             is_key_verified: false,
@@ -120,10 +129,34 @@ impl CheckedSteps {
 
     /// Returns the `op` of a change event, or `d` for a tombstone.
     fn operation(&mut self, record: &Record) -> Result<Option<String>> {
-        match self.rows.value(record) {
-            Err(SourceError::Undecodable(_)) => Ok(None),
-            row => Ok(row?.operation),
+        Ok(row_or_empty(&mut self.rows, record)?.operation)
+    }
+
+    /// Returns the reason to reject a record if a result has one of its decimals without the schema.
+    fn check_decimals(&mut self, record: &Record, results: &[Record]) -> Result<Option<String>> {
+        let Some(result_rows) = &mut self.result_rows else {
+            return Ok(None);
+        };
+        let decimals = row_or_empty(&mut self.rows, record)?.encoded_decimals;
+        if decimals.is_empty() {
+            return Ok(None);
         }
+        for result in results {
+            let row = row_or_empty(result_rows, result)?;
+            let fields = row
+                .undeclared
+                .iter()
+                .map(|it| (it.as_str(), &row.fields[it]));
+            for (name, json) in fields.chain([("_value", &row.scalar)]) {
+                let mut strings = json.iter().flat_map(|it| it.split(['"', '\\']));
+                if strings.any(|it| decimals.contains(it)) {
+                    return Ok(Some(format!(
+                        "field {name:.100} has no schema after the steps, so the table would get a decimal in Base64 (keep its name and the wrapper, which `mode: merge` removes, or capture with `decimals: string`)"
+                    )));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Returns whether there are results, and all have this operation.
@@ -144,6 +177,9 @@ impl CheckedSteps {
         results: &mut Vec<Record>,
         outputs: &mut Outputs,
     ) -> Result<Option<&'static str>> {
+        if self.has_several_inputs && !self.recent_keys.admit(input, record) {
+            return Ok(Some(MOVED));
+        }
         let was_deleted = std::mem::take(&mut self.has_passed);
         let keeps_key = results.iter().all(|it| it.key == record.key);
         if keeps_key && !self.is_key_verified && record.key.is_some() && !results.is_empty() {
@@ -199,9 +235,16 @@ impl CheckedSteps {
     }
 }
 
+fn row_or_empty(rows: &mut RowReader, record: &Record) -> Result<RowFields> {
+    match rows.value(record) {
+        Err(SourceError::Undecodable(_)) => Ok(RowFields::default()),
+        row => Ok(row?),
+    }
+}
+
 impl Processor for CheckedSteps {
     fn needs_tombstones(&self, _: &str) -> bool {
-        true
+        self.checks_changes
     }
 
     fn restore(&mut self, record: &Record) -> Result<()> {
@@ -229,8 +272,13 @@ impl Processor for CheckedSteps {
                 return Ok(Processed::Rejected(reason));
             }
         };
-        if let Some(reason) = self.check(input, &records[0], &mut results, outputs)? {
+        if self.checks_changes
+            && let Some(reason) = self.check(input, &records[0], &mut results, outputs)?
+        {
             return Ok(Processed::Rejected(reason.to_owned()));
+        }
+        if let Some(reason) = self.check_decimals(&records[0], &results)? {
+            return Ok(Processed::Rejected(reason));
         }
         if let Err(reason) = results
             .iter()

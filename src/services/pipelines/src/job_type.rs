@@ -57,7 +57,7 @@ fn check(spec: &JobSpec) -> Result<()> {
         (PipelineSource::Database(cdc), output) if cdc.tables.len() > 1 && output.is_keyed() => {
             "the keys of several tables would collide in this output: use one pipeline for each table"
         }
-        (PipelineSource::Database(cdc), PipelineOutput::Postgres(_))
+        (PipelineSource::Database(cdc), PipelineOutput::Postgres(_) | PipelineOutput::Lake(_))
             if (cdc.encoding, cdc.decimals)
                 == (ChangeEncoding::SchemalessJson, DecimalMode::Precise) =>
         {

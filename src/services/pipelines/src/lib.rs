@@ -50,6 +50,7 @@ mod changes;
 mod derived;
 mod http;
 mod job_type;
+mod moved_keys;
 mod mqtt;
 mod outputs;
 mod processor;

@@ -54,6 +54,19 @@ fn is_placeholder(json: &RawValue) -> bool {
             .is_ok_and(|value| PLACEHOLDERS.contains(&value))
 }
 
+/// Returns the strings in JSON that are valid Base64.
+fn base64_strings(json: &RawValue) -> impl Iterator<Item = &str> {
+    let strings = json.get().split('"').skip(1).step_by(2);
+    strings.filter(|it| !it.is_empty() && BASE64_STANDARD.decode(it).is_ok())
+}
+
+fn resembles_decimal(json: &RawValue) -> bool {
+    /// The length of 38 digits in Base64.
+    const CHARS_MAX: usize = 24;
+    json.get().contains("=\"")
+        && base64_strings(json).any(|it| it.ends_with('=') && it.len() <= CHARS_MAX)
+}
+
 /// The effect of a record on a table. A key is the text of the column [`KEY`](crate::KEY).
 #[derive(Debug, PartialEq, Eq)]
 pub enum Change {
@@ -218,6 +231,7 @@ pub struct ChangeDecoder {
     decodes_keys: Option<bool>,
     keys: ValueDecoder,
     values: ValueDecoder,
+    suspected_decimal: Option<String>,
 }
 
 impl ChangeDecoder {
@@ -231,7 +245,14 @@ impl ChangeDecoder {
             keys: ValueDecoder::new(registry.clone()),
             values: ValueDecoder::new(registry.clone()),
             registry,
+            suspected_decimal: None,
         }
+    }
+
+    /// Returns the first field with short, padded Base64 in a change event without a schema. Only that could tell its scale.
+    #[must_use]
+    pub fn suspected_decimal(&self) -> Option<&str> {
+        self.suspected_decimal.as_deref()
     }
 
     /// Returns what a record does.
@@ -257,6 +278,11 @@ impl ChangeDecoder {
                 ));
             }
         };
+        let has_schema = value.schema.is_some() || parts.schema.is_some();
+        if parts.operation.is_some() && !has_schema && self.suspected_decimal.is_none() {
+            let found = row.iter().find(|it| resembles_decimal(it.1));
+            self.suspected_decimal = found.map(|it| unquote(it.0));
+        }
         let unchanged = Vec::from_iter(
             parts
                 .unchanged(&row, record)
@@ -351,6 +377,8 @@ pub struct RowFields {
     pub undeclared: BTreeSet<String>,
     /// The fields that are bit strings in Base64.
     pub bits: BTreeSet<String>,
+    /// The Base64 in which the record has its declared decimals.
+    pub encoded_decimals: BTreeSet<String>,
 }
 
 /// A reader of [`RowFields`]. It blocks while it requests a schema, and fails like [`ChangeDecoder::decode`].
@@ -469,6 +497,12 @@ impl RowExtractor {
         RowFields {
             undeclared: names()
                 .filter(|it| value.schema.is_none() && !declared.contains(it.as_str()))
+                .collect(),
+            encoded_decimals: members
+                .iter()
+                .filter(|it| self.logical.is_decimal(&unquote(it.0)))
+                .flat_map(|it| base64_strings(it.1))
+                .map(str::to_owned)
                 .collect(),
             bits: names().filter(|it| self.logical.is_bits(it)).collect(),
             operation: parts

@@ -226,6 +226,13 @@ impl LogicalTypes {
         self
     }
 
+    pub(crate) fn is_decimal(&self, field: &str) -> bool {
+        matches!(
+            self.0.get(field),
+            Some(Encoding::Decimal { .. } | Encoding::WideDecimal(_))
+        )
+    }
+
     pub(crate) fn is_bits(&self, field: &str) -> bool {
         matches!(self.0.get(field), Some(Encoding::Bits))
     }

@@ -16,6 +16,7 @@ use tailwater_jobs::{
 
 use super::binlog::Binlog;
 use super::connection::{Connection, cells, failed};
+use super::locks::TABLES_MAX;
 use super::position::{Coordinates, Position};
 use super::snapshot::{Event, Snapshot};
 use super::stream::{Message, Rows, Stream, Transaction};
@@ -89,15 +90,18 @@ impl Capture {
             let is_automatic = unread
                 .iter()
                 .all(|it| self.tables.states[it].stage == Stage::Streaming);
+            let allows_global_lock = !is_automatic && settings(&self.tables.spec).global_lock;
             if is_automatic {
                 // No writer then waits for the lock of another table.
                 unread.truncate(1);
+            } else if !allows_global_lock && !self.tables.control.is_mariadb {
+                unread.truncate(TABLES_MAX);
             }
             let snapshot = match Snapshot::open(
                 &self.endpoint,
                 &unread,
                 self.tables.allows_cascades,
-                is_automatic,
+                allows_global_lock,
             ) {
                 // The stream continues meanwhile.
                 Err(JobError::Unavailable(reason)) if !self.position.server.is_empty() => {

@@ -7,29 +7,31 @@ use std::time::{Duration, Instant};
 use tailwater_jobs::JobError;
 
 use super::catalog::quoted;
-use super::connection::{Connection, failed};
+use super::connection::Connection;
 use crate::Result;
 use crate::endpoint::Endpoint;
 
 /// The most tables that are locked individually, since each takes a connection.
-const TABLES_MAX: usize = 16;
+pub(super) const TABLES_MAX: usize = 16;
 /// The time after which no further table is locked, because the writers of the first one are waiting.
 const LOCKING_TIME_MAX: Duration = Duration::from_secs(1);
+const REMEDY: &str = "set --global-lock, with which a first snapshot or `tailwater cdc snapshot` takes a lock that can stall queries of other tables";
 
-/// Returns the connections that hold the locks. On MySQL, an automatic snapshot never takes the global one.
+/// Returns the connections that hold the locks. On MySQL, more than [`TABLES_MAX`] tables need `allows_global`.
 pub(super) fn acquire(
     endpoint: &Endpoint,
     names: &[String],
     is_mariadb: bool,
-    is_automatic: bool,
+    allows_global: bool,
 ) -> Result<Vec<Connection>> {
     // MariaDB's table locks do not cover prepared XA transactions, and its global lock does not wait for queries.
     if !is_mariadb && names.len() <= TABLES_MAX {
         let locks = lock_tables(endpoint, names);
-        if locks.is_ok() || is_automatic {
+        if locks.is_ok() || !allows_global {
             return locks;
         }
     }
+    assert!(is_mariadb || allows_global);
     Ok(vec![lock_server(endpoint)?])
 }
 
@@ -44,14 +46,16 @@ fn lock_tables(endpoint: &Endpoint, names: &[String]) -> Result<Vec<Connection>>
     let started = Instant::now();
     for (connection, name) in connections.iter_mut().zip(names) {
         if started.elapsed() > LOCKING_TIME_MAX {
-            return Err(failed("the snapshot's tables are too busy to lock"));
+            return Err(JobError::Unavailable(format!(
+                "the snapshot's tables are too busy to lock; if that lasts, {REMEDY}"
+            )));
         }
         connection.execute("SET wait_timeout = 10, lock_wait_timeout = 1, autocommit = 1")?;
         connection
             .execute(&format!("LOCK TABLES {} READ", quoted(name)))
             .map_err(|error| {
                 JobError::Unavailable(format!(
-                    "the snapshot of {name} needs the LOCK TABLES privilege and a moment without uncommitted writes ({error}); if none comes, run `tailwater cdc snapshot`, which can use the global read lock"
+                    "the snapshot of {name} needs the LOCK TABLES privilege and a moment without uncommitted writes ({error}); if none comes, {REMEDY}"
                 ))
             })?;
     }

@@ -73,7 +73,10 @@ fn missing_grants(
         }
         connection.execute("UNLOCK TABLES")?;
     }
-    if server::needs_lock(connection)? && !may_lock(connection)? {
+    if (connection.is_mariadb || cdc.global_lock)
+        && server::needs_lock(connection)?
+        && !may_lock(connection)?
+    {
         grants.insert("RELOAD, PROCESS ON *.*".to_owned());
     }
     let [account] = connection.query_one("SELECT current_user()")?;

@@ -43,7 +43,7 @@ impl Snapshot {
         endpoint: &Endpoint,
         names: &[String],
         allows_cascades: bool,
-        is_automatic: bool,
+        allows_global_lock: bool,
     ) -> Result<Self> {
         let mut connection = Connection::open(endpoint)?;
         names.iter().try_for_each(|it| {
@@ -51,7 +51,7 @@ impl Snapshot {
         })?;
         connection.execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")?;
         let locked = server::needs_lock(&mut connection)?
-            .then(|| locks::acquire(endpoint, names, connection.is_mariadb, is_automatic))
+            .then(|| locks::acquire(endpoint, names, connection.is_mariadb, allows_global_lock))
             .transpose()?;
         connection.execute("START TRANSACTION WITH CONSISTENT SNAPSHOT, READ ONLY")?;
         if locked.is_none() && server::needs_lock(&mut connection)? {

@@ -111,6 +111,7 @@ const POSTGRES_SOURCE: &[Property] = &[
 #[rustfmt::skip]
 const MYSQL_SOURCE: &[Property] = &[
     optional("database.ssl.mode", "", OneOf(&["disabled", "required", "verify_ca", "verify_identity", "disable", "trust", "verify-ca", "verify-full"]), "TLS, which by default is verified unless the server is local."),
+    optional("global.lock", "cdc.global_lock", Boolean, "Whether a snapshot may take the global read lock, which can stall other queries.").or("false"),
     optional("ignore.cascades", "cdc.ignore_cascades", Boolean, "Whether to accept that changes by cascading foreign keys are missing.").or("false"),
 ];
 
@@ -243,6 +244,10 @@ const KAFKA: &[Property] = &[
     required("target.cluster.bootstrap.servers", "pipeline.output.kafka.bootstrap", Text, "The brokers of the other cluster."),
     required("target.topic", "pipeline.output.kafka.topic", Text, "An existing topic there."),
     optional("target.cluster.config", "pipeline.output.kafka.config_secret", Secret, "Client properties for TLS and SASL."),
+    optional("target.registry.url", "pipeline.output.kafka.registry", Text, "The other cluster's schema registry, to which schemas are copied."),
+    optional("target.registry.login", "pipeline.output.kafka.registry_secret", Secret, "Its USER:PASSWORD."),
+    optional("target.registry.ca", "pipeline.output.kafka.registry_ca_secret", Secret, "The CAs of its certificate in PEM."),
+    optional("keep.schema.ids", "pipeline.output.kafka.keep_schema_ids", Boolean, "Whether schema IDs mean the same in both clusters.").or("false"),
 ];
 
 fn get<'a>(config: &'a ConnectorConfig, key: &str) -> Option<&'a str> {

@@ -1,6 +1,7 @@
 //! Merging by key, with copy-on-write: a commit replaces each file that has a changed key.
 
 mod dropped;
+mod history;
 mod pending;
 mod rewrite;
 
@@ -13,6 +14,7 @@ use tailwater_service::{is_memory_short, lock};
 use tailwater_source::{Offsets, Record, RecordChunk, SourceError};
 use tailwater_table::{Change, ChangeDecoder, KEY};
 
+pub(crate) use self::history::DeleteHistory;
 use self::pending::{Origin, PendingChanges, RowPosition};
 use self::rewrite::Rewrite;
 use crate::committer::{Operation, StoredFile};
@@ -146,6 +148,14 @@ impl Merger {
         }
     }
 
+    /// Returns a warning if the table may have decimals in Base64.
+    pub(crate) fn check_decimals(&self) -> Option<String> {
+        let field = self.decoder.suspected_decimal()?;
+        (!self.options.rules.excludes(field)).then(|| format!(
+            "field {field:.100} has no schema and looks like Base64; if it is a decimal, capture with schemas or with `--decimals string` (Debezium's decimal.handling.mode), into a new table"
+        ))
+    }
+
     /// Keeps rows. `indices` has each one's position in the result of [`Self::classify`].
     pub(crate) fn add_rows(&mut self, rows: PartitionedBatch, indices: &[usize]) -> Result<()> {
         let pending = &mut self.pending;
@@ -261,13 +271,29 @@ pub(crate) async fn commit(
             "{missing}; to store null instead, set --on-error to skip, and then take a new snapshot of the table. REPLICA IDENTITY FULL prevents this"
         )));
     }
+    let unordered = lock(&rewrite).pending.unordered.take().map(|key| {
+        format!("key {key:.100} has a row and a delete in different partitions, and their order is unknown")
+    });
+    if let Some(unordered) = &unordered
+        && lock(merger).options.stops_at_rejection
+    {
+        return Err(JobError::Fatal(format!(
+            "{unordered}; set --on-error to skip, and then write or delete the moved keys again with a later timestamp. message.timestamp.type=LogAppendTime avoids the producers' clocks"
+        )));
+    }
     let operation = if is_truncated {
         Operation::Overwrite
     } else {
         Operation::Merge
     };
     output.commit(operation, removed, offsets).await?;
-    Ok(missing)
+    Ok(join_warnings([unordered, missing]))
+}
+
+pub(crate) fn join_warnings(all: impl IntoIterator<Item = Option<String>>) -> Option<String> {
+    all.into_iter()
+        .flatten()
+        .reduce(|first, second| format!("{first}; {second}"))
 }
 
 /// Writes the replacement of a file. Returns `false` after reading only its keys if none has changed.

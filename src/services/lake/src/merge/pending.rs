@@ -34,10 +34,26 @@ pub(super) enum ValueSource {
     Missing,
 }
 
+/// The time of a committed delete in another partition, relative to a pending row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Deletion {
+    /// It has the same timestamp, or an earlier one but follows a record that does not.
+    Unordered,
+    Later,
+}
+
 /// The latest state of a key.
 pub(super) struct RowVersion {
     pub origin: Origin,
     pub is_deleted: bool,
+    /// Whether any pending change of the key was a delete.
+    pub has_delete: bool,
+    /// The key's oldest pending change.
+    pub oldest: Origin,
+    /// Whether that is a delete for which no row has been found.
+    pub starts_with_delete: bool,
+    /// It applies only if the table lacks the key, which has otherwise been inserted again.
+    pub deletion: Option<Deletion>,
     /// The row. A delete keeps it, because the row may continue under another key.
     pub row: Option<RowPosition>,
     pub unchanged: BTreeMap<String, ValueSource>,
@@ -63,6 +79,8 @@ pub(super) struct PendingChanges {
     pub is_truncated: bool,
     /// Whether all files are rewritten, because a column has a wider type.
     pub rewrites_all: bool,
+    /// A key with a row and a delete whose order is unknown.
+    pub unordered: Option<Arc<str>>,
     /// An estimate of the memory in use.
     pub size_bytes: usize,
 }
@@ -103,6 +121,10 @@ impl PendingChanges {
             RowVersion {
                 origin,
                 is_deleted: false,
+                has_delete: false,
+                oldest: origin,
+                starts_with_delete: false,
+                deletion: None,
                 row: Some(row),
                 unchanged,
             },
@@ -120,6 +142,10 @@ impl PendingChanges {
             RowVersion {
                 origin,
                 is_deleted: true,
+                has_delete: true,
+                oldest: origin,
+                starts_with_delete: true,
+                deletion: None,
                 row,
                 unchanged,
             },
@@ -131,9 +157,37 @@ impl PendingChanges {
         self.is_truncated = true;
     }
 
-    fn insert(&mut self, key: &str, version: RowVersion) {
+    /// Returns the origin of each partition's oldest row, in ascending order of time.
+    pub(super) fn oldest_rows(&self) -> Vec<Origin> {
+        let mut oldest = BTreeMap::new();
+        for RowVersion { origin, .. } in self.versions.values().filter(|it| !it.is_deleted) {
+            let known = oldest.entry(origin.partition).or_insert(*origin);
+            known.timestamp_ms = known.timestamp_ms.min(origin.timestamp_ms);
+        }
+        let mut origins = Vec::from_iter(oldest.into_values());
+        origins.sort_by_key(|it| it.timestamp_ms);
+        origins
+    }
+
+    fn insert(&mut self, key: &str, mut version: RowVersion) {
         /// The size of a node of [`RowVersion::unchanged`], which is allocated even for one field.
         const NODE_BYTES: usize = 600;
+        if let Some(last) = self.versions.get_mut(key) {
+            last.has_delete |= version.has_delete;
+            version.has_delete = last.has_delete;
+            if last.oldest.supersedes(version.oldest) {
+                (last.oldest, last.starts_with_delete) = (version.oldest, version.is_deleted);
+            }
+            (version.oldest, version.starts_with_delete) = (last.oldest, last.starts_with_delete);
+            let (old, new) = (last.origin, &mut version.origin);
+            if old.partition == new.partition {
+                // A change is not older than the one before it, whatever its timestamp.
+                new.timestamp_ms = new.timestamp_ms.max(old.timestamp_ms);
+            } else if old.timestamp_ms == new.timestamp_ms && last.is_deleted != version.is_deleted
+            {
+                self.unordered = Some(key.into());
+            }
+        }
         if self
             .versions
             .get(key)

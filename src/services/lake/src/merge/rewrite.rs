@@ -9,7 +9,7 @@ use arrow::datatypes::{DataType, Int64Type, SchemaRef};
 use tailwater_jobs::JobError;
 use tailwater_table::{FieldCopier, KEY, PARTITION, TIMESTAMP};
 
-use super::pending::{Origin, PendingChanges, RowVersion, ValueSource};
+use super::pending::{Deletion, Origin, PendingChanges, RowVersion, ValueSource};
 use crate::error::{OrFatal, Result};
 use crate::scan::conform;
 
@@ -102,8 +102,20 @@ impl Rewrite {
                 .is_some_and(|(new, old)| old.supersedes(new.origin))
                 && self.finished.insert(key.into());
             remains.push(version.is_none() || is_newer);
+            if let Some(version) = self.pending.versions.get_mut(key) {
+                (version.deletion, version.starts_with_delete) = (None, false);
+                // A delete has arrived after the row, but its timestamp does not confirm that order.
+                let is_disputed = |old: Origin| {
+                    old.partition != version.origin.partition && !version.origin.supersedes(old)
+                };
+                if version.has_delete && origin.is_some_and(is_disputed) {
+                    self.pending.unordered = Some(key.into());
+                }
+            }
             for dependent in self.dependents.remove(key).unwrap_or_default() {
-                if self.finished.insert(Arc::clone(&dependent)) {
+                if self.pending.versions[&dependent].deletion.is_none()
+                    && self.finished.insert(Arc::clone(&dependent))
+                {
                     completed.push((dependent, row));
                 }
             }
@@ -132,7 +144,16 @@ impl Rewrite {
         {
             if version.is_deleted || self.finished.contains(&key) {
                 continue;
-            } else if version.unchanged.is_empty() {
+            }
+            // A delete that had nothing to delete may be meant for this row, from a producer whose clock is behind.
+            let is_doubtful =
+                version.starts_with_delete && version.oldest.partition != version.origin.partition;
+            match version.deletion {
+                Some(Deletion::Later) => continue,
+                None if !is_doubtful => {}
+                _ => self.pending.unordered = Some(Arc::clone(&key)),
+            }
+            if version.unchanged.is_empty() {
                 positions.extend(version.row);
             } else {
                 let (row, missing) = self.complete(&version, None)?;

@@ -78,7 +78,7 @@ pub(crate) fn open(
 ) -> Result<Option<Box<dyn Output>>> {
     Ok(Some(match spec {
         PipelineOutput::Topic(_) | PipelineOutput::Lake(_) => return Ok(None),
-        PipelineOutput::Kafka(spec) => Box::new(kafka::RemoteTopic::new(spec, secrets)?),
+        PipelineOutput::Kafka(spec) => Box::new(kafka::RemoteTopic::new(spec, secrets, registry)?),
         PipelineOutput::Mqtt(spec) => Box::new(mqtt::MqttPublisher::new(spec, secrets)?),
         PipelineOutput::Postgres(spec) => Box::new(postgres::PostgresTable::new(
             spec, capture, secrets, registry,

@@ -1,0 +1,166 @@
+//! The translation of schema IDs, in Confluent's wire format, for records that go to a cluster with another registry.
+
+use std::collections::BTreeMap;
+
+use tailwater_schema::{
+    DEPENDENCIES_MAX, RegistryClient, RegistryError, SchemaSource, UnionStyle, check_limit,
+    schema_id_header, split_schema_id, subject_name,
+};
+use tailwater_source::{Record, SourceError};
+
+/// The number of cached IDs at which all are forgotten.
+const CACHED_IDS_MAX: usize = 4096;
+/// Confluent's error codes.
+const FORBIDDEN: i32 = 40301;
+const SCHEMA_NOT_FOUND: i32 = 40403;
+
+/// The target's version for each referenced subject and version of the source.
+type CopiedVersions = BTreeMap<(String, i32), i32>;
+
+/// A translator of one registry's IDs to another's, which registers the schemas there. It blocks during requests.
+#[derive(Debug)]
+pub struct SchemaTranslator {
+    source: RegistryClient,
+    target: RegistryClient,
+    /// The target's IDs, by its subject and the source's ID.
+    ids: BTreeMap<(String, i32), i32>,
+}
+
+/// Returns the position of the header with the schema ID, if the ID is not a prefix.
+fn id_header(record: &Record, is_key: bool) -> Option<usize> {
+    let index = record
+        .headers
+        .iter()
+        .rposition(|it| it.key == schema_id_header(is_key))?;
+    split_schema_id(record.headers[index].value.as_deref()?, None).map(|_| index)
+}
+
+/// Returns the ID of the schema with which a record's key or value was written. Blocks.
+///
+/// Other bytes can look like an ID, so the registry must have it, and a key with such a prefix must match the schema.
+///
+/// # Errors
+/// [`SourceError::Undecodable`] if the schema is invalid or may not be read, and otherwise [`SourceError::Registry`].
+pub fn registered_schema_id(
+    registry: &RegistryClient,
+    record: &Record,
+    is_key: bool,
+) -> Result<Option<i32>, SourceError> {
+    let header = id_header(record, is_key).and_then(|it| record.headers[it].value.as_deref());
+    let bytes = if is_key { &record.key } else { &record.value };
+    let Some((id, payload)) = bytes.as_deref().and_then(|it| split_schema_id(it, header)) else {
+        return Ok(None);
+    };
+    match registry.schema(id) {
+        Ok(found) if is_key && header.is_none() => Ok(found
+            .schema
+            .decode(&payload, UnionStyle::Plain)
+            .is_ok()
+            .then_some(id)),
+        Ok(_) => Ok(Some(id)),
+        Err(RegistryError::Rejected {
+            error_code: SCHEMA_NOT_FOUND,
+            ..
+        }) => Ok(None),
+        Err(
+            error @ (RegistryError::Rejected {
+                error_code: FORBIDDEN,
+                ..
+            }
+            | RegistryError::Schema(_)),
+        ) => Err(SourceError::Undecodable(format!(
+            "cannot read schema {id}: {error}"
+        ))),
+        Err(error) => Err(SourceError::Registry(error)),
+    }
+}
+
+impl SchemaTranslator {
+    /// Creates a translator without connecting.
+    #[must_use]
+    pub fn new(source: RegistryClient, target: RegistryClient) -> Self {
+        Self {
+            source,
+            target,
+            ids: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the record with the IDs that its schemas have in the target's subjects `TOPIC-key` and `TOPIC-value`.
+    ///
+    /// # Errors
+    /// Fails like [`registered_schema_id`]. A schema that the target finds incompatible is also [`SourceError::Undecodable`].
+    pub fn translate(&mut self, topic: &str, mut record: Record) -> Result<Record, SourceError> {
+        for is_key in [true, false] {
+            let Some(id) = registered_schema_id(&self.source, &record, is_key)? else {
+                continue;
+            };
+            let translated = self
+                .target_id(subject_name(topic, is_key), id)
+                .map_err(|error| match error {
+                    RegistryError::Rejected { status: 409, .. } | RegistryError::Schema(_) => {
+                        SourceError::Undecodable(format!(
+                            "cannot copy schema {id} to the other registry: {error}"
+                        ))
+                    }
+                    _ => SourceError::Registry(error),
+                })?;
+            let holder = match id_header(&record, is_key) {
+                Some(index) => &mut record.headers[index].value,
+                None if is_key => &mut record.key,
+                None => &mut record.value,
+            };
+            let mut bytes = holder.as_deref().expect("it has the ID").to_vec();
+            bytes[1..5].copy_from_slice(&translated.to_be_bytes());
+            *holder = Some(bytes.into());
+        }
+        Ok(record)
+    }
+
+    fn target_id(&mut self, subject: String, id: i32) -> Result<i32, RegistryError> {
+        let key = (subject, id);
+        if let Some(known) = self.ids.get(&key) {
+            return Ok(*known);
+        }
+        let (translated, _) =
+            self.copy(&key.0, self.source.source(id)?, &mut CopiedVersions::new())?;
+        if self.ids.len() >= CACHED_IDS_MAX {
+            self.ids.clear();
+        }
+        self.ids.insert(key, translated);
+        Ok(translated)
+    }
+
+    /// Registers a schema after those that it references, unless it exists. Returns its ID and version in the target.
+    fn copy(
+        &self,
+        subject: &str,
+        mut schema: SchemaSource,
+        copied: &mut CopiedVersions,
+    ) -> Result<(i32, i32), RegistryError> {
+        for reference in &mut schema.references {
+            let key = (reference.subject.clone(), reference.version);
+            if !copied.contains_key(&key) {
+                // Counting it first also limits the recursion.
+                copied.insert(key.clone(), 0);
+                check_limit(
+                    "the number of referenced schemas",
+                    copied.len(),
+                    DEPENDENCIES_MAX,
+                )?;
+                let referenced = self.source.version(&key.0, Some(key.1))?.source;
+                let (_, version) = self.copy(&key.0, referenced, copied)?;
+                copied.insert(key.clone(), version);
+            }
+            reference.version = copied[&key];
+        }
+        let mut found = self.target.lookup(subject, &schema)?;
+        if found.is_none() {
+            self.target.register(subject, &schema)?;
+            found = self.target.lookup(subject, &schema)?;
+        }
+        found.map(|it| (it.id, it.version)).ok_or_else(|| {
+            RegistryError::InvalidResponse(format!("subject {subject} lacks the registered schema"))
+        })
+    }
+}

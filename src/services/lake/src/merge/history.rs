@@ -1,0 +1,157 @@
+//! The search for committed deletes that are newer than pending rows.
+//!
+//! A table keeps nothing of a deleted row, so a record that arrives late in another partition would restore it. The topic still has
+//! the delete. Only committed records from the time of the oldest pending row on are read again: few, if timestamps ascend.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+
+use tailwater_client::OffsetQuery;
+use tailwater_jobs::{JobContext, JobError};
+use tailwater_service::lock;
+use tailwater_source::{Offsets, RecordChunk, SourceError, TopicReader};
+use tailwater_table::{Change, ChangeDecoder};
+
+use super::Merger;
+use super::pending::{Deletion, PendingChanges};
+use crate::error::{Result, with_locked};
+
+/// The size of the cached deletes of all partitions. Beyond it, each commit reads them again.
+const CACHE_BYTES_MAX: usize = 32 << 20;
+/// The size of a cached delete without its key.
+const ENTRY_BYTES: usize = 96;
+
+/// The deletes in a range of one partition.
+#[derive(Default)]
+struct DeleteCache {
+    offsets: Range<i64>,
+    /// The latest timestamp of any record so far.
+    peak_ms: i64,
+    /// The timestamp of each key's last delete, and `peak_ms` at that record.
+    deletes: BTreeMap<String, (i64, i64)>,
+    size_bytes: usize,
+}
+
+impl DeleteCache {
+    fn restart_at(&mut self, offset: i64) {
+        (self.offsets, self.size_bytes) = (offset..offset, 0);
+        self.deletes.clear();
+    }
+
+    fn extend(&mut self, chunk: &RecordChunk, decoder: &mut ChangeDecoder) -> Result<()> {
+        for record in &chunk.records {
+            self.peak_ms = self.peak_ms.max(record.timestamp);
+            match decoder.decode(record) {
+                Ok(Change::Delete(key)) => {
+                    self.size_bytes += key.len() + ENTRY_BYTES;
+                    self.deletes.insert(key, (record.timestamp, self.peak_ms));
+                }
+                Ok(_) | Err(SourceError::Undecodable(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        self.offsets.end = chunk.next_offset;
+        Ok(())
+    }
+
+    fn mark(&self, partition: i32, pending: &mut PendingChanges) {
+        for (key, &(deleted_ms, peak_ms)) in &self.deletes {
+            if let Some(version) = pending.versions.get_mut(key.as_str())
+                && version.origin.partition != i64::from(partition)
+                && version.origin.timestamp_ms <= peak_ms
+            {
+                let found = match version.origin.timestamp_ms < deleted_ms {
+                    true => Deletion::Later,
+                    false => Deletion::Unordered,
+                };
+                version.deletion = version.deletion.max(Some(found));
+            }
+        }
+    }
+}
+
+/// A reader of the records that a sink has already merged.
+pub(crate) struct DeleteHistory {
+    context: JobContext,
+    reader: Option<TopicReader>,
+    /// The offsets of the last commit. After nothing but deletes, there is no table that has them.
+    merged: Offsets,
+    caches: BTreeMap<i32, DeleteCache>,
+}
+
+impl DeleteHistory {
+    pub(crate) fn new(context: JobContext, merged: Offsets) -> Self {
+        Self {
+            context,
+            reader: None,
+            merged,
+            caches: BTreeMap::new(),
+        }
+    }
+
+    /// Marks the deleted rows among the changes up to `offsets`. Returns a warning if the topic may no longer have their deletes.
+    pub(crate) async fn mark(
+        &mut self,
+        merger: &Arc<Mutex<Merger>>,
+        offsets: &Offsets,
+    ) -> Result<Option<String>> {
+        let committed = std::mem::replace(&mut self.merged, offsets.clone());
+        let (topic, oldest) = (&self.context.topic, lock(merger).pending.oldest_rows());
+        let queries = Vec::from_iter(committed.keys().filter_map(|&partition| {
+            let other = oldest
+                .iter()
+                .find(|it| it.partition != i64::from(partition))?;
+            let query = match other.timestamp_ms {
+                ..0 => OffsetQuery::Earliest,
+                time_ms => OffsetQuery::At(time_ms),
+            };
+            Some((Arc::clone(&topic.name), partition, query))
+        }));
+        if queries.is_empty() {
+            return Ok(None);
+        }
+        let reader = match &mut self.reader {
+            Some(reader) => reader,
+            none => none.insert(TopicReader::new(self.context.connect().await?, topic)),
+        };
+        let starts = Box::pin(reader.client().offsets_or_end(&queries)).await?;
+        let (log_starts, mut warning) = (reader.refresh().await?.start_offsets(), None);
+        for ((name, partition, _), start) in queries.into_iter().zip(starts) {
+            let end = committed[&partition];
+            if start >= end {
+                continue;
+            }
+            if start > 0 && log_starts.get(&partition) >= Some(&start) {
+                warning = Some(format!(
+                    "records have arrived that are older than all that {name}-{partition} retains, so if their keys were deleted there, the rows are back; delete them again, and raise retention.ms"
+                ));
+            }
+            let mut cache = self.caches.remove(&partition).unwrap_or_default();
+            if !(cache.offsets.start..=cache.offsets.end).contains(&start) {
+                cache.restart_at(start);
+                cache.peak_ms = i64::MIN;
+            }
+            reader.assign(partition, cache.offsets.end..end);
+            // If retention overtakes the reader, the next attempt starts further on.
+            let retriable = |error: SourceError| JobError::Unavailable(error.to_string());
+            while let Some(chunk) = reader.next().await.map_err(retriable)? {
+                cache = with_locked(merger, move |it| {
+                    cache.extend(&chunk, &mut it.decoder)?;
+                    if cache.size_bytes > CACHE_BYTES_MAX / it.partitions {
+                        cache.mark(partition, &mut it.pending);
+                        cache.restart_at(chunk.next_offset);
+                    }
+                    Ok(cache)
+                })
+                .await?;
+            }
+            let marking = with_locked(merger, move |it| {
+                cache.mark(partition, &mut it.pending);
+                Ok(cache)
+            });
+            self.caches.insert(partition, marking.await?);
+        }
+        Ok(warning)
+    }
+}
