@@ -53,9 +53,16 @@ def test_decimal_without_its_schema_is_rejected(pipelines, database, lake, mode,
     assert table.column(column) == [value]
 
 
-def test_older_record_of_a_moved_key_is_rejected(broker, pipelines, lake):
-    topic = broker.topic(2, {"retention.ms": -1})
-    broker.produce(topic, [("a", {"n": 2}), ("a", None)], partition=1)
-    written(pipelines, name := pipelines.create(source={"topics": [topic]}, output=output(Iceberg(lake), mode="merge")), 2)
-    broker.produce(topic, [("a", {"n": 1})], partition=0, timestamp=1000)
-    assert "another partition" in pipelines.wait(name, lambda it: it["state"] == "failed" or it["records_written"] > 2)["error"]
+@pytest.mark.parametrize("partitioner", ["consistent_random", "murmur2_random"])
+def test_moved_key_is_rejected_after_a_restart(broker, cli, pipelines, lake, partitioner):
+    topic, partitions = broker.topic(3, {"retention.ms": -1}), {}
+    producer = broker.producer({"partitioner": partitioner})
+    for key in "abcdefghijklmnopqrst":
+        producer.produce(topic, '{"n": 2}', key, on_delivery=lambda _, it: partitions.update({it.key(): it.partition()}))
+    producer.flush()
+    written(pipelines, name := pipelines.create(source={"topics": [topic]}, output=output(Iceberg(lake), mode="merge")), 20)
+    cli.run("pipelines", "pause", name)
+    pipelines.wait(name, lambda it: it["state"] == "paused")
+    broker.produce(topic, [("a", {"n": 1})], partition=0 if partitions[b"a"] else 1, timestamp=1000)
+    cli.run("pipelines", "resume", name)
+    assert "another partition" in pipelines.wait(name, lambda it: it["state"] == "failed" or it["records_written"] > 20)["error"]

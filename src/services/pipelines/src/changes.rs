@@ -15,13 +15,13 @@ use tailwater_table::{RowFields, RowReader};
 
 use crate::Result;
 use crate::derived::settings;
-use crate::moved_keys::RecentKeys;
+use crate::moved_keys::Partitioners;
 
 pub(crate) const REMEDY: &str = "correct the steps with `tailwater pipelines alter`, because skipping would lose the change. A delete and a TRUNCATE have no `after`, and a tombstone has no value";
 const DROPPED: &str = "the steps drop it, so the output would keep outdated rows (to filter, replace `select` with `if UNWANTED then .value = null else . end`; if rows never change, set `allow_stale_rows`)";
 const NOT_REMOVED: &str = "the steps drop it or turn it into a row, so the output would keep deleted rows (let deletes, tombstones and TRUNCATEs pass, or set `allow_stale_rows`)";
 const REKEYED: &str = "the steps give it a key that they do not give its tombstone, so an update or a delete could leave an outdated row (compute the key only from `.key` and let tombstones pass; if the new key never changes, set `allow_stale_rows`)";
-const MOVED: &str = "another partition has already delivered a record with its key that is not older (do not just resume: use a sink, which orders partitions, or a new pipeline that skips such records from its start)";
+const MOVED: &str = "its key may also have records in another partition, whose order is unknown, because the topic has gained partitions or its producers do not use one default partitioner (use a sink, which orders partitions by time; if no key has unread records in two partitions, set `allow_stale_rows`)";
 const UNORDERED: &str = "it is a TRUNCATE, which has no order among the source's topics and partitions, and would delete the rows of all";
 
 /// The key of a state record, which says that the source has gained a partition.
@@ -45,7 +45,7 @@ pub(crate) struct CheckedSteps {
     /// A second reader, so that each keeps its schema cached. `None` unless decimals are checked.
     result_rows: Option<RowReader>,
     checks_changes: bool,
-    recent_keys: RecentKeys,
+    partitioners: Partitioners,
     /// Whether the source is a database, where a tombstone follows each delete in the same commit. Either one then suffices.
     is_database: bool,
     /// Whether the database's last record has reached the output, if it was a delete.
@@ -80,7 +80,7 @@ impl CheckedSteps {
             rows: RowReader::new(context.registry.clone()),
             result_rows: checks_decimals.then(|| RowReader::new(context.registry.clone())),
             checks_changes,
-            recent_keys: RecentKeys::default(),
+            partitioners: Partitioners::new(partitions),
             is_database,
             has_passed: false,
             is_key_verified: false,
@@ -177,7 +177,7 @@ impl CheckedSteps {
         results: &mut Vec<Record>,
         outputs: &mut Outputs,
     ) -> Result<Option<&'static str>> {
-        if self.has_several_inputs && !self.recent_keys.admit(input, record) {
+        if !self.is_database && !self.partitioners.admit(input, record, outputs) {
             return Ok(Some(MOVED));
         }
         let was_deleted = std::mem::take(&mut self.has_passed);
@@ -249,6 +249,7 @@ impl Processor for CheckedSteps {
 
     fn restore(&mut self, record: &Record) -> Result<()> {
         self.has_several_inputs |= record.key.as_deref() == Some(SEVERAL_INPUTS_KEY);
+        self.partitioners.restore(record)?;
         self.chain.restore(record)
     }
 
